@@ -11,7 +11,7 @@ for name in ("benchmarks", "examples"):
         spec = importlib.machinery.PathFinder.find_spec(name, [str(Path(__file__).parents[1])])
         sys.modules[name] = importlib.util.module_from_spec(spec)
 
-from benchmarks import spot_traces  # noqa: E402
+from benchmarks.elastic_spot import spot_traces  # noqa: E402
 from benchmarks.hosts.namespaces import Hosts, why_not  # noqa: E402
 
 __all__ = ["Hosts", "spot_traces", "why_not"]

@@ -48,7 +48,7 @@ from types import FrameType
 
 from absl import app, flags
 
-from benchmarks import processes, quick
+from benchmarks.common import processes, quick
 from benchmarks.hosts import cases, jobs, namespaces
 
 _CASES = flags.DEFINE_list("cases", list(cases.CASES), "Cases.")

@@ -15,9 +15,9 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import NoReturn
 
+from benchmarks.common.processes import ClusterFailedError
 from benchmarks.hosts import cases, namespaces
 from benchmarks.hosts.cases import Case, Exchange, Loss, Recovery, Row
-from benchmarks.processes import ClusterFailedError
 
 SYSTEMS = ("ours", "ours-ps", "ring", "gloo")
 
@@ -248,12 +248,12 @@ def _hold_up(pids: Sequence[int], over: threading.Event) -> None:
 def _worker(system: str, case: Case) -> list[str]:
     """Returns the module of a system's workers, and the flags that it needs for a case."""
     if system == "gloo":
-        return ["benchmarks.allreduce_gloo"]
+        return ["benchmarks.allreduce.gloo"]
     if system == "ring":
-        return ["benchmarks.allreduce_strategies", "--system=mwms"]
+        return ["benchmarks.allreduce.strategies", "--system=mwms"]
     backup_workers = int(case.slow_host is not None)
     return [
-        "benchmarks.allreduce_strategies",
+        "benchmarks.allreduce.strategies",
         "--system=ours",
         "--transport=auto",
         f"--backup_workers={backup_workers}",

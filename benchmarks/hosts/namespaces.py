@@ -26,7 +26,7 @@ import time
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 
-from benchmarks import links
+from benchmarks.common import links
 
 MOST_HOSTS = 250
 DEVICE = "eth0"

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 from absl import app, flags
 
-from benchmarks import quick
+from benchmarks.common import quick
 from benchmarks.papers import chen, crossbow, jin, p3, teng
 from benchmarks.papers.claims import Claim
 from tf_syncdist.simulation import comparison

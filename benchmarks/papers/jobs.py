@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks import processes
+from benchmarks.common import processes
 
 _TIMEOUT_SECONDS = 280.0
 _MOST_SECONDS = 1800.0

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from benchmarks.papers import jobs
 from benchmarks.papers.claims import Paper, shown
-from benchmarks.propagation_models import Model, resnet50, vgg19
+from benchmarks.propagation.models import Model, resnet50, vgg19
 from tf_syncdist.propagation.queue import CreditQueue, Urgency
 from tf_syncdist.propagation.slices import TensorSpec, plan_by_priority, plan_evenly
 from tf_syncdist.simulation import propagation

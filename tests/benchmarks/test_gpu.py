@@ -1,16 +1,13 @@
 """What benchmarks.gpu reads from a profile, as TensorFlow's profiler writes it on a GPU."""
 
-import importlib.util
 from pathlib import Path
 
 import pytest
 from tensorflow.tsl.profiler.protobuf import xplane_pb2
 
-# Benchmarks belong to no installed package.
-_FILE = Path(__file__).parents[2] / "benchmarks" / "gpu_copies.py"
-_SPEC = importlib.util.spec_from_file_location("gpu_copies", _FILE)
-gpu_copies = importlib.util.module_from_spec(_SPEC)
-_SPEC.loader.exec_module(gpu_copies)
+from .. import hosts  # noqa: F401 - it finds the benchmarks
+
+from benchmarks.gpu import copies as gpu_copies  # isort: skip
 
 
 def test_copies_of_a_profile(tmp_path: Path) -> None:

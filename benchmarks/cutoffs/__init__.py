@@ -1,0 +1,1 @@
+"""`python -m benchmarks.cutoffs`; `__main__.py` says what it measures."""

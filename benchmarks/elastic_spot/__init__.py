@@ -1,0 +1,1 @@
+"""`python -m benchmarks.elastic_spot`; `__main__.py` says what it measures."""
