@@ -94,6 +94,11 @@ def test_the_others_go_on_and_end_alike(name: str, jobs: Jobs) -> None:
     assert job.common("rounds") == 4 * sum(state != "stay" for state in WANTED[name])
 
 
+def test_ctrl_c_is_not_called_a_failure(jobs: Jobs) -> None:
+    victim = dict(parts("interrupted"))["step"]
+    assert f"worker {victim} has left (interrupted)" in jobs["interrupted"].logs["ps 0"]
+
+
 def test_sigterm_is_a_goodbye(jobs: Jobs) -> None:
     log = jobs["terminated"].logs["ps 0"]
     for state, victim in parts("terminated"):

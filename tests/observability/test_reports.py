@@ -68,6 +68,15 @@ def test_a_machine_without_gradients_is_told() -> None:
     assert line == "the machine of worker 3 adds up no gradients, because its network is slow"
 
 
+def test_a_worker_whose_counts_were_lost_is_not_said_to_have_been_absent_all_the_time() -> None:
+    workers = (WorkerReport(0, 0, 0, 0, 0, 0, 0.0), WorkerReport(1, 300, 0, 0, 0, 0, 0.0))
+    assert str(Report(300, workers, inherited_rounds=50)).splitlines()[1:] == [
+        "worker 0 was absent from the 250 steps since another service took over; what it did "
+        "before is not counted",
+        "worker 1 took part in all 300 steps, as fast as the median",
+    ]
+
+
 def test_what_a_cutoff_policy_has_chosen_is_a_line() -> None:
     workers = (WorkerReport(0, 20, 0, 0, 0, 0, 0.0), WorkerReport(1, 17, 3, 0, 0, 0, 0.0))
     told = CutoffReport("Deadline(seconds=1)", 20, 1.85, 1, 2, 0.5, None, "", "")

@@ -177,3 +177,23 @@ def test_workers_that_have_ended_are_not_needed(serve: Serve, ps: int) -> None:
     # Their machines are still there, with a part of the service without `ps` tasks.
     service.together(*(w.session.close for w in workers[1:]))
     workers[0].do_runs(sites[0], 3)
+
+
+def test_a_machine_whose_service_is_not_reached_is_known_to_all(serve: Serve) -> None:
+    service = hosts(serve, 3)
+    service.servers[1].close(grace_seconds=0)
+    workers = service.workers()
+    do_runs(service, workers, 1)
+    # A busy machine may have been too slow to answer, too.
+    assert all(service.config.standbys[1].address in w.session.unreached for w in workers)
+
+
+def test_a_service_knows_how_many_rounds_it_has_inherited(serve: Serve) -> None:
+    service = serve(2)
+    workers = service.workers()
+    do_runs(service, workers, 3)
+    assert workers[0].session.report().inherited_rounds == 0
+    service.restart(0)
+    do_runs(service, workers, 2)
+    service.until(lambda: service.servers[0].job.report().rounds == 5)
+    assert service.servers[0].job.report().inherited_rounds == 3

@@ -248,6 +248,7 @@ def report_of(rounds: Rounds, cutoff: pb.CutoffReport | None = None) -> pb.Repor
     """Returns what rounds have counted, and what the cutoff policy has chosen if it chooses."""
     return pb.ReportReply(
         rounds=rounds.rounds,
+        inherited_rounds=rounds.inherited_rounds,
         cutoff=cutoff,
         workers=[
             pb.WorkerReport(

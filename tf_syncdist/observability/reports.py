@@ -99,6 +99,10 @@ class Report(NamedTuple):
             counted by the worker that reports; else empty.
         idle: What adds up no gradients, because its network is much slower than that of the others,
             such as "the machine of worker 3" or "ps 2".
+        unreached: The addresses of machines that add up no gradients, because some worker did not
+            reach a service there when the job began.
+        inherited_rounds: Rounds that were over when the service took the job over from one that
+            was lost. Counts of these are known only of the workers that have outlived it.
     """
 
     rounds: int
@@ -107,6 +111,8 @@ class Report(NamedTuple):
     cutoff: CutoffReport | None = None
     used_work: tuple[float, ...] = ()
     idle: tuple[str, ...] = ()
+    unreached: tuple[str, ...] = ()
+    inherited_rounds: int = 0
 
     def __str__(self) -> str:
         if not self.workers:
@@ -116,6 +122,12 @@ class Report(NamedTuple):
         for w in self.workers:
             behind = (w.mean_delay_seconds - median) * 1000
             late = w.late + w.replayed
+            if self.inherited_rounds and not w.contributed + late:
+                lines.append(
+                    f"worker {w.worker} was absent from the {self.rounds - self.inherited_rounds} "
+                    "steps since another service took over; what it did before is not counted"
+                )
+                continue
             count = "all" if w.contributed == self.rounds else f"{w.contributed} of"
             line = f"worker {w.worker} took part in {count} {self.rounds} steps"
             if self.used_work:
@@ -136,6 +148,11 @@ class Report(NamedTuple):
         if self.cutoff is not None:
             lines.append(self.cutoff.describe(len(self.workers)))
         lines += [f"{host} adds up no gradients, because its network is slow" for host in self.idle]
+        lines += [
+            f"the machine at {address} adds up no gradients, because not all workers reach a "
+            "service there"
+            for address in self.unreached
+        ]
         if self.refused:
             reasons = ", ".join(f"{n} x {reason}" for reason, n in sorted(self.refused.items()))
             lines.append(f"the service refused {sum(self.refused.values())} times: {reasons}")

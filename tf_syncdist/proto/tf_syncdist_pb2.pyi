@@ -31,6 +31,7 @@ class Leave(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     FINISHED: _ClassVar[Leave]
     FAILED: _ClassVar[Leave]
     PREEMPTED: _ClassVar[Leave]
+    INTERRUPTED: _ClassVar[Leave]
 
 class CenterAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -78,6 +79,7 @@ LEAVE_UNSPECIFIED: Leave
 FINISHED: Leave
 FAILED: Leave
 PREEMPTED: Leave
+INTERRUPTED: Leave
 CENTER_ACTION_UNSPECIFIED: CenterAction
 CENTER_READ: CenterAction
 CENTER_MIX: CenterAction
@@ -1055,7 +1057,7 @@ class CutoffReport(_message.Message):
     def __init__(self, policy: _Optional[str] = ..., rounds: _Optional[int] = ..., mean_count: _Optional[float] = ..., least: _Optional[int] = ..., most: _Optional[int] = ..., closed_seconds: _Optional[float] = ..., expected_seconds: _Optional[float] = ..., reason: _Optional[str] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class ReportReply(_message.Message):
-    __slots__ = ("rounds", "workers", "refused", "cutoff", "center_bytes")
+    __slots__ = ("rounds", "workers", "inherited_rounds", "refused", "cutoff", "center_bytes")
     class RefusedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1065,12 +1067,14 @@ class ReportReply(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     WORKERS_FIELD_NUMBER: _ClassVar[int]
+    INHERITED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     CUTOFF_FIELD_NUMBER: _ClassVar[int]
     CENTER_BYTES_FIELD_NUMBER: _ClassVar[int]
     rounds: int
     workers: _containers.RepeatedCompositeFieldContainer[WorkerReport]
+    inherited_rounds: int
     refused: _containers.ScalarMap[str, int]
     cutoff: CutoffReport
     center_bytes: int
-    def __init__(self, rounds: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerReport, _Mapping]]] = ..., refused: _Optional[_Mapping[str, int]] = ..., cutoff: _Optional[_Union[CutoffReport, _Mapping]] = ..., center_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, rounds: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerReport, _Mapping]]] = ..., inherited_rounds: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ..., cutoff: _Optional[_Union[CutoffReport, _Mapping]] = ..., center_bytes: _Optional[int] = ...) -> None: ...

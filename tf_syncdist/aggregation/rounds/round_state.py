@@ -138,7 +138,7 @@ class RoundState:
         self.num_workers = num_workers
         self.replicas_to_aggregate = policy.replicas_to_aggregate(num_workers)
         self.counts = [WorkerCounts() for _ in range(num_workers)]
-        self.rounds = 0
+        self.rounds = self.inherited_rounds = 0
         self.roster = Roster(num_workers)
         self.quorum = quorum or Quorum(num_workers, is_alone=True)
         self.cutoff = GuardedCutoff(policy)

@@ -31,6 +31,9 @@ _STANDBY_SECONDS = 10.0
 # How long a worker waits before it asks whether the service of the job before has ended.
 _PAUSE_SECONDS = 0.2
 
+# Why a worker leaves before its program is done, by the signal that it has received.
+_REASONS = {None: pb.FAILED, signal.SIGTERM: pb.PREEMPTED, signal.SIGINT: pb.INTERRUPTED}
+
 _log = logging.getLogger("tf_syncdist")
 
 
@@ -223,6 +226,8 @@ class Membership:
             # Those that leave some of their work out know how much.
             getattr(self._controller, "used_work", tuple)(),
             self.session.idle_hosts,
+            self.session.unreached,
+            reply.inherited_rounds,
         )
 
     @classmethod
@@ -246,10 +251,9 @@ class Membership:
             if not failed and self.interrupted is None:
                 controller.settle()
             run = controller.run if controller is not None else 0
-            preempted = self.interrupted is signal.SIGTERM
-            failed = failed or preempted
+            failed = failed or self.interrupted is signal.SIGTERM
             is_chief = self.is_chief
-            self._say_goodbye(pb.PREEMPTED if preempted else pb.FAILED if failed else pb.FINISHED)
+            self._say_goodbye(_REASONS[self.interrupted] if failed else pb.FINISHED)
             if not failed:
                 seconds = _STAY_SECONDS
                 if self._child is not None and self.role.address in self.session.is_served_at:

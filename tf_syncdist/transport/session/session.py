@@ -59,6 +59,8 @@ class Session(Reconnecting):
         # What this worker has read last.
         self._batches: collections.deque[pb.FirstBatch] = collections.deque(maxlen=8)
         self._round_choice: pb.RoundChoice | None = None
+        self.unreached: tuple[str, ...] = ()
+        """The addresses of machines that had a worker at the start, and no service for all."""
 
         self.send, self.send_late = exchanges.send, exchanges.send_late
         self.expect, self.receive = exchanges.expect, exchanges.receive
@@ -142,6 +144,11 @@ class Session(Reconnecting):
                     behind.append(standby)
             elif shard < _MOST_SHARDS:
                 self._watch(self.config.standbys[standby].address)
+        self.unreached = tuple(
+            standby.address
+            for standby, share in zip(self.config.standbys, reached, strict=True)
+            if share < 1 and set(standby.workers) & set(found.contributors)
+        )
         self.shares.begin(idle, behind)
         self._is_spread = True
         return len(self.connections)
