@@ -6,6 +6,8 @@ usage: python -m tf_syncdist.launch --num_workers=N [options] SCRIPT [arguments]
   --num_workers=N      how many processes run the script; 2:6 for an elastic job
   --hosts=A,B:2        run one worker on machine A and two on B, over ssh
   --copy               bring the script's folder to these machines
+  --env=A,B            pass these environment variables on to them, too
+  --status_port=8080   show the job on a page in the browser
   --max_restarts=K     start each task that fails again, up to K times
   --stop_on_failure    end all tasks as soon as one has failed for good
   --gpus_per_worker=K  give each worker K of the machine's GPUs; one by default
@@ -47,6 +49,12 @@ flags.DEFINE_boolean(
     False,
     "Whether to bring the script's folder to the same place on all machines of --hosts. Only what "
     "differs there is sent, and nothing is deleted.",
+)
+flags.DEFINE_list(
+    "env",
+    [],
+    "Environment variables that go to all machines of --hosts, such as HF_TOKEN,'WANDB_*'. Those "
+    "of TensorFlow, Keras, CUDA and Python go there anyway, unless they look like secrets.",
 )
 flags.DEFINE_integer("num_ps", 0, "How many aggregation services are started.", lower_bound=0)
 flags.DEFINE_float(

@@ -26,7 +26,14 @@ KbdInteractiveAuthentication no
 PidFile none
 StrictModes no
 UsePAM no
+PermitRootLogin yes
+Match User guest
+  PubkeyAuthentication no
+  PasswordAuthentication yes
 """
+
+PASSWORD = "of the guest"
+"""That of the user `guest`, who is known on these hosts only, and has no key."""
 
 _CLIENT = """
 Host *
@@ -81,9 +88,10 @@ class SshHosts:
             key = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / name)]
             subprocess.run(key, check=True)
         (directory / "sshd_config").write_text(_SERVER.format(directory=directory))
-        (directory / "ssh_config").write_text(_CLIENT.format(directory=directory))
+        self.configure("")
         user = "sshd:x:65533:65534::/run/sshd:/usr/sbin/nologin\n"
-        users = Path("/etc/passwd").read_text()
+        hashed = subprocess.check_output(["openssl", "passwd", "-6", PASSWORD], text=True).strip()
+        users = Path("/etc/passwd").read_text() + f"guest:{hashed}:0:0::/:/bin/sh\n"
         (directory / "passwd").write_text(users if "\nsshd:" in users else users + user)
         # In place of ~/.ssh, which is the user's own.
         program = directory / "bin" / "ssh"
@@ -112,6 +120,11 @@ class SshHosts:
 
     def __exit__(self, *_: object) -> None:
         self.hosts.close()
+
+    def configure(self, text: str) -> None:
+        """Puts something into ssh's configuration, in place of what was put there before."""
+        own = _CLIENT.format(directory=self._directory)
+        (self._directory / "ssh_config").write_text(text + own)
 
     def trust(self, addresses: Sequence[str]) -> None:
         """Lets ssh know the keys of these hosts, and of no others."""

@@ -2,6 +2,8 @@
 
 import os
 import pty
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -116,3 +118,32 @@ def test_only_a_live_line_is_cut_by_the_terminal(
     line = "[worker 0] " + "x" * 100
     assert written.startswith(f"{LIVE}{line}\x1b[0m\x1b[?7h\r\x1b[K{line}")
     assert shown_in_the_end(written) == [line, ""]
+
+
+# A shell that starts the launcher in the background, on a terminal that stops those who write.
+IN_BACKGROUND = """
+import os, pty, subprocess, sys, termios
+pid, master = pty.fork()
+if not pid:
+    settings = termios.tcgetattr(0)
+    settings[3] |= termios.TOSTOP
+    termios.tcsetattr(0, termios.TCSANOW, settings)
+    launcher = subprocess.Popen([sys.executable, *sys.argv[1:]], preexec_fn=os.setpgrp)
+    try:
+        os._exit(launcher.wait(40))
+    finally:
+        launcher.kill()
+try:
+    while data := os.read(master, 1024):
+        os.write(1, data)
+except OSError:
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+"""
+
+
+def test_a_terminal_that_stops_who_writes_ends_no_worker(tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text("print('done')")
+    launcher = ["-m", "tf_syncdist.launch", "--num_workers=2:3", str(tmp_path / "script.py")]
+    command = [sys.executable, "-c", IN_BACKGROUND, *launcher]
+    job = subprocess.run(command, capture_output=True, text=True, timeout=50)
+    assert job.returncode == 0 and job.stdout.count("] done") == 2, job.stdout

@@ -18,7 +18,7 @@ import pytest
 from tf_syncdist.cluster.launcher.arguments import LaunchError
 from tf_syncdist.cluster.machines.hosts import Host, parse
 
-from .ssh_hosts import ROOT, NoSshError, SshHosts
+from .ssh_hosts import PASSWORD, ROOT, NoSshError, SshHosts
 
 pytestmark = pytest.mark.timeout(200)
 
@@ -109,26 +109,28 @@ def test_tasks_start_where_they_belong_with_arguments_as_typed(
 ) -> None:
     script = """
         import json, os, subprocess, sys
-        names = ("TF_CONFIG", "MINE", "TF_SYNCDIST_TLS_KEY", "TF_SYNCDIST_TOKEN")
-        found = [os.environ[name] for name in names]
-        found[2] = open(found[2]).read()
+        names = ("TF_SYNCDIST_TLS_KEY", "TF_SYNCDIST_TOKEN", "TF_CONFIG")
+        found = [os.environ.get(name) for name in (*names, "MINE", "KERAS_MINE", "OTHER")]
+        found[0] = open(found[0]).read()
         addresses = subprocess.check_output(["ip", "-4", "-o", "address"], text=True)
         print(json.dumps([found, sys.argv[1:], os.getcwd(), addresses]))
     """
     typed = ["--hosts=x", "a b", "", "$HOME `id` 'q\" \\", "line\nbreak", "*", "é", "-"]
-    own = {"MINE": "$x\n'y'"}
-    job = Launched(hosts, tmp_path, script, "script.py", *typed, environment=own)
+    own = {"MINE": "$x\n'y'", "KERAS_MINE": "1", "OTHER": "stays here"}
+    job = Launched(hosts, tmp_path, script, "--env=MINE", "script.py", *typed, environment=own)
     assert job.wait() == 0, job.text
     found = dict(re.findall(r"^\[worker (\d)\] (\[.*\])$", job.text, re.MULTILINE))
     secrets = set()
     for index, host in enumerate((0, 1, 1, 2)):
-        (config, mine, *secret), arguments, directory, addresses = json.loads(found[str(index)])
+        variables, arguments, directory, addresses = json.loads(found[str(index)])
+        key, token, config, *given = variables
         cluster = json.loads(config)["cluster"]["worker"]
         assert json.loads(config)["task"] == {"type": "worker", "index": index}
         assert cluster[index].startswith(f"{hosts.addresses[host]}:")
         assert f" {hosts.addresses[host]}/" in addresses
-        assert (mine, arguments, directory) == (own["MINE"], typed, str(tmp_path))
-        secrets.add(tuple(secret))
+        assert (arguments, directory) == (typed, str(tmp_path))
+        assert given == [own["MINE"], "1", None if host else own["OTHER"]]
+        secrets.add((key, token))
     ((key, token),) = secrets
     assert "PRIVATE KEY" in key and len(token) == 64
 
@@ -271,12 +273,12 @@ def test_the_scripts_folder_is_brought_along(hosts: SshHosts, tmp_path: Path) ->
         hosts.run(1, "umount", directory)
 
 
-# A terminal at which somebody answers what ssh asks.
+# A terminal at which somebody answers what ssh asks, with a password that is the first argument.
 TERMINAL = r"""
-import os, pty, sys
+import os, pty, sys, termios
 pid, master = pty.fork()
 if not pid:
-    os.execvp(sys.argv[1], sys.argv[1:])
+    os.execvp(sys.argv[2], sys.argv[2:])
 text = b""
 while True:
     try:
@@ -285,11 +287,17 @@ while True:
         break
     os.write(1, data)
     text += data
-    if b"[fingerprint])? " in text:
-        text = b""
-        os.write(master, b"yes\n")
+    for question, answer in ((b"[fingerprint])? ", "yes"), (b"password: ", sys.argv[1])):
+        if question in text:
+            text = b""
+            os.write(master, answer.encode() + b"\n" * answer.isprintable())
+print("echo", bool(termios.tcgetattr(master)[3] & termios.ECHO))
 sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 """
+
+
+def at_terminal(password: str = PASSWORD) -> dict[str, Any]:
+    return {"prefix": [sys.executable, "-c", TERMINAL, password]}
 
 
 def test_ssh_asks_its_own_questions_one_after_the_other(hosts: SshHosts, tmp_path: Path) -> None:
@@ -299,12 +307,51 @@ def test_ssh_asks_its_own_questions_one_after_the_other(hosts: SshHosts, tmp_pat
         assert job.wait() == 2
         for address in hosts.addresses[1:]:
             assert re.search(rf"{address}  ssh does not know .*  ssh {address}\n", job.text)
-        job = Launched(hosts, tmp_path, "print('done')", prefix=[sys.executable, "-c", TERMINAL])
+        job = Launched(hosts, tmp_path, "print('done')", **at_terminal())
         assert job.wait() == 0, job.text
     finally:
         hosts.trust(hosts.addresses)
     asked = re.findall(r"authenticity of host '([\d.]+) (?s:.*?)\? yes\n", job.text)
     assert asked == hosts.addresses[1:]
+
+
+def test_passwords_are_asked_for_one_after_the_other(
+    hosts: SshHosts, tmp_path: Path, before: Sequence[set[int]]
+) -> None:
+    others = hosts.addresses[1:]
+    command = ("print('done')", "--hosts=" + ",".join(f"guest@{a}" for a in others), "script.py")
+    job = Launched(hosts, tmp_path, *command)
+    assert job.wait() == 2
+    for address in others:
+        assert re.search(rf"{address}  ssh needs a pass.*  ssh-copy-id guest@{address}", job.text)
+    job = Launched(hosts, tmp_path, *command, **at_terminal())
+    assert job.wait() == 0 and "[worker 0] done" in job.text and "[worker 1] done" in job.text
+    assert re.findall(r"guest@([\d.]+)'s password", job.text) == others
+    # Ctrl-C in place of the first one.
+    job = Launched(hosts, tmp_path, *command, **at_terminal("\x03"))
+    assert job.wait() == 130 and job.text.endswith("echo True\n"), job.text
+    assert "Traceback" not in job.text and not left(hosts, before)
+
+
+def test_a_machine_is_reached_by_a_jump_host_whose_key_is_not_known_yet(
+    hosts: SshHosts, tmp_path: Path, before: Sequence[set[int]]
+) -> None:
+    first, second, third = hosts.addresses
+    script = "import os; print('from', os.environ.get('SSH_CONNECTION'), os.environ['TF_CONFIG'])"
+    command = (script, f"--hosts={first},behind", "script.py")
+    hosts.configure(f"Host behind\n  HostName {third}\n  ProxyJump {second}\n")
+    hosts.trust([third])
+    try:
+        job = Launched(hosts, tmp_path, *command)
+        assert job.wait() == 2
+        assert re.search("behind +ssh does not know .*  ssh behind\n", job.text), job.text
+        job = Launched(hosts, tmp_path, *command, **at_terminal())
+        assert job.wait() == 0, job.text
+    finally:
+        hosts.configure("")
+        hosts.trust(hosts.addresses)
+    assert re.search(rf'\[worker 1\] from {second} .*"{first}:\d+", "{third}:\d+"', job.text)
+    assert not left(hosts, before)
 
 
 def test_ctrl_c_ends_all_tasks_and_leaves_nothing(
@@ -382,6 +429,46 @@ def test_machines_are_added_to_an_elastic_job(hosts: SshHosts, tmp_path: Path) -
     asked = re.findall(r"\[worker (\d)\] joins (\S+)", job.text)
     assert sorted(asked)[:2] == [("0", "None"), ("1", "None")]
     assert all(re.fullmatch(rf"{first}:\d+,{second}:\d+", where) for _, where in sorted(asked)[2:])
+
+
+UNTIL_BOTH = """
+import time
+import keras
+import numpy as np
+import tf_syncdist
+
+strategy = tf_syncdist.SyncReplicasStrategy(elastic=True, max_workers=2)
+with strategy.scope():
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+    model.compile("adam", "mse")
+
+def look(*_):
+    print("an epoch is over")
+    model.stop_training = strategy.report().workers[1].contributed > 5
+    # Who starts meanwhile needs the processor.
+    time.sleep(0.2)
+
+x = np.random.default_rng(0).normal(size=(96, 4))
+watch = keras.callbacks.LambdaCallback(on_epoch_end=look)
+model.fit(x, x[:, :1], batch_size=8, epochs=10**6, verbose=0, callbacks=[watch])
+print("weights", tf_syncdist.variables_sha256(model.weights))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(560)
+def test_a_machine_that_was_added_trains(hosts: SshHosts, tmp_path: Path) -> None:
+    first, second, _ = hosts.addresses
+    (named := tmp_path / "hosts.txt").write_text(f"{first}\n")
+    path = os.pathsep.join([str(Path(__file__).parents[1] / "core_only"), str(ROOT)])
+    flags = ("--hosts=hosts.txt", "--num_workers=1:1", "script.py")
+    job = Launched(hosts, tmp_path, UNTIL_BOTH, *flags, environment={"PYTHONPATH": path})
+    job.wait_for("an epoch is over")
+    named.write_text(f"{first}\n{second}\n")
+    job.interrupt(signal.SIGTTIN)
+    assert job.wait(400) == 0, job.text
+    first, second = re.findall(r"weights (\w{64})", job.text)
+    assert first == second and re.search("worker 1 took part in [1-9]", job.text), job.text
 
 
 CHECK = """

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import signal
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tf_syncdist.cluster.limits import usable_cores
 from tf_syncdist.cluster.ports import reserve_ports
 
 Launch = Callable[..., Any]
@@ -231,3 +233,27 @@ def test_a_page_whose_port_is_taken_ends_the_job_before_it_begins(launch: Launch
         assert job.wait() == 2
     (line,) = job.lines
     assert f"status_port={port}" in line and "Give another one" in line
+
+
+def test_workers_of_an_elastic_job_come_and_go_by_signals(
+    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("TF_NUM_INTRAOP_THREADS", raising=False)
+    script = """
+        import os, time
+        print("threads", os.environ.get("TF_NUM_INTRAOP_THREADS", "all"))
+        while not os.path.exists("end"):
+            time.sleep(0.05)
+    """
+    job = launch(script, "--num_workers=1:8", "script.py")
+    job.wait_for(r"\[worker 0\] threads all")
+    job.process.send_signal(signal.SIGTTIN)
+    job.wait_for("started worker 1, as SIGTTIN asks; 2 of 8 workers")
+    job.wait_for(rf"\[worker 1\] threads {max(1, usable_cores() // 2)}\n")
+    job.process.send_signal(signal.SIGTTOU)
+    job.wait_for("ending worker 1, as SIGTTOU asks; 1 of 8 workers")
+    job.wait_for("worker 1 has ended; 1 of 8 workers")
+    job.process.send_signal(signal.SIGTTOU)
+    job.wait_for("no worker can be ended; 1 of 8 workers")
+    (tmp_path / "end").touch()
+    assert job.wait() == 0

@@ -81,12 +81,10 @@ def test_another_copy_of_the_package_is_warned_about() -> None:
 def test_several_workers_share_the_cores_unless_the_user_says_otherwise() -> None:
     cores = len(os.sched_getaffinity(0))
     for workers, threads in ((2, max(1, cores // 2)), (1000, 1)):
-        env, _ = environment.shared_environment({}, found="", num_workers=workers)
-        assert env["TF_NUM_INTRAOP_THREADS"] == str(threads)
-    assert "TF_NUM_INTRAOP_THREADS" not in environment.shared_environment({}, found="")[0]
+        assert environment.with_threads({}, workers) == {"TF_NUM_INTRAOP_THREADS": str(threads)}
+    assert environment.with_threads({}, 1) == {}
     given = {"TF_NUM_INTRAOP_THREADS": "7"}
-    env, _ = environment.shared_environment(given, found="", num_workers=2)
-    assert env["TF_NUM_INTRAOP_THREADS"] == "7"
+    assert environment.with_threads(given, 2) == given
 
 
 def test_a_log_level_that_the_user_has_set_is_kept() -> None:

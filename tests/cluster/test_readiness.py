@@ -1,13 +1,15 @@
 """What is said of machines, without any."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from tf_syncdist.cluster.launcher.arguments import LaunchError
 from tf_syncdist.cluster.machines.hosts import Host
 from tf_syncdist.cluster.machines.machine import what_follows
-from tf_syncdist.cluster.machines.on_hosts import environment
 from tf_syncdist.cluster.machines.readiness import unreached
+from tf_syncdist.cluster.machines.variables import OF_TRAINING, passed_on
 
 
 @pytest.mark.parametrize(
@@ -38,6 +40,19 @@ def test_a_firewall_is_opened_by_its_own_program() -> None:
     assert "10.0.0.1, 10.0.0.3" in unreached(Host("b", 1), "", callers, "").mend
 
 
-def test_tasks_have_the_variables_of_the_command_and_not_of_its_machine() -> None:
-    given = {"KERAS_HOME": "x", "MINE": "y", "HOME": "/root", "SSH_AUTH_SOCK": "z", "TF_CONFIG": ""}
-    assert environment(given) == {"KERAS_HOME": "x", "MINE": "y"}
+def test_other_machines_get_what_concerns_training_and_what_is_named() -> None:
+    usual = ["KERAS_HOME", "TF_SYNCDIST_SEED", "XLA_FLAGS", "PYTHONPATH", "OMP_NUM_THREADS"]
+    secret = ["AWS_SECRET_ACCESS_KEY", "HF_TOKEN", "TF_TOKEN_app", "TF_VAR_db", "PYTHON_PASSWORD"]
+    given = dict.fromkeys([*usual, *secret, "HF_HOME", "HOME", "SSH_AUTH_SOCK", "TF_CONFIG"], "x")
+    assert set(passed_on(given)) == set(usual)
+    named = {"HF_HOME", "HF_TOKEN", "TF_VAR_db"}
+    assert set(passed_on(given, ["HF_*", "TF_VAR_db"])) == {*usual, *named}
+    page = (Path(__file__).parents[2] / "docs" / "cluster.md").read_text()
+    assert [pattern for pattern in OF_TRAINING if f"`{pattern}`" not in page] == []
+
+
+@pytest.mark.parametrize("named", ["HF_TOKN", "WANDB_*", "HF_TOKEN=hidden"])
+def test_a_variable_that_is_not_set_is_refused(named: str) -> None:
+    with pytest.raises(LaunchError, match="Expected names of environment variables") as error:
+        passed_on({"HF_TOKEN": "hidden"}, [named])
+    assert named.partition("=")[0] in str(error.value) and "hidden" not in str(error.value)

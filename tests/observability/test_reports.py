@@ -71,9 +71,21 @@ def test_a_machine_without_gradients_is_told() -> None:
 def test_a_worker_whose_counts_were_lost_is_not_said_to_have_been_absent_all_the_time() -> None:
     workers = (WorkerReport(0, 0, 0, 0, 0, 0, 0.0), WorkerReport(1, 300, 0, 0, 0, 0, 0.0))
     assert str(Report(300, workers, inherited_rounds=50)).splitlines()[1:] == [
-        "worker 0 was absent from the 250 steps since another service took over; what it did "
-        "before is not counted",
         "worker 1 took part in all 300 steps, as fast as the median",
+        "worker 0 took part in no step since another service took over; the 50 steps before are "
+        "not counted",
+    ]
+
+
+def test_a_newcomer_was_not_late_and_empty_places_have_one_line() -> None:
+    counts = [(200, 0, 0, 0, 0, 0.1), (20, 0, 0, 180, 178, 0.1), *[(0, 0, 0, 0, 0, 0.0)] * 3]
+    workers = tuple(WorkerReport(worker, *own) for worker, own in enumerate(counts))
+    assert str(Report(200, workers)).splitlines() == [
+        "200 steps with 2 of 5 workers",
+        "worker 0 took part in all 200 steps, as fast as the median",
+        "worker 1 took part in 20 of 200 steps, was too late for 2, was absent from 178, as fast "
+        "as the median",
+        "workers 2, 3, 4 took part in no step",
     ]
 
 

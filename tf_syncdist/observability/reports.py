@@ -117,17 +117,15 @@ class Report(NamedTuple):
     def __str__(self) -> str:
         if not self.workers:
             return f"{self.rounds} steps by a single worker"
-        lines = [f"{self.rounds} steps with {len(self.workers)} workers"]
-        median = statistics.median(w.mean_delay_seconds for w in self.workers)
-        for w in self.workers:
+        # Of the places of an elastic job, some may never have been taken.
+        there = [w for w in self.workers if w.contributed + w.late + w.replayed or not self.rounds]
+        some = f"{len(there)} of " * (len(there) < len(self.workers))
+        lines = [f"{self.rounds} steps with {some}{len(self.workers)} workers"]
+        median = statistics.median([w.mean_delay_seconds for w in there] or [0.0])
+        for w in there:
             behind = (w.mean_delay_seconds - median) * 1000
-            late = w.late + w.replayed
-            if self.inherited_rounds and not w.contributed + late:
-                lines.append(
-                    f"worker {w.worker} was absent from the {self.rounds - self.inherited_rounds} "
-                    "steps since another service took over; what it did before is not counted"
-                )
-                continue
+            # Who has taken over another worker's state was not there before.
+            late = w.late + w.replayed - w.missed
             count = "all" if w.contributed == self.rounds else f"{w.contributed} of"
             line = f"worker {w.worker} took part in {count} {self.rounds} steps"
             if self.used_work:
@@ -144,6 +142,14 @@ class Report(NamedTuple):
             line += f", {delay} the median"
             if w.input_share >= _MENTIONED_SHARE:
                 line += f", waited for input {100 * w.input_share:.0f} % of the time"
+            lines.append(line)
+        if others := [str(w.worker) for w in self.workers if w not in there]:
+            line = f"worker{'s' * (len(others) > 1)} {', '.join(others)} took part in no step"
+            if self.inherited_rounds:
+                line += (
+                    f" since another service took over; the {self.inherited_rounds} steps before "
+                    "are not counted"
+                )
             lines.append(line)
         if self.cutoff is not None:
             lines.append(self.cutoff.describe(len(self.workers)))

@@ -72,7 +72,7 @@ def check_arguments(command: Sequence[str], num_workers: int, grace_seconds: flo
         )
     if num_workers < 1:
         raise LaunchError(
-            f"Expected at least 1 worker. Received: num_workers={num_workers}. "
+            f"Expected at least 1 worker. Received: {num_workers or 'none'}. "
             "Give the number of workers, such as --num_workers=2."
         )
     if not command:

@@ -23,12 +23,9 @@ def tf_config(task_type: str, index: int, workers: Sequence[str], ps: Sequence[s
 
 
 def shared_environment(
-    base: Mapping[str, str], found: str | None = None, num_workers: int = 1
+    base: Mapping[str, str], found: str | None = None
 ) -> tuple[dict[str, str], str | None]:
     """Returns the environment variables that all tasks have in common, and perhaps a warning.
-
-    Several workers share the cores: an operation that each of them divides among all cores takes
-    longer for all.
 
     Where this package is not installed, as in a source checkout, the directory that holds it goes
     to the end of `PYTHONPATH`. It does so only then, as it holds other things, too, which would
@@ -38,8 +35,6 @@ def shared_environment(
     env = dict(base)
     env["PYTHONUNBUFFERED"] = "1"
     env.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
-    if num_workers > 1:
-        env.setdefault("TF_NUM_INTRAOP_THREADS", str(max(1, usable_cores() // num_workers)))
     if found is None:
         found = _find_package()
     if not found:
@@ -51,6 +46,16 @@ def shared_environment(
             f"launcher is the one in {_PACKAGE}; install one of them, or set PYTHONPATH"
         )
     return env, None
+
+
+def with_threads(environment: Mapping[str, str], workers: int) -> dict[str, str]:
+    """Returns the variables of a task that starts while so many workers share this machine's cores.
+
+    An operation that each of them divides among all cores takes longer for all.
+    """
+    if workers < 2:
+        return dict(environment)
+    return {"TF_NUM_INTRAOP_THREADS": str(max(1, usable_cores() // workers)), **environment}
 
 
 def _same_package(one: str, other: str) -> bool:

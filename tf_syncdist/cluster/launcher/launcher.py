@@ -1,5 +1,6 @@
 """Starts the tasks of a job on this machine and looks after them until they have ended."""
 
+import collections
 import contextlib
 import dataclasses
 import math
@@ -18,7 +19,12 @@ from tf_syncdist.cluster import failed_tasks
 from tf_syncdist.cluster.child_process import ChildProcess, guard, let_others_finish
 from tf_syncdist.cluster.common_seed import SEED_VARIABLE
 from tf_syncdist.cluster.launcher.arguments import LaunchError, check_arguments, workers
-from tf_syncdist.cluster.launcher.environment import assign, shared_environment, tf_config
+from tf_syncdist.cluster.launcher.environment import (
+    assign,
+    shared_environment,
+    tf_config,
+    with_threads,
+)
 from tf_syncdist.cluster.launcher.relay import Relay
 from tf_syncdist.cluster.ports import (
     HOST,
@@ -52,7 +58,7 @@ class Place(Protocol):
     """Another machine on which tasks run."""
 
     def start(
-        self, task: "Task", environment: Mapping[str, str], stdout: int, stderr: int
+        self, task: "Task", environment: Mapping[str, str], workers: int, stdout: int, stderr: int
     ) -> Process: ...
 
     def tell(self, task: "Task") -> None:
@@ -116,7 +122,8 @@ class Task:
             return f"{self.name} failed with exit code {code}"
         return f"{self.name} was killed by {signal_name(-code)}"
 
-    def start(self, guard: subprocess.Popen[bytes], relay: Relay) -> None:
+    def start(self, guard: subprocess.Popen[bytes], relay: Relay, workers: int) -> None:
+        """Starts it on its machine, where there are so many workers then."""
         self.returncode, self.signalled, self.lost = None, False, ""
         if self.restart_at is not None:
             self.restart_at = None
@@ -125,8 +132,9 @@ class Task:
         try:
             env = {**self.env, RESTARTS_VARIABLE: str(self.restarts)}
             if self.place is not None:
-                self._process = self.place.start(self, env, out, err)
+                self._process = self.place.start(self, env, workers, out, err)
                 return
+            env = with_threads(env, workers)
             self._process = process = ChildProcess(self.command, env, out, err, guard)
             if self.task_type == "worker":
                 let_others_finish(process.pid)
@@ -196,7 +204,7 @@ def launch(command: Sequence[str], options: flags.FlagValues) -> int:
     check_arguments(command, num_workers, options.grace_seconds)
     page_port = free_page_port(options.status_port)
     gpus = assign(os.environ, num_workers, options.gpus_per_worker)
-    env, warning = shared_environment(os.environ, num_workers=num_workers)
+    env, warning = shared_environment(os.environ)
     env[SEED_VARIABLE] = env.get(SEED_VARIABLE) or secrets.token_hex(8)
     with (
         reserve_ports(num_workers + options.num_ps, page_port) as ports,
@@ -281,11 +289,13 @@ class Job:
         with self._collect_signals():
             try:
                 later = self._workers[self.first_workers :] if self.first_workers else []
-                for task in self.tasks:
-                    if task not in later:
-                        task.start(self.watchdog, self.relay)
+                self._start(*(task for task in self.tasks if task not in later))
                 if self.first_workers:
                     self._say_workers("this job is elastic")
+                    self.relay.say(
+                        f"`kill -TTIN {os.getpid()}` starts one more worker, "
+                        f"`kill -TTOU {os.getpid()}` ends one"
+                    )
                 while any(task.goes_on for task in self.tasks):
                     self._step()
                     self.relay.pass_on(_POLL_SECONDS)
@@ -297,11 +307,17 @@ class Job:
             self._drain()
         return status
 
-    def add(self, task: Task) -> None:
-        """Starts one more worker than there were places for."""
-        self.tasks = [*self.tasks, task]
-        self._workers.append(task)
-        task.start(self.watchdog, self.relay)
+    def add(self, tasks: Sequence[Task]) -> None:
+        """Starts more workers than there were places for."""
+        self.tasks = [*self.tasks, *tasks]
+        self._workers += tasks
+        self._start(*tasks)
+
+    def _start(self, *tasks: Task) -> None:
+        there = (w for w in self._workers if w in tasks or (w.goes_on and not w.signalled))
+        workers = collections.Counter(worker.place for worker in there)
+        for task in tasks:
+            task.start(self.watchdog, self.relay, workers[task.place])
 
     def _step(self) -> None:
         self._take_signals()
@@ -313,7 +329,7 @@ class Job:
         now = self.clock()
         for task in self.tasks:
             if task.restart_at is not None and now >= task.restart_at:
-                task.start(self.watchdog, self.relay)
+                self._start(task)
                 self._restart_services(task)
         if now >= self._next_signal_at:
             self._send_next_signal()
@@ -322,13 +338,15 @@ class Job:
         if task.failed:
             goes_on = self._signals is None and (task.task_type == "worker" or self._has_workers)
             plan = task.plan_restart(self.clock(), self.options.max_restarts) if goes_on else ""
-            self.relay.say("; ".join(filter(None, (task.describe_end(), plan))))
+            self._say_workers("; ".join(filter(None, (task.describe_end(), plan))))
             if plan:
                 return
             self._first_failed = self._first_failed or task
             task.tell_others()
             if self.options.stop_on_failure and not any(other.signalled for other in self.tasks):
                 self._stop_all(signal.SIGTERM, signal.SIGKILL)
+        elif task.signalled and self._signals is None:
+            self._say_workers(f"{task.name} has ended")
         if self._signals is None and not self._has_workers:
             # Services end by themselves after their workers, or else they are asked to.
             self._stop_all(signal.SIGTERM, signal.SIGKILL)
@@ -345,7 +363,7 @@ class Job:
         for service in self.tasks:
             if service.task_type == "ps" and service.returncode in (0, UNFINISHED_STATUS):
                 self.relay.say(f"starting {service.name} again for {task.name}")
-                service.start(self.watchdog, self.relay)
+                self._start(service)
 
     def _take_signals(self) -> None:
         error = self.relay.console.error
@@ -373,7 +391,7 @@ class Job:
         if signum == _MORE:
             task = next((task for task in self._workers if not task.goes_on), None)
             if task is not None:
-                task.start(self.watchdog, self.relay)
+                self._start(task)
             elif any(task.running and task.signalled for task in self._workers):
                 # One is about to end.
                 self._received.append(signum)
@@ -387,14 +405,17 @@ class Job:
             task = running[-1] if running else None
             if task is not None:
                 task.send_signal(signal.SIGTERM)
-        verb = "started" if signum == _MORE else "ending"
-        self._say_workers(f"{verb} {task.name}" if task else f"no worker can be {verb}")
+        if task is None:
+            self._say_workers(f"no worker can be {'started' if signum == _MORE else 'ended'}")
+        else:
+            verb = "started" if signum == _MORE else "ending"
+            self._say_workers(f"{verb} {task.name}, as {signal_name(signum)} asks")
 
     def _say_workers(self, what: str) -> None:
-        count = sum(task.goes_on and not task.signalled for task in self._workers)
+        """Says what has happened and, if the job is elastic, how many workers it has now."""
+        count = sum(task.running and not task.signalled for task in self._workers)
         self.relay.say(
-            f"{what}; {count} of {len(self._workers)} workers. `kill -TTIN {os.getpid()}` starts "
-            f"one more, `kill -TTOU {os.getpid()}` ends one"
+            what + f"; {count} of {len(self._workers)} workers" * bool(self.first_workers)
         )
 
     def _stop_all(self, *signals: int) -> None:

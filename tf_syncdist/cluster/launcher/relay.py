@@ -5,6 +5,7 @@ import os
 import queue
 import select
 import selectors
+import signal
 import sys
 import threading
 import time
@@ -77,6 +78,9 @@ class Console:
         return not self._thread.is_alive()
 
     def _run(self) -> None:
+        # A terminal sends it to who writes from the background (`stty tostop`), unless it is
+        # blocked. To the launcher of an elastic job it means that a worker is to end.
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         for fd, text in iter(self._texts.get, None):
             left = memoryview(text)
             while left:

@@ -51,7 +51,7 @@ class Additions:
             self._thread.start()
         return bool(new)
 
-    def take(self, add: Callable[[Task], None]) -> Iterator[str]:
+    def take(self, add: Callable[[Sequence[Task]], None]) -> Iterator[str]:
         """Starts the workers of machines that are ready, and yields what there is to say."""
         while not self._answers.empty():
             found = self._answers.get()
@@ -62,8 +62,7 @@ class Additions:
                 self._machines.append(machine)
                 tasks = self._make_tasks(machine)
                 yield f"{machine.host.name} takes part with {' and '.join(t.name for t in tasks)}"
-                for task in tasks:
-                    add(task)
+                add(tasks)
 
     def _run(self, new: Sequence[Host]) -> None:
         machines: list[Machine] = []
@@ -71,7 +70,7 @@ class Additions:
             machines, obstacles = self._connect(new)
             why = f"No machine was added.\n\n{readiness.table(obstacles)}" if obstacles else ""
         except (LostError, LaunchError, futures.TimeoutError) as error:
-            why = f"No machine was added: {error or 'no answer'}"
+            why = f"No machine was added: {str(error) or 'no answer'}"
         if why:
             for machine in machines:
                 machine.close()

@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 
 from tf_syncdist.cluster import failed_tasks
 from tf_syncdist.cluster.child_process import ChildProcess, guard, let_others_finish
-from tf_syncdist.cluster.launcher.environment import assign, shared_environment
+from tf_syncdist.cluster.launcher.environment import assign, shared_environment, with_threads
 from tf_syncdist.cluster.machines import boot, copies, frames
 from tf_syncdist.cluster.machines.doors import Doors, closed
 from tf_syncdist.cluster.ports import ANY_HOST, listen, reserve_ports
@@ -124,7 +124,7 @@ class Agent:
         if not isinstance(ports, int):
             _end_predecessor(predecessor, ports)
         gpus = assign(os.environ, workers, gpus_per_worker)
-        environment, _warning = shared_environment(os.environ, num_workers=workers)
+        environment, _warning = shared_environment(os.environ)
         self._environment = environment | self._until_the_end.enter_context(
             failed_tasks.shared_list()
         )
@@ -158,11 +158,16 @@ class Agent:
         return {}
 
     def _do_start(
-        self, task: str, address: str, command: Sequence[str], environment: Mapping[str, str]
+        self,
+        task: str,
+        address: str,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        workers: int,
     ) -> None:
         (out, out_writer), (err, err_writer) = os.pipe(), os.pipe()
         try:
-            env = {**self._environment, **environment}
+            env = with_threads({**self._environment, **environment}, workers)
             process = ChildProcess(command, env, out_writer, err_writer, self._watchdog)
         finally:
             os.close(out_writer)

@@ -1,6 +1,5 @@
 """A connection to the agent on one machine: messages over the input and output of `ssh`."""
 
-import collections
 import contextlib
 import json
 import queue
@@ -23,7 +22,10 @@ BOOT_CODE = f"import sys;sys.path=[p for p in sys.path if p];{boot.WORDS}{len(_B
 _WITHOUT_INTERRUPTS = ("sh", "-c", 'trap "" INT HUP; exec "$@"', "sh")
 
 _END_SECONDS = 5.0
-_LAST_ERRORS = 50
+_TERMINATE_SECONDS = 1.0
+
+# What ssh adds when a jump host has failed, which has said why before.
+_AFTER_THE_CAUSE = ("kex_exchange_identification", "UNKNOWN port 65535", "stdio forwarding failed")
 
 
 class LostError(ConnectionError):
@@ -51,7 +53,8 @@ class Channel:
         self._calls: dict[int, Future[dict[str, Any]]] = {}
         self._count = 0
         self._lost: LostError | None = None
-        self._errors: collections.deque[str] = collections.deque(maxlen=_LAST_ERRORS)
+        # The last words of ssh, and why this side has given the connection up.
+        self._said = self._dropped = ""
         self._unsent: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._unsent.put(_BOOT + json.dumps(first).encode() + b"\n")
         self._heard_at, self._is_reading = time.monotonic(), True
@@ -98,7 +101,11 @@ class Channel:
 
     def drop(self, why: str) -> None:
         """Gives up a connection over which nothing comes any more."""
-        self._errors.append(why)
+        self._dropped = why
+        # If ssh is killed while it asks for a password, the terminal shows nothing that is typed.
+        self._process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(_TERMINATE_SECONDS)
         self._process.kill()
 
     def end(self) -> None:
@@ -108,6 +115,9 @@ class Channel:
     def close(self) -> None:
         """Ends the agent and waits for it, or else leaves it alone, and it ends by itself."""
         self.end()
+        if not self.found.done():
+            # There is no agent yet, and ssh may wait for the user.
+            self.drop("it was closed")
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(_END_SECONDS)
         self._process.kill()
@@ -155,7 +165,7 @@ class Channel:
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(_END_SECONDS)
         self._threads[1].join(1.0)
-        error = self._lost = LostError(self._errors[-1] if self._errors else "it was closed")
+        error = self._lost = LostError(self._dropped or self._said or "it was closed")
         if not self.found.done():
             self.found.set_exception(error)
         while self._calls:
@@ -166,5 +176,6 @@ class Channel:
         assert self._process.stderr is not None
         with self._process.stderr as stderr, open(stderr.fileno(), "rb", closefd=False) as file:
             for line in file:
-                if text := line.decode(errors="replace").strip():
-                    self._errors.append(text)
+                text = line.decode(errors="replace").strip()
+                if text and not (self._said and any(one in text for one in _AFTER_THE_CAUSE)):
+                    self._said = text

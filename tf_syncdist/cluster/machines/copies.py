@@ -6,13 +6,15 @@ import stat
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 from tf_syncdist.cluster.launcher.arguments import LaunchError
 from tf_syncdist.cluster.machines.channel import Channel
 
 _CHUNK_BYTES = 1 << 20
 _MOST_UNANSWERED = 8
+# For a chunk on a link of 100 kbit/s, and for a look at a million files.
+_ANSWER_SECONDS = 120.0
 
 _LEFT_OUT = (".git", "__pycache__")
 
@@ -69,11 +71,15 @@ def entry_of(folder: str, path: str) -> Entry | None:
 
 
 def send(channel: Channel, folder: str, listed: Sequence[Entry]) -> str:
-    """Brings a machine's copy of a folder up to date; returns why it cannot, or nothing."""
-    answer = channel.ask("compare", folder=folder, listed=listed).result()
+    """Brings a machine's copy of a folder up to date; returns why it cannot, or nothing.
+
+    Raises:
+        LaunchError: If a file cannot be read here.
+    """
+    answer = channel.ask("compare", folder=folder, listed=listed).result(_ANSWER_SECONDS)
     unanswered: collections.deque[Future[dict[str, Any]]] = collections.deque()
     for entry in (listed[number] for number in answer.get("differing", ())):
-        with open(os.devnull if entry.target else Path(folder, entry.path), "rb") as file:
+        with _open(folder, entry) as file:
             data, is_first = file.read(_CHUNK_BYTES), True
             while data or is_first:
                 following = file.read(_CHUNK_BYTES)
@@ -81,12 +87,22 @@ def send(channel: Channel, folder: str, listed: Sequence[Entry]) -> str:
                 unanswered.append(channel.ask("put", data, **said, is_last=not following))
                 data, is_first = following, False
                 while len(unanswered) > _MOST_UNANSWERED and "objection" not in answer:
-                    answer = unanswered.popleft().result()
+                    answer = unanswered.popleft().result(_ANSWER_SECONDS)
         if "objection" in answer:
             break
     for call in unanswered:
-        answer = answer if "objection" in answer else call.result()
+        answer = answer if "objection" in answer else call.result(_ANSWER_SECONDS)
     return str(answer.get("objection", ""))
+
+
+def _open(folder: str, entry: Entry) -> BinaryIO:
+    try:
+        return open(os.devnull if entry.target else Path(folder, entry.path), "rb")
+    except OSError as error:
+        raise LaunchError(
+            f"Expected files that can be read, since --copy brings all of {folder} along. "
+            f"Received: {entry.path} ({error.strerror}). Move it out of this folder."
+        ) from None
 
 
 class Receiver:

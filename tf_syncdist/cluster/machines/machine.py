@@ -171,12 +171,12 @@ class Machine:
         self.channel.ask("begin", **self._secrets)
 
     def start(
-        self, task: Task, environment: Mapping[str, str], stdout: int, stderr: int
+        self, task: Task, environment: Mapping[str, str], workers: int, stdout: int, stderr: int
     ) -> RemoteProcess:
         if self._lost:
             found = self.channel.found
-            if found.exception() is None:
-                self._predecessor = found.result()["pid"]
+            if found.exception(0) is None:
+                self._predecessor = found.result(0)["pid"]
             self.close()
             self.open()
             self.channel.ask("prepare", **self.request, predecessor=self._predecessor)
@@ -188,6 +188,7 @@ class Machine:
             address=task.address,
             command=task.command,
             environment=environment,
+            workers=workers,
         )
         return process
 

@@ -5,7 +5,7 @@ import functools
 import os
 import secrets
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from pathlib import Path
 
@@ -23,25 +23,10 @@ from tf_syncdist.cluster.machines.channel import LostError
 from tf_syncdist.cluster.machines.hosts import Host
 from tf_syncdist.cluster.machines.machine import Machine
 from tf_syncdist.cluster.machines.readiness import Obstacle
+from tf_syncdist.cluster.machines.variables import passed_on
 from tf_syncdist.cluster.ports import ANY_HOST, STATUS_PORT_VARIABLE
 
-# They say something of this machine, or of this login.
-_OF_THIS_MACHINE = {
-    *("HOME", "USER", "LOGNAME", "SHELL", "PATH", "PWD", "OLDPWD", "SHLVL", "_", "HOSTNAME"),
-    *("TMPDIR", "MAIL", "DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY", "TF_CONFIG"),
-}
-_OF_THIS_LOGIN = ("SSH_", "XDG_", "DBUS_", "SUDO_", "SLURM_", "KUBERNETES_", "BASH_FUNC_")
-
 _PAGE_SECONDS = 10.0
-
-
-def environment(given: Mapping[str, str]) -> dict[str, str]:
-    """Returns the environment variables of the command that its tasks have everywhere."""
-    return {
-        name: value
-        for name, value in given.items()
-        if name not in _OF_THIS_MACHINE and not name.startswith(_OF_THIS_LOGIN)
-    }
 
 
 def script_of(command: Sequence[str]) -> str:
@@ -74,7 +59,7 @@ def launch(command: Sequence[str], options: flags.FlagValues, serve_page: ServeP
     check_arguments(command, sum(host.workers for host in named), options.grace_seconds)
     page_port = free_page_port(options.status_port)
     # The folder of this package is among them where it is not installed.
-    variables, warning = shared_environment(environment(os.environ))
+    variables, warning = shared_environment(passed_on(os.environ, options.env))
     wanted = _wanted(command, options.copy)
     with contextlib.ExitStack() as until_the_end:
 
@@ -92,7 +77,7 @@ def launch(command: Sequence[str], options: flags.FlagValues, serve_page: ServeP
         except (LostError, futures.TimeoutError) as error:
             raise LaunchError(
                 "Expected all machines to stay connected until the job begins. Received: "
-                f"{error or 'no answer'}. Try again."
+                f"{str(error) or 'no answer'}. Try again."
             ) from None
         if obstacles:
             print(f"The job was not started.\n\n{readiness.table(obstacles)}", file=sys.stderr)

@@ -7,6 +7,9 @@ from typing import Any, NamedTuple
 
 from tf_syncdist.cluster.machines.hosts import Host
 
+# What ssh says where it could go on if it were allowed to ask.
+_UNKNOWN, _DENIED = "Host key verification failed", "Permission denied"
+
 
 class Obstacle(NamedTuple):
     """What is missing on a machine, and what to do about it."""
@@ -40,15 +43,20 @@ def _copy(host: Host, path: str, to: str = "") -> str:
     return f"tar -C {shlex.quote(folder)} -c {shlex.quote(name)} | {_ssh(host, *put)}"
 
 
+def would_ask(why: str) -> bool:
+    """Returns whether ssh, by its last words, has failed for want of an answer from the user."""
+    return _UNKNOWN in why or _DENIED in why
+
+
 def without_connection(host: Host, why: str, status: int | None, wanted: Wanted) -> Obstacle:
     """Returns why there is no connection, given the last words and the exit status of ssh."""
     destination = shlex.quote(host.destination)
     if status in (126, 127):
         mend = _copy(host, wanted.prefix) if wanted.prefix else f"install it on {host.name}"
         return Obstacle(host.name, f"no Python at {wanted.interpreter}", mend)
-    if "Host key verification failed" in why:
+    if _UNKNOWN in why:
         return Obstacle(host.name, "ssh does not know this machine yet", f"ssh {destination}")
-    if "Permission denied" in why:
+    if _DENIED in why:
         what = "ssh needs a password or another key"
         return Obstacle(host.name, what, f"ssh-copy-id {destination}")
     why = why.removeprefix("ssh: ")

@@ -3,13 +3,10 @@
 import contextlib
 import itertools
 import os
-import sys
-import time
 from collections.abc import Iterator, Sequence
 from concurrent import futures
 
 from tf_syncdist.cluster.machines import copies, readiness
-from tf_syncdist.cluster.machines.channel import LostError
 from tf_syncdist.cluster.machines.machine import Machine
 from tf_syncdist.cluster.machines.readiness import Obstacle, Wanted
 from tf_syncdist.cluster.ports import HOST, address_towards, is_loopback
@@ -17,9 +14,8 @@ from tf_syncdist.cluster.ports import HOST, address_towards, is_loopback
 _CONNECT_SECONDS = 30.0
 # `nvidia-smi` may take its time.
 _ANSWER_SECONDS = 40.0
-
-# What ssh says where it could go on if it were allowed to ask.
-_WOULD_ASK = ("Host key verification failed", "Permission denied")
+# So long sshd waits for a login, by default.
+_QUESTION_SECONDS = 120.0
 
 
 def look_at(machines: Sequence[Machine], wanted: Wanted) -> list[Obstacle]:
@@ -51,42 +47,49 @@ def _without(obstacles: Sequence[Obstacle], machines: Sequence[Machine]) -> list
 
 
 def _each(machines: Sequence[Machine], wanted: Wanted) -> Iterator[list[Obstacle]]:
-    give_up_at = time.monotonic() + _CONNECT_SECONDS
+    futures.wait([machine.channel.found for machine in machines], _CONNECT_SECONDS)
     for machine in machines:
-        with contextlib.suppress(futures.TimeoutError):
-            machine.channel.found.exception(max(0.0, give_up_at - time.monotonic()))
-    for machine in machines:
-        channel = machine.channel
-        error = channel.found.exception() if channel.found.done() else LostError("no answer")
-        if error is not None and any(words in str(error) for words in _WOULD_ASK) and _can_ask():
+        why = _why_not(machine, 0.0)
+        if readiness.would_ask(why) and _can_ask():
             # One after the other, or their questions would come at once.
             machine.close()
             machine.open(has_terminal=True)
-            error = machine.channel.found.exception()
-        if error is not None:
-            why, status = str(error), machine.channel.status
-            yield [readiness.without_connection(machine.host, why, status, wanted)]
+            why = _why_not(machine, _QUESTION_SECONDS)
+            if why:
+                # A question that is still open would stand in the way of the next one.
+                machine.channel.drop(why)
+        if why:
+            yield [readiness.without_connection(machine.host, why, machine.channel.status, wanted)]
         else:
-            yield readiness.on_machine(machine.host, machine.channel.found.result(), wanted)
+            yield readiness.on_machine(machine.host, machine.channel.found.result(0), wanted)
+
+
+def _why_not(machine: Machine, seconds: float) -> str:
+    """Waits for a connection, and returns why there is none, or nothing."""
+    try:
+        return str(machine.channel.found.exception(seconds) or "")
+    except futures.TimeoutError:
+        return "no answer"
 
 
 def _copy(machines: Sequence[Machine], folder: str) -> list[Obstacle]:
     """Brings a folder to all machines at the same time."""
     listed = list(copies.entries(folder))
-    with futures.ThreadPoolExecutor(max(1, len(machines))) as pool:
-        objections = pool.map(lambda m: copies.send(m.channel, folder, listed), machines)
-        return [
-            Obstacle(machine.host.name, objection, f"make room for {folder} there")
-            for machine, objection in zip(machines, objections, strict=True)
-            if objection
-        ]
+    pool = futures.ThreadPoolExecutor(max(1, len(machines)))
+    objections = pool.map(lambda m: copies.send(m.channel, folder, listed), machines)
+    # After Ctrl-C or an error, nobody waits for the copies: they end with their connections.
+    pool.shutdown(wait=False)
+    return [
+        Obstacle(machine.host.name, objection, f"make room for {folder} there")
+        for machine, objection in zip(machines, objections, strict=True)
+        if objection
+    ]
 
 
 def _can_ask() -> bool:
-    """Returns whether ssh can ask the user something."""
-    with contextlib.suppress(OSError):
-        os.close(os.open("/dev/tty", os.O_RDWR))
-        return sys.stderr.isatty()
+    """Returns whether ssh can ask the user something, which it cannot from the background."""
+    with contextlib.suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
     return False
 
 
@@ -122,7 +125,7 @@ def _between(machines: Sequence[Machine]) -> Iterator[Obstacle]:
                 continue
             why = f"port {doors[door][1]}: {closed[callers[0]][door]}"
             names = {machines[c].host.name: machines[c].address for c in callers}
-            firewall = machine.channel.found.result()["firewall"]
+            firewall = machine.channel.found.result(0)["firewall"]
             obstacle = readiness.unreached(machine.host, firewall, names, why)
             if has_to:
                 yield obstacle
