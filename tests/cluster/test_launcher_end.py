@@ -211,7 +211,7 @@ def test_a_service_that_stays_is_stopped_after_the_last_worker(
 
 def test_a_task_that_cannot_start_leaves_no_other_behind(tmp_path: Path) -> None:
     class Unstartable(Task):
-        def start(self, guard: object, relay: Relay) -> None:
+        def start(self, *_: object) -> None:
             raise OSError("no room")
 
     with reserve_ports(2) as ports, closing(Relay(False)) as relay, guard() as watchdog:
