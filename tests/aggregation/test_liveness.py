@@ -57,10 +57,10 @@ class Members(Attendance):
 
 def test_a_worker_is_silent_until_it_is_heard_of() -> None:
     found = Members()
-    found.heard[0] = 3.5
+    found.shard.members[0].heard = 3.5
     assert found.look(3.9) == Changes((1, 2), (), ())
     assert found.look(4.0) == NOTHING
-    found.heard[1] = 4.5
+    found.shard.members[1].heard = 4.5
     assert found.look(5.0) == Changes((), (1,), ())
     assert found.roster.here == {0, 1} and not found.to_come
 
@@ -91,7 +91,7 @@ def test_a_heartbeat_holds_until_the_next_one_that_was_agreed_on() -> None:
     # Worker 2 knows that rounds are fast now, the others do not.
     assert found.look(2.25, 400) == Changes((2,), (), ())
     assert found.beat(0) == 0.25
-    found.heard[1] = 2.25
+    found.shard.members[1].heard = 2.25
     for look in range(10, 14):
         assert found.look(look / 4, 400) == NOTHING
     assert found.look(3.5, 400) == Changes((0,), (), ())
@@ -101,10 +101,10 @@ def test_nobody_is_silent_while_the_service_itself_was_asleep() -> None:
     found = Members()
     for tenth in range(2, 21, 2):
         assert found.look(tenth / 10) == NOTHING
-    found.heard[0] = 1.9
+    found.shard.members[0].heard = 1.9
     # It was stopped for a minute, and looks at the clock before it reads what has come meanwhile.
     assert found.look(62.0) == NOTHING
-    found.heard[1] = 62.1
+    found.shard.members[1].heard = 62.1
     for tenth in range(6210, 6300, 5):
         assert found.look(tenth / 100) == NOTHING
     # Worker 2 was silent for 2 s before, and is so for another.
@@ -117,7 +117,7 @@ def test_who_is_missed_by_others_is_gone_unless_the_service_hears_of_it() -> Non
     found = Members()
     for tenth in range(2, 11, 2):
         found.look(tenth / 10, 0)
-    found.heard[1] = 0.8
+    found.shard.members[1].heard = 0.8
     assert found.missed([1, 2, 7]) == [2]
     # Time in which the service itself was asleep does not count.
     found.now = 9.0
@@ -134,7 +134,7 @@ def test_a_new_life_takes_the_place_of_one_that_is_gone_or_silent() -> None:
     found.lose(1)
     assert not found.come(1, 201)
     assert found.is_life(1, 201) and not found.is_life(1, 101)
-    found.heard[0] = 6.0
+    found.shard.members[0].heard = 6.0
     found.look(6.0)
     assert not found.come(2, 202)
     for worker, old in ((1, 101), (2, 102)):

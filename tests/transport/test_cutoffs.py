@@ -142,6 +142,6 @@ def test_only_sensible_choices_are_taken(serve: Serve, shard: int) -> None:
     service = start(serve, OrderStatistics(), shards=2)
     first = service.sessions()[0]
     choice = pb.RoundChoice(workers=[0, 1 if shard == 0 else 3])
-    first.tell(shard, pb.ToAggregator(round_choice=choice))  # noqa: SLF001
+    first.shards[shard].tell(pb.ToAggregator(round_choice=choice))  # noqa: SLF001
     with pytest.raises(ServiceError, match="Expected some of 3 workers"):
         first.wait_over(0)

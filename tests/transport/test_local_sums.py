@@ -110,9 +110,9 @@ def test_memory_that_cannot_be_read(
     serve: Serve, traffic: Traffic, monkeypatch: pytest.MonkeyPatch, unreadable: str
 ) -> None:
     if unreadable == "all":
-        monkeypatch.setattr(local_sums.LocalSums, "_read", cannot)
+        monkeypatch.setattr(local_sums.LocalSumsClient, "_read", cannot)
     else:
-        monkeypatch.setattr(local_sums.LocalSums, "_fetch", lambda *_: None)
+        monkeypatch.setattr(local_sums.LocalSumsClient, "_fetch", lambda *_: None)
     service = serve(4)
     do_runs(service, service.sessions(), range(10))
     assert bool(traffic.sums) == (unreadable == "results")

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from tf_syncdist.aggregation import job
-from tf_syncdist.aggregation.reduce import shared_memory as service_memory
 from tf_syncdist.aggregation.rounds.rounds import Outcome
+from tf_syncdist.aggregation.workers.member import WorkerMemory
 from tf_syncdist.errors import ServiceError
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -42,7 +42,7 @@ def in_memory(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, int]]:
         return wrapped
 
     for name, cls, method in (
-        ("service", service_memory.WorkerMemory, "read"),
+        ("service", WorkerMemory, "read"),
         ("worker", worker_memory.SharedMemory, "find"),
     ):
         monkeypatch.setattr(cls, method, counted(name, getattr(cls, method)))
@@ -123,7 +123,7 @@ def test_a_location_beyond_a_segment_is_refused(serve: Serve) -> None:
     service.until(lambda: do_run_in_memory(session))
     bad = pb.Contribution(run=session_run(session), num_slices=1, dtype=pb.FLOAT32, elements=1000)
     bad.location.segment, bad.location.offset = 0, 2**40
-    session.tell(0, pb.ToAggregator(contribution=bad))  # noqa: SLF001
+    session.first.tell(pb.ToAggregator(contribution=bad))  # noqa: SLF001
     with pytest.raises(ServiceError, match="INVALID_ARGUMENT.*1000 value"):
         session.receive(session_run(session), 0, plan(SPECS, BUCKET_BYTES, 1), values_of(SPECS, 0))
 
@@ -141,7 +141,7 @@ def test_memory_of_which_a_new_stream_knows_nothing_is_not_named_there(
         said.append(offer(memory, *args))
         if len(said) == 1:
             session.connections[0].abandon()
-            service.until(lambda: session.ready[0] and session.memory.get(0, memory) is not memory)
+            service.until(lambda: session.is_ready and session.first.memory not in (None, memory))
         return said[-1]
 
     monkeypatch.setattr(worker_memory.SharedMemory, "offer", late)
@@ -157,7 +157,7 @@ def session_run(session: Session) -> int:
 def do_run_in_memory(session: Session) -> bool:
     """Does one more run and returns whether its values were in shared memory."""
     RUNS.do(session, session_run(session))
-    return bool(session.memory[0]._answered)  # noqa: SLF001
+    return bool(session.first.memory._answered)  # noqa: SLF001
 
 
 @pytest.mark.parametrize("transports", [("auto",) * 3, ("grpc",) * 3, ("auto", "grpc", "auto")])

@@ -35,7 +35,7 @@ def test_the_silence_of_a_service_that_is_gone_breaks_no_stream_to_the_next_one(
     # A heartbeat that was sent to the former one, and is given up now.
     session._on_silence(address)
     assert session.connections[0]._call.is_active()
-    session._welcomed_at[0] -= 60.0
+    session.first.welcomed_at -= 60.0
     session._on_silence(address)
     service.until(lambda: times_connected_again() == 2)
 
@@ -68,14 +68,14 @@ def test_a_request_for_a_state_is_said_again_after_what_was_done_before_it(
     receiver.send(0, 0, way, [np.ones(2, "f4")])
     receiver.request_state(0, giver=0)
     service.until(giver.take_state_requests)
-    said, post = [], receiver.post
+    said, post = [], receiver.first.post
 
-    def note(shard: int, message: Outgoing) -> None:
+    def note(message: Outgoing) -> None:
         data = data_of(message)
         said.append(messages.decode(pb.ToAggregator, messages.joined(data))[0].WhichOneof("body"))
-        post(shard, data)
+        post(data)
 
-    monkeypatch.setattr(receiver, "post", note)
+    monkeypatch.setattr(receiver.first, "post", note)
     service.restart(0)
     service.until(giver.take_state_requests)
     assert said.count("contribution") == said.count("state_request") == 1
@@ -99,11 +99,11 @@ def test_a_center_that_is_given_while_the_first_shard_is_away_is_given_again(
             # The stream that breaks is seen to on its own thread, which needs this one's lock.
             session.changed.release()
             try:
-                service.until(lambda: not session.ready[0])
+                service.until(lambda: not session.is_ready)
             finally:
                 session.changed.acquire()
         elif not shard:
-            was_ready.append(session.ready[0])
+            was_ready.append(session.is_ready)
             given_away.set()
         give(shard)
 

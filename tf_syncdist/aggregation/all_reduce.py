@@ -10,7 +10,7 @@ from tf_syncdist.aggregation.adaptive_cutoff.cutoff_relay import CutoffRelay
 from tf_syncdist.aggregation.reduce import contributions
 from tf_syncdist.aggregation.reduce.delivery import Delivery
 from tf_syncdist.aggregation.reduce.local_sums import LocalSums
-from tf_syncdist.aggregation.reduce.shared_memory import ResultMemory, WorkerMemory
+from tf_syncdist.aggregation.reduce.shared_memory import ResultMemory
 from tf_syncdist.aggregation.rounds.round_events import (
     Closed,
     Outcome,
@@ -36,9 +36,6 @@ class AllReduce(Part):
     Args:
         after: Does what follows from anything that has happened, and has closed some slices.
         fail: Called after an error that nobody expected; see `Job.fail`.
-
-    Attributes:
-        memories: The segments of each worker, from which its values are read.
     """
 
     def __init__(
@@ -53,7 +50,6 @@ class AllReduce(Part):
         self._turned = threading.Condition(self._lock)
         self._in_order = self._hello.deterministic
         self._memory = ResultMemory(shard)
-        self.memories: dict[int, WorkerMemory] = {}
         self.local_sums = LocalSums(shard)
         self.delivery = Delivery(shard, self._memory, self.local_sums)
         # Contributions to rounds for which other workers may be chosen, as of the rounds' stamp,
@@ -97,11 +93,6 @@ class AllReduce(Part):
 
     # Workers.
 
-    def enter(self, worker: int, host: str) -> None:
-        """Takes note of a worker that opens a stream; see `LocalSums.enter`."""
-        self.local_sums.enter(worker, host)
-        self.memories[worker] = WorkerMemory()
-
     def catch_up(self, worker: int) -> None:
         """Tells a worker that comes late what the others have been told."""
         self._memory.offer(worker, *self._memory.segments)
@@ -109,7 +100,7 @@ class AllReduce(Part):
         self.delivery.catch_up(worker)
 
     def drop(self, worker: int) -> None:
-        self.memories.pop(worker)
+        self._members[worker].memory = None
         self.local_sums.leave(worker)
         self._turned.notify_all()
 
@@ -167,7 +158,7 @@ class AllReduce(Part):
         """
         rounds, delivery, local_sums = self._rounds, self.delivery, self.local_sums
         in_memory = message.HasField("location")
-        values = contributions.read(message, payload, self.memories.get(worker), worker)
+        values = contributions.read(message, payload, self._members[worker].memory, worker)
         key, spec = contributions.slice_of(message)
         with self._lock:
             # Values that lie in the worker's memory can wait there, at no cost for the service.
@@ -233,12 +224,13 @@ class AllReduce(Part):
     # Memory that workers share with the service.
 
     def _on_segment(self, worker: int, message: pb.Segment, *_: object) -> None:
-        if self._streams[worker].opened is None:
+        memory = self._members[worker].memory
+        if memory is None or self._streams[worker].opened is None:
             raise invalid(
                 "Expected memory from workers of the service's own host only. Received: segment "
                 f"{message.id} from worker {worker}, which has not said that it is one."
             )
-        answer = self.memories[worker].open(message)
+        answer = memory.open(message)
         if answer.error:
             self._log(f"worker {worker} sends over gRPC: {answer.error}")
         self._streams.tell(worker, pb.ToWorker(segment_answer=answer))

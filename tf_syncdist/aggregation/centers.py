@@ -15,8 +15,8 @@ import numpy as np
 
 from tf_syncdist.aggregation.coordination.variable_specs import Variable, first_difference
 from tf_syncdist.aggregation.recovery import GRACE_SECONDS
-from tf_syncdist.aggregation.reduce.shared_memory import WorkerMemory
 from tf_syncdist.aggregation.workers.admission import MOST_SLICES, SLICE_BYTES, invalid
+from tf_syncdist.aggregation.workers.member import WorkerMemory
 from tf_syncdist.aggregation.workers.outbox import Outbox
 from tf_syncdist.aggregation.workers.part import Part, Shard
 from tf_syncdist.mixing.center_policies import CenterPolicy
@@ -112,14 +112,10 @@ class Centers(Part):
     """All centers on one shard; there are none if workers do not mix their models with any.
 
     Nobody is asked for a center before `go_on`: somebody may come who has a newer one.
-
-    Args:
-        memories: The segments of each worker, from which its values are read.
     """
 
-    def __init__(self, shard: Shard, memories: Mapping[int, WorkerMemory]) -> None:
+    def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
-        self._memories = memories
         self._begun_at = self._clock()
         self._counts = [pb.WorkerReport() for _ in range(self._hello.num_workers)]
         # The last exchange of each worker in it.
@@ -223,7 +219,7 @@ class Centers(Part):
         with self._lock:
             if self._streams.get(worker) is not outbox:
                 return
-            values = values_of(request, payload, self._memories.get(worker), worker)
+            values = values_of(request, payload, self._members[worker].memory, worker)
             key, center = self._center_of(worker, request)
             if values is not None and request.action == pb.CENTER_GIVE:
                 center.give(worker, request, values)

@@ -60,16 +60,14 @@ def view_of(job: Job) -> JobView:
     shard, hello, rounds = job.shard, job.shard.hello, job.shard.rounds
     assert isinstance(rounds, RecordedRounds)
     with shard.lock:
-        workers = tuple(
-            WorkerView(
-                job.attendance.addresses.get(w, ""),
-                place,
-                rounds.position(w),
-                job.shares.part(job.places[w]) if w in job.places else None,
-                job.pieces.get(w, 0) * (place == "here") if hello.elastic else None,
-            )
-            for w, place in enumerate(rounds.roster.describe())
-        )
+        workers, members = [], shard.members
+        for w, presence in enumerate(rounds.roster.describe()):
+            one = members.get(w)
+            address, standby = (one.address, one.standby) if one else ("", None)
+            part = None if standby is None else job.shares.part(standby)
+            pieces = (one.pieces if one and presence == "here" else 0) if hello.elastic else None
+            workers.append(WorkerView(address, presence, rounds.position(w), part, pieces))
+        heir = job.tenure.goes_on_at
         run = rounds.runs_over
         return JobView(
             shard.clock(),
@@ -81,11 +79,11 @@ def view_of(job: Job) -> JobView:
             not (hello.center or hello.serves),
             job.done.is_set() or job.ends.is_over,
             shard.quorum.state.epoch.epoch,
-            workers,
+            tuple(workers),
             tuple(rounds.missing(run)) if rounds.arrived(run) else (),
             rounds.records(),
             rounds.spans(),
-            sum(quota.received for quota in job.quotas.values()),
+            sum(one.quota.received for one in members.values()),
             job.tenure.has_moved_on,
-            tuple(w for w, at in sorted(job.places.items()) if at == job.tenure.goes_on_at),
+            tuple(w for w in sorted(members) if heir is not None and members[w].standby == heir),
         )

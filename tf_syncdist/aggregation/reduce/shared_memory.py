@@ -17,9 +17,6 @@ from tf_syncdist.transport.wire.shared_segment import Segment, SegmentError
 _LEAST_BYTES = 2**20
 _PAGE = 4096
 
-# An exchange in progress needs one segment, and each takes a file descriptor of the service.
-_MOST_SEGMENTS = 64
-
 
 class Block(NamedTuple):
     """A piece of one of the service's segments, which begins at byte `offset`."""
@@ -99,28 +96,3 @@ class ResultMemory(Part):
             self._log(f"worker {worker} receives over gRPC: {message.error}")
         else:
             opened.add(message.id)
-
-
-class WorkerMemory:
-    """The segments of one worker, opened to read its contributions."""
-
-    def __init__(self) -> None:
-        self._segments: dict[int, Segment] = {}
-
-    def open(self, message: pb.Segment) -> pb.SegmentAnswer:
-        try:
-            if message.id in self._segments:
-                raise SegmentError(f"segment {message.id} is there already")
-            if len(self._segments) >= _MOST_SEGMENTS:
-                raise SegmentError(f"{_MOST_SEGMENTS} segments are there already")
-            self._segments[message.id] = Segment.open(message)
-        except SegmentError as e:
-            return pb.SegmentAnswer(id=message.id, error=str(e))
-        return pb.SegmentAnswer(id=message.id)
-
-    def read(self, location: pb.Location, nbytes: int) -> np.ndarray | None:
-        """Returns bytes of a segment without copying them; `None` if there are no such ones."""
-        segment = self._segments.get(location.segment)
-        if segment is None or location.offset + nbytes > segment.data.nbytes:
-            return None
-        return segment.data[location.offset : location.offset + nbytes]

@@ -4,7 +4,7 @@ import enum
 from collections.abc import Collection
 
 
-class Place(enum.Enum):
+class Presence(enum.Enum):
     EXPECTED = "It has not come yet, and is waited for."
     HERE = "It takes part."
     AWAY = "Its stream broke, and it may come back to where it was."
@@ -39,7 +39,7 @@ class Roster:
 
     def __init__(self, num_workers: int) -> None:
         self.version = 0
-        self._places = [Place.EXPECTED] * num_workers
+        self._presences = [Presence.EXPECTED] * num_workers
         self._silent: set[int] = set()
         self._members: frozenset[int] = frozenset()
         # Workers that catch up with the others and are not waited for meanwhile. Some of them have
@@ -54,17 +54,17 @@ class Roster:
     def connect(self, worker: int) -> None:
         """Takes note that a worker has opened a stream, perhaps in place of another one."""
         self._silent.discard(worker)
-        self._move(worker, Place.HERE)
+        self._move(worker, Presence.HERE)
 
     def lose(self, worker: int) -> None:
         """Takes note that a worker's stream is gone."""
         self._silent.discard(worker)
         self._asking.discard(worker)
-        self._move(worker, Place.AWAY if worker in self.present else Place.LEFT)
+        self._move(worker, Presence.AWAY if worker in self.present else Presence.LEFT)
 
     def leave(self, worker: int) -> None:
         """Takes note that a worker has said goodbye, or that nobody expects it any more."""
-        self._move(worker, Place.DONE if worker in self.connected else Place.LEFT)
+        self._move(worker, Presence.DONE if worker in self.connected else Presence.LEFT)
 
     def silence(self, workers: Collection[int]) -> None:
         """Takes note of which workers nothing is heard, and of all others something."""
@@ -79,7 +79,7 @@ class Roster:
 
     def describe(self) -> list[str]:
         """Returns where each worker is, in a word or two for a human."""
-        found = [place.name.lower() for place in self._places]
+        found = [presence.name.lower() for presence in self._presences]
         for worker in self.live & self._suspended:
             found[worker] = "catching up"
         for worker in self.connected - self.here:
@@ -127,23 +127,23 @@ class Roster:
 
     # How.
 
-    def _move(self, worker: int, place: Place) -> None:
-        self._places[worker] = place
+    def _move(self, worker: int, presence: Presence) -> None:
+        self._presences[worker] = presence
         self._change()
 
-    def _at(self, *places: Place) -> frozenset[int]:
-        return frozenset(w for w, place in enumerate(self._places) if place in places)
+    def _at(self, *presences: Presence) -> frozenset[int]:
+        return frozenset(w for w, presence in enumerate(self._presences) if presence in presences)
 
     def _change(self) -> None:
         self.version += 1
-        self.present = self._at(Place.EXPECTED, Place.HERE)
-        self.away = self._at(Place.AWAY)
+        self.present = self._at(Presence.EXPECTED, Presence.HERE)
+        self.away = self._at(Presence.AWAY)
         self.reading = self.present | self.away
-        self.connected = self._at(Place.HERE, Place.DONE)
+        self.connected = self._at(Presence.HERE, Presence.DONE)
         self.here = self.connected - self._silent
         self.live = self.present - self._silent
         self.settled = self.live - self._stateless
-        self.done = self._at(Place.DONE)
+        self.done = self._at(Presence.DONE)
         self.counted = self.live | (self._members - self.done)
         self.awaited = self.live - self._suspended
         self.needed = self.counted - self._suspended

@@ -10,6 +10,7 @@ from tf_syncdist.aggregation.rounds.quorum import Quorum
 from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.aggregation.workers import admission
+from tf_syncdist.aggregation.workers.member import Member
 from tf_syncdist.aggregation.workers.outbox import Streams
 from tf_syncdist.mixing import center_policies
 from tf_syncdist.observability.lines import unfailing
@@ -29,6 +30,7 @@ class Shard:
     Attributes:
         service: Names this service among all that the shard comes to.
         lock: Guards all parts. It is held where nothing else is said.
+        members: The workers that have been here.
         waits_for_all: Whether rounds wait for all workers.
         center_policy: How workers mix their models with a center, if they do.
         handlers: The method of a part that acts on each kind of message.
@@ -50,6 +52,7 @@ class Shard:
         self.service = dice.getrandbits(63)
         self.lock = threading.Lock()
         self.streams = Streams()
+        self.members: dict[int, Member] = {}
         self.handlers: dict[str, Callable[..., tuple[Closed, ...] | None]] = {}
         try:
             self.policy = cutoff.deserialize(hello.cutoff)
@@ -95,7 +98,8 @@ class Part:
         self.shard = shard
         self._hello, self._rounds, self._quorum = shard.hello, shard.rounds, shard.quorum
         self._roster, self._streams = shard.rounds.roster, shard.streams
+        self._members = shard.members
         self._lock, self._clock, self._log = shard.lock, shard.clock, shard.log
-        for name in dir(self):
+        for name in dir(type(self)):
             if name.startswith("_on_"):
                 shard.handlers[name.removeprefix("_on_")] = getattr(self, name)

@@ -8,7 +8,8 @@ import numpy as np
 
 from tf_syncdist.errors import ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.session.link import Link, Part
+from tf_syncdist.transport.session.link import Link, SessionPart
+from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire import messages
 
 _NOTHING = np.empty(0)
@@ -24,7 +25,7 @@ class Gathered(NamedTuple):
     stop: bool
 
 
-class Gathers(Part):
+class GathersClient(SessionPart):
     """The part of a session that is about gathers."""
 
     def __init__(self, link: Link) -> None:
@@ -71,7 +72,9 @@ class Gathers(Part):
         chosen = self._link.job_state.choice(kind, serial)
         return chosen or self._gathered.get((kind, serial))
 
-    def _on_gather_result(self, shard: int, message: pb.GatherResult, payload: memoryview) -> None:
+    def _on_gather_result(
+        self, shard: ShardLink, message: pb.GatherResult, payload: memoryview
+    ) -> None:
         # What others gathered after runs that this worker is past is of no use to it any more. The
         # last of each kind is for a service that is started again.
         self._gathered = {
@@ -83,13 +86,13 @@ class Gathers(Part):
         }
         self._gathered[message.kind, message.serial] = (message, payload)
 
-    def give_stored(self, shard: int) -> None:
-        for message, payload in self._gathered.values() if not shard else ():
+    def give_stored(self, shard: ShardLink) -> None:
+        for message, payload in self._gathered.values() if shard.is_first else ():
             stored = messages.encode(pb.ToAggregator(stored_gather=message), payload)
-            self._link.connections[shard].send(stored)
+            shard.connection.send(stored)
 
 
-class Ends(Part):
+class EndsClient(SessionPart):
     """The part of a session that is about the end: of a training, an input pass and the job.
 
     An *input pass* is one iteration of the job over its training input. All workers count passes

@@ -18,7 +18,8 @@ import numpy as np
 from tf_syncdist.errors import ModelMismatchError, ServiceError
 from tf_syncdist.propagation.slices import Plan, Slice
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.session.link import Link, Part
+from tf_syncdist.transport.session.link import Link, SessionPart
+from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.session.state_transfer import Spec
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.packing import copy_out, pieces_of
@@ -40,7 +41,7 @@ class Mixed(NamedTuple):
     too_stale: int
 
 
-class CenterClient(Part):
+class CenterClient(SessionPart):
     """The part of a session that is about the center. One thread at a time may use it."""
 
     def __init__(self, link: Link) -> None:
@@ -91,7 +92,7 @@ class CenterClient(Part):
             self._forget()
             self._send_open(0)
             self._link.wait(
-                lambda: bool(self._error) or len(self._there) == len(self._link.connections),
+                lambda: bool(self._error) or len(self._there) == len(self._link.shards),
                 "a worker that has the center, worker 0 at the start",
             )
             if self._error:
@@ -112,7 +113,7 @@ class CenterClient(Part):
         """Lets the center take in values, if any, by the rule of the job; returns its answer."""
         plan = self._plan
         found = [np.empty(spec.elements, spec.dtype) for spec in plan.specs]
-        todo: list[list[Slice]] = [[] for _ in self._link.connections]
+        todo: list[list[Slice]] = [[] for _ in self._link.shards]
         for part in reversed(plan.slices):
             todo[part.shard].append(part)
         pending = [0] * len(todo)
@@ -157,7 +158,7 @@ class CenterClient(Part):
         action = pb.CENTER_READ if values is None else pb.CENTER_MIX
         request = self._request(part, action, self._base.get((shard, part.index), 0), serial)
         again = message = messages.Parts(request, () if values is None else _bytes_of(part, values))
-        memory = self._link.memory.get(shard)
+        memory = self._link.shards[shard].memory
         if memory is not None and values is not None:
             location = memory.put(serial, 0, self._plan, part, dict(enumerate(values)))
             if location is not None:
@@ -167,8 +168,8 @@ class CenterClient(Part):
             self._asked[shard, part.index] = (part, again)
             if shard in self._there:
                 # On a new stream nothing is known of the memory of the one before.
-                is_known = memory is self._link.memory.get(shard)
-                self._link.post(shard, message if is_known else again)
+                is_known = memory is self._link.shards[shard].memory
+                self._link.shards[shard].post(message if is_known else again)
 
     def _request(
         self, part: Slice, action: pb.CenterAction, version: int, serial: int = 0
@@ -190,27 +191,25 @@ class CenterClient(Part):
         plan = self._plan
         opened = pb.CenterOpen(num_slices=plan.num_slices[shard], nbytes=plan.nbytes[shard])
         opened.MergeFrom(self._about)
-        self._link.tell(shard, pb.ToAggregator(center_open=opened))
+        self._link.shards[shard].tell(pb.ToAggregator(center_open=opened))
 
-    def add_to_snapshot(self, shard: int, snapshot: pb.WorkerSnapshot) -> None:
-        if self._plan is not None and self._has_center(shard):
-            held = [v for (owner, _), (v, _) in self._newest.items() if owner == shard]
+    def add_to_snapshot(self, shard: ShardLink, snapshot: pb.WorkerSnapshot) -> None:
+        if self._plan is not None and self._has_center(shard.index):
+            held = [v for (owner, _), (v, _) in self._newest.items() if owner == shard.index]
             snapshot.center_version = sum(held) + 1
             snapshot.center_fit, snapshot.center_revision = self._about.fit, self._about.revision
 
-    def resend(self, shard: int, welcome: pb.Welcome, is_new: bool) -> None:
-        if not self.config.center:
-            return
-        self._there.discard(shard)
-        self._wanted &= bool(shard)
-        if shard in self._opened:
-            self._send_open(shard)
+    def resend(self, shard: ShardLink, welcome: pb.Welcome, is_new: bool) -> None:
+        self._there.discard(shard.index)
+        self._wanted &= not shard.is_first
+        if shard.index in self._opened:
+            self._send_open(shard.index)
 
-    def _on_center_state(self, shard: int, message: pb.CenterState, *_: object) -> None:
+    def _on_center_state(self, sender: ShardLink, message: pb.CenterState, *_: object) -> None:
         if message.error:
             self._error = message.error
             return
-        center, key = self._about, (message.fit, message.revision)
+        shard, center, key = sender.index, self._about, (message.fit, message.revision)
         if key != (center.fit, center.revision) and (shard or not center.joins):
             return  # Said before this worker went on to another one.
         if not shard:
@@ -219,7 +218,7 @@ class CenterClient(Part):
             if message.give:
                 # A shard that is started again now has to ask this worker, and nobody else.
                 self._begin_center()
-            for other in {*range(len(self._link.connections))} - self._opened:
+            for other in {*range(len(self._link.shards))} - self._opened:
                 self._send_open(other)
         elif message.give:
             # The others may have left the center of which the first shard has told. If that tells
@@ -235,8 +234,8 @@ class CenterClient(Part):
             self._there.add(shard)
             for (owner, _), (_, again) in self._asked.items():
                 if owner == shard:
-                    self._link.post(shard, again)
-        if self._wanted and self._there.issuperset(range(1, len(self._link.connections))):
+                    sender.post(again)
+        if self._wanted and self._there.issuperset(range(1, len(self._link.shards))):
             self._wanted = False
             self._give_center(0)
 
@@ -257,13 +256,15 @@ class CenterClient(Part):
             if part.shard == shard:
                 version, values = self._newest[shard, part.index]
                 request = self._request(part, pb.CENTER_GIVE, version)
-                self._link.post(shard, messages.Parts(request, values))
+                self._link.shards[shard].post(messages.Parts(request, values))
 
-    def _on_center_value(self, shard: int, message: pb.CenterValue, payload: memoryview) -> None:
+    def _on_center_value(
+        self, shard: ShardLink, message: pb.CenterValue, payload: memoryview
+    ) -> None:
         if message.serial == self._serial:
-            part, _ = self._asked.pop((shard, message.slice), (None, None))
+            part, _ = self._asked.pop((shard.index, message.slice), (None, None))
             if part is not None:
-                self._newest[shard, part.index] = (message.version, [payload])
+                self._newest[shard.index, part.index] = (message.version, [payload])
                 self._answers.append((part, message, payload))
 
 

@@ -12,7 +12,8 @@ import numpy as np
 from tf_syncdist.cluster.limits import available_bytes
 from tf_syncdist.propagation.slices import Plan, Slice
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.session.link import Link, Part, Payload
+from tf_syncdist.transport.session.link import Link, Payload, SessionPart
+from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.packing import copy_in
 from tf_syncdist.transport.wire.shared_segment import Segment, SegmentError
@@ -51,12 +52,11 @@ class _Offered(NamedTuple):
     readers: tuple[int, ...] = ()
 
 
-class LocalSums(Part):
+class LocalSumsClient(SessionPart):
     """The part of a session that is about the other workers of this machine."""
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
-        self._has_neighbours: dict[int, bool] = {}
         self._at_hand: dict[tuple[_Use, int], _Offered] = {}
         # This worker's segments: those that are used, with who may still read results there.
         self._used: dict[_Use, tuple[Segment, set[int]]] = {}
@@ -110,8 +110,8 @@ class LocalSums(Part):
             self._used[use] = (segment, set())
         return self._used[use][0]
 
-    def _on_neighbours(self, shard: int, message: pb.Neighbours, *_: object) -> bool:
-        self._has_neighbours[shard] = self.config.worker in message.workers
+    def _on_neighbours(self, shard: ShardLink, message: pb.Neighbours, *_: object) -> bool:
+        shard.has_neighbours = self.config.worker in message.workers
         return False
 
     def offer(
@@ -119,7 +119,7 @@ class LocalSums(Part):
     ) -> bytes | None:
         """Returns what is said in place of values that others of this machine are to read."""
         is_worth_it = part.nbytes >= _LEAST_BYTES and part.dtype in _DTYPES
-        if not self._has_neighbours.get(part.shard) or not is_worth_it:
+        if not self._link.shards[part.shard].has_neighbours or not is_worth_it:
             return None
         use = _Use(header.run, header.exchange, part.shard)
         with self._changed:
@@ -134,9 +134,9 @@ class LocalSums(Part):
         message.offer.location.offset = part.offset
         return messages.encode(message)
 
-    def _on_local_sum(self, shard: int, message: pb.LocalSum, *_: object) -> bool:
+    def _on_local_sum(self, shard: ShardLink, message: pb.LocalSum, *_: object) -> bool:
         """Sends a slice that was offered, with the values of others."""
-        key = (_Use(message.run, message.exchange, shard), message.slice)
+        key = (_Use(message.run, message.exchange, shard.index), message.slice)
         offered = self._at_hand.get(key)
         if offered is None or self._link.is_leaving:
             return False
@@ -173,7 +173,7 @@ class LocalSums(Part):
             raise SegmentError(f"{nbytes} bytes at {offset} of {memory.size} cannot be read")
         return values
 
-    def fetch(self, shard: int, result: pb.Result, payload: Payload) -> Payload | None:
+    def fetch(self, shard: ShardLink, result: pb.Result, payload: Payload) -> Payload | None:
         """Returns the values of a result, wherever they are; `None` if they cannot be read."""
         if not (self._used or result.HasField("memory")):
             return payload
@@ -190,7 +190,7 @@ class LocalSums(Part):
         self._hand_on(shard, result, payload)
         return payload
 
-    def _fetch(self, shard: int, result: pb.Result) -> Payload | None:
+    def _fetch(self, shard: ShardLink, result: pb.Result) -> Payload | None:
         """Returns a copy of a result that is in another worker's memory, `None` if it is not."""
         try:
             values = self._read(result.memory, result.location.offset, result.bytes)
@@ -207,9 +207,9 @@ class LocalSums(Part):
             start += piece.nbytes
         return pieces
 
-    def _hand_on(self, shard: int, result: pb.Result, payload: Payload) -> None:
+    def _hand_on(self, shard: ShardLink, result: pb.Result, payload: Payload) -> None:
         """Puts a result where others read it, if this worker gets it for them, too."""
-        use = _Use(result.run, result.exchange, shard)
+        use = _Use(result.run, result.exchange, shard.index)
         with self._changed:
             offered = self._at_hand.get((use, result.slice))
             if offered is None or not offered.readers:
@@ -224,14 +224,12 @@ class LocalSums(Part):
             np.concatenate([np.frombuffer(piece, np.uint8) for piece in pieces], out=there)
         self._answer(shard, result, failed=failed)
 
-    def _answer(self, shard: int, result: pb.Result, **what: bool) -> None:
+    def _answer(self, shard: ShardLink, result: pb.Result, **what: bool) -> None:
         answer = pb.LocalResult(
             run=result.run, exchange=result.exchange, slice=result.slice, **what
         )
-        data = messages.encode(pb.ToAggregator(local_result=answer))
         with self._changed:
-            if self._link.ready[shard]:
-                self._link.connections[shard].send_ahead(data)
+            shard.tell_ahead(pb.ToAggregator(local_result=answer))
 
 
 def _open(offer: bytes) -> Segment:

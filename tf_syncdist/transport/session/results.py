@@ -44,6 +44,12 @@ class LastRuns:
         self.offered: list[SliceMessage] = []
         self.term = 0
 
+    def forget(self, run: int) -> None:
+        """Forgets the runs before one, but for the results of the last."""
+        self.offered.clear()
+        self.over = {r: over for r, over in self.over.items() if r >= run}
+        self.results = {r: found for r, found in self.results.items() if r >= run - 1}
+
     def has_all(self, over: pb.RunOver) -> bool:
         results = self.results.get(over.run, {})
         counts = {exchange: one.message.num_slices for (exchange, _), one in results.items()}

@@ -12,15 +12,15 @@ from tf_syncdist.errors import WaitTimeoutError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
-from tf_syncdist.transport.session.agreements import Ends, Gathered, Gathers
+from tf_syncdist.transport.session.agreements import EndsClient, Gathered, GathersClient
 from tf_syncdist.transport.session.center import CenterClient, Mixed
 from tf_syncdist.transport.session.exchanges import Exchanges
 from tf_syncdist.transport.session.link import Started
-from tf_syncdist.transport.session.local_sums import LocalSums
+from tf_syncdist.transport.session.local_sums import LocalSumsClient
 from tf_syncdist.transport.session.reconnection import Reconnecting
-from tf_syncdist.transport.session.shares import Shares
+from tf_syncdist.transport.session.shard_link import ShardLink
+from tf_syncdist.transport.session.shares import SharesClient
 from tf_syncdist.transport.session.state_transfer import State, StateTransfer
-from tf_syncdist.transport.wire import messages
 
 __all__ = ["Gathered", "Mixed", "Session", "SessionConfig", "State"]
 
@@ -50,12 +50,12 @@ class Session(Reconnecting):
         self.chief = 0
         self._all_gone = self._is_spread = False
         # On a new stream, they say again what is needed in this order.
-        self.shares = Shares(self) if config.can_move else None
+        self.shares = SharesClient(self) if config.can_move else None
         self.exchanges = exchanges = Exchanges(self, self.shares)
-        self.neighbours = LocalSums(self)
+        self.neighbours = LocalSumsClient(self)
         self.center = center = CenterClient(self)
         self.states = states = StateTransfer(self)
-        self.gathers, self.ends = gathers, ends = Gathers(self), Ends(self)
+        self.gathers, self.ends = gathers, ends = GathersClient(self), EndsClient(self)
         # What this worker has read last.
         self._batches: collections.deque[pb.FirstBatch] = collections.deque(maxlen=8)
         self._round_choice: pb.RoundChoice | None = None
@@ -118,14 +118,14 @@ class Session(Reconnecting):
         reach, and it has no part of the gradients while half of them find its link thin. `ps` tasks
         have one each, and nobody else.
         """
-        if self._is_spread or not self.terms:
-            return len(self.connections)
+        if self._is_spread or not self.config.can_move:
+            return len(self.shards)
         if self.config.has_ps:
             self._is_spread = True
-            for standby in self.config.standbys[len(self.connections) : _MOST_SHARDS]:
+            for standby in self.config.standbys[len(self.shards) : _MOST_SHARDS]:
                 self._watch(standby.address)
             self.shares.tell_places()
-            return len(self.connections)
+            return len(self.shards)
         self.wait_started()
         seconds = self.scout.measure()
         votes = np.array([np.isfinite(seconds), behind_thin_links(seconds)], np.float64)
@@ -133,12 +133,12 @@ class Session(Reconnecting):
         reached, thin = found.values.reshape(2, -1) / len(found.contributors)
         idle, behind = [], [0] * bool(thin[0] >= 0.5)
         for standby in range(1, len(seconds)):
-            shard = len(self.connections)
+            shard = len(self.shards)
             if reached[standby] == 1 and shard < _MOST_SHARDS:
                 with self.changed:
                     terms = self.job_state.message.terms
-                    self._add_shard(terms[shard] if shard < len(terms) else standby)
-                self._join(shard)
+                    added = self._add_shard(terms[shard] if shard < len(terms) else standby)
+                self._join(added)
                 if thin[standby] >= 0.5:
                     idle.append(shard)
                     behind.append(standby)
@@ -151,7 +151,7 @@ class Session(Reconnecting):
         )
         self.shares.begin(idle, behind)
         self._is_spread = True
-        return len(self.connections)
+        return len(self.shards)
 
     def say_first_batch(self, message: pb.FirstBatch) -> None:
         """Says what this worker reads, unless it has joined a job that had gone on in its data."""
@@ -162,7 +162,7 @@ class Session(Reconnecting):
     def _say_batches(self, batches: Iterable[pb.FirstBatch]) -> None:
         if self.started is not None and not self.started.in_progress:
             for batch in batches:
-                self.tell(0, pb.ToAggregator(first_batch=batch))
+                self.first.tell(pb.ToAggregator(first_batch=batch))
 
     def goodbye(self, reason: int, run: int) -> None:
         """Tells the service that this worker does no more runs."""
@@ -180,7 +180,7 @@ class Session(Reconnecting):
     @property
     def services(self) -> set[int]:
         """The lives of the services that this worker was let in by last."""
-        return {welcome.service for welcome in list(self.welcomes.values())}
+        return {shard.welcome.service for shard in self.shards if shard.welcome is not None}
 
     def wait_all_gone(self, timeout_seconds: float, on_wake: Callable[[], None]) -> bool:
         """Waits until every worker has said goodbye; `on_wake` is called now and then."""
@@ -193,7 +193,7 @@ class Session(Reconnecting):
                 self.changed.wait(0.2)
         return False
 
-    def _on_state(self, shard: int, message: pb.JobState, *_: object) -> None:
+    def _on_state(self, shard: ShardLink, message: pb.JobState, *_: object) -> None:
         had_started = self.started is not None
         super()._on_state(shard, message)
         if not had_started:
@@ -201,7 +201,7 @@ class Session(Reconnecting):
         # When the job is over workers leave, and nobody inherits anything.
         if self.job_state.job_over is None and self.job_state.members:
             # Without `ps` tasks, worker 0 is to be expected as long as its service is there.
-            has_moved = bool(self.terms) and self.terms[0].term > 0
+            has_moved = self.first.terms.term > 0
             has_ps = self.config.has_ps or self.task(0).startswith("ps ")
             inherits = self.started is not None if has_ps else has_moved
             # Who is proposed by a part of the job has not inherited anything yet.
@@ -213,22 +213,20 @@ class Session(Reconnecting):
                     "prints, saves backups and writes files"
                 )
 
-    def _on_round_choice(self, shard: int, message: pb.RoundChoice, *_: object) -> bool:
+    def _on_round_choice(self, shard: ShardLink, message: pb.RoundChoice, *_: object) -> bool:
         """Hands a choice of the first shard on to the others, which do not know one another."""
         self._round_choice = message
-        data = messages.encode(pb.ToAggregator(round_choice=message))
-        for other in range(1, len(self.connections)):
-            if self.ready[other]:
-                self.connections[other].send_ahead(data)
+        for other in self.shards[1:]:
+            other.tell_ahead(pb.ToAggregator(round_choice=message))
         return False
 
-    def _repeat(self, shard: int) -> None:
-        if not shard:
+    def _repeat(self, shard: ShardLink) -> None:
+        if shard.is_first:
             self._say_batches(self._batches)
         elif self._round_choice is not None:
-            self.tell(shard, pb.ToAggregator(round_choice=self._round_choice))
+            shard.tell(pb.ToAggregator(round_choice=self._round_choice))
         super()._repeat(shard)
 
-    def _on_all_gone(self, shard: int, *_: object) -> None:
+    def _on_all_gone(self, shard: ShardLink, *_: object) -> None:
         # Only the first shard knows everybody who may still come back.
-        self._all_gone |= not shard
+        self._all_gone |= shard.is_first

@@ -10,7 +10,8 @@ from tf_syncdist.propagation.slices import Plan, without
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Sent, SliceMessage, data_of
 from tf_syncdist.transport.connection.link_speeds import LinkSpeeds, recovered
-from tf_syncdist.transport.session.link import Link, Part
+from tf_syncdist.transport.session.link import Link, SessionPart
+from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire.message_socket import SMALL_BYTES
 
 # Of fewer, none is slower than most.
@@ -24,7 +25,7 @@ _FIRST_PAUSE_SECONDS, _MOST_PAUSE_SECONDS = 30.0, 1800.0
 _LEAVING_SECONDS, _MOST_LEAVING_SECONDS = 0.002, 10.0
 
 
-class Shares(Part):
+class SharesClient(SessionPart):
     """The part of a session that is about shards without a part of the gradients.
 
     See "Shards behind thin links" in docs/architecture.md.
@@ -33,8 +34,6 @@ class Shares(Part):
     def __init__(self, link: Link) -> None:
         super().__init__(link)
         self._speeds = LinkSpeeds(time.monotonic())
-        # Since when a result is coming from a shard, and its size.
-        self._coming: dict[int, tuple[float, int]] = {}
         # The places behind thin links, as this worker finds.
         self._thin: frozenset[int] = frozenset()
         # Those without a part of which the user was told last.
@@ -45,22 +44,22 @@ class Shares(Part):
         self._pause, self._look_at = _FIRST_PAUSE_SECONDS / 2, math.inf
         # As all workers have found before the first run.
         self._idle_at_first = pb.IdleShards()
-        self._ways: dict[tuple[int, frozenset[int]], tuple[Plan, Plan]] = {}
+        self._plans: dict[tuple[int, frozenset[int]], tuple[Plan, Plan]] = {}
 
-    def shared_out(self, run: int, way: Plan) -> Plan:
+    def shared_out(self, run: int, plan: Plan) -> Plan:
         """Returns how an exchange is cut in a run, in which some shards may have no part of it."""
         idle = frozenset((self._link.job_state.idle_shards(run) or self._idle_at_first).shards)
         if not idle:
-            return way
-        key = (id(way), idle)
-        if key not in self._ways:
+            return plan
+        key = (id(plan), idle)
+        if key not in self._plans:
             # Results are written to where one and the same plan says, whichever thread asks first.
-            self._ways.setdefault(key, (way, without(way, idle)))
-        return self._ways[key][1]
+            self._plans.setdefault(key, (plan, without(plan, idle)))
+        return self._plans[key][1]
 
     def look(self) -> None:
         """Compares how fast results come, now and then; to be called after each run."""
-        if len(self._link.connections) < _LEAST_SHARDS:
+        if len(self._link.shards) < _LEAST_SHARDS:
             return
         with self._changed:
             now = time.monotonic()
@@ -94,13 +93,13 @@ class Shares(Part):
 
     def tell_places(self) -> None:
         """Tells the first shard where this worker finds the others, and which links thin."""
-        terms = [shard.let_in for shard in self._link.terms]
+        terms = [shard.terms.let_in for shard in self._link.shards]
         places = pb.Places(terms=terms, thin=sorted(self._thin))
-        self._link.tell(0, pb.ToAggregator(places=places))
+        self._link.first.tell(pb.ToAggregator(places=places))
 
     def _look(self) -> None:
         """Finds out which links are not thin any more, though no results come by them."""
-        places = {shard.place for shard in self._link.terms} | self._thin
+        places = {shard.terms.place for shard in self._link.shards} | self._thin
         standbys = self.config.standbys
         measure = self._link.scout.measure_alone
         seconds = {place: measure(standbys[place].address) for place in places}
@@ -108,7 +107,7 @@ class Shares(Part):
             self._look_at = time.monotonic() + self._pause
             self.find_thin(self._thin - recovered(seconds, self._thin))
 
-    def in_turn(self, shard: int, message: SliceMessage) -> SliceMessage:
+    def in_turn(self, shard: ShardLink, message: SliceMessage) -> SliceMessage:
         """Returns a slice that leaves after those for other machines, if it is for this one."""
         if message.nbytes > SMALL_BYTES and self._yields and self._is_own(shard):
             return message._replace(data=functools.partial(self._make_last, message))
@@ -126,23 +125,19 @@ class Shares(Part):
             # The others may not be queued yet.
             time.sleep(_LEAVING_SECONDS)
             leaving = any(
-                self._link.ready[shard] and not self._is_own(shard) and connection.is_sending
-                for shard, connection in enumerate(self._link.connections)
+                shard.is_ready and not self._is_own(shard) and shard.connection.is_sending
+                for shard in self._link.shards
             )
         return data_of(message)
 
-    def _is_own(self, shard: int) -> bool:
-        return self.config.worker in self.config.standbys[self._link.terms[shard].place].workers
+    def _is_own(self, shard: ShardLink) -> bool:
+        return self.config.worker in self.config.standbys[shard.terms.place].workers
 
-    def receives(self, shard: int, nbytes: int) -> None:
-        """Takes note that a result begins to come."""
-        self._coming[shard] = (time.monotonic(), nbytes)
-
-    def received(self, shard: int) -> None:
-        # Small ones are there at once.
-        began, nbytes = self._coming.pop(shard, (0.0, 0))
-        if nbytes:
-            self._speeds.add(self._link.terms[shard].place, nbytes, time.monotonic() - began)
+    def received(self, shard: ShardLink) -> None:
+        """Takes note that a result has come. Small ones are there at once."""
+        if shard.coming is not None:
+            (began, nbytes), shard.coming = shard.coming, None
+            self._speeds.add(shard.terms.place, nbytes, time.monotonic() - began)
 
     def take_state(self) -> None:
         """Says for which places it has changed whether they have a part."""
@@ -160,6 +155,6 @@ class Shares(Part):
             return self._link.task(place)
         return f"the machine of worker {', '.join(map(str, there.workers))}"
 
-    def resend(self, shard: int, welcome: pb.Welcome, is_new: bool) -> None:
+    def resend(self, shard: ShardLink, welcome: pb.Welcome, is_new: bool) -> None:
         # This one may have moved, or the first one may not know yet where it is.
         self.tell_places()

@@ -12,7 +12,8 @@ from tf_syncdist.errors import ModelMismatchError, ServiceError
 from tf_syncdist.propagation.slices import layout_of
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Connection
-from tf_syncdist.transport.session.link import Link, Part
+from tf_syncdist.transport.session.link import Link, SessionPart
+from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire import messages
 
 _CHUNK_BYTES = 2**20
@@ -100,7 +101,7 @@ class _Incoming:
         return values
 
 
-class StateTransfer(Part):
+class StateTransfer(SessionPart):
     """The part of a session that is about other workers' variables."""
 
     def __init__(self, link: Link) -> None:
@@ -122,7 +123,7 @@ class StateTransfer(Part):
         """Returns requests for this worker's state, each of them once."""
         with self._changed:
             requests, self._link.state_requests = self._link.state_requests, []
-            self._asked_by = self._link.connections[0]
+            self._asked_by = self._link.first.connection
             return requests
 
     def agree(self, run: int, variables: Sequence[Spec], values: Sequence[np.ndarray] = ()) -> bool:
@@ -142,7 +143,7 @@ class StateTransfer(Part):
 
             def there() -> bool:
                 # After a break this worker asks anew, so what it was told before does not count.
-                return self._link.ready[0] and (run in self._verdicts or self._are_trained)
+                return self._link.first.is_ready and (run in self._verdicts or self._are_trained)
 
             self._link.wait(there, what, gives_state=lambda: True)
             verdict = self._verdicts.pop(run, None)
@@ -157,7 +158,7 @@ class StateTransfer(Part):
             if self.config.worker == 0 or not self._differing:
                 # If a stream breaks before it has given them, the others are to ask for them.
                 self.hold(self._start)
-                self._asked_by = self._link.connections[0]
+                self._asked_by = self._link.first.connection
         return False
 
     def hold(self, variables: Sequence[Spec]) -> None:
@@ -184,7 +185,7 @@ class StateTransfer(Part):
         """
         if not request:
             values = [values[number] for number in self._differing]
-        stream = self._asked_by or self._link.connections[0]
+        stream = self._asked_by or self._link.first.connection
         if variables:
             specs = [pb.VariableSpec(name=n, dtype=d, shape=s) for n, d, s in variables]
             manifest = pb.StateManifest(request=request, run=run, rounds=rounds, variables=specs)
@@ -279,7 +280,7 @@ class StateTransfer(Part):
 
         Nobody expects the rest of what was begun on a stream that has broken since.
         """
-        if self._link.ready[0] and self._link.connections[0] is stream:
+        if self._link.first.is_ready and self._link.first.connection is stream:
             # Whoever receives the state goes on from a run that this worker is known to have done,
             # on all shards.
             for connection in self._link.connections:
@@ -295,23 +296,25 @@ class StateTransfer(Part):
         self._wanted = Counter()
         self._link.said.pop("manifest", None)
 
-    def add_to_snapshot(self, shard: int, snapshot: pb.WorkerSnapshot) -> None:
-        if not shard:
+    def add_to_snapshot(self, shard: ShardLink, snapshot: pb.WorkerSnapshot) -> None:
+        if shard.is_first:
             snapshot.variables.extend(self._common)
 
-    def resend(self, shard: int, welcome: pb.Welcome, is_new: bool) -> None:
-        if not shard:
+    def resend(self, shard: ShardLink, welcome: pb.Welcome, is_new: bool) -> None:
+        if shard.is_first:
             self._link.state_requests.clear()
             self._incoming.clear()
             self._verdicts = {run: v for run, v in self._verdicts.items() if v.error}
 
-    def _on_manifest_verdict(self, shard: int, message: pb.ManifestVerdict, *_: object) -> None:
+    def _on_manifest_verdict(
+        self, shard: ShardLink, message: pb.ManifestVerdict, *_: object
+    ) -> None:
         self._verdicts[message.run] = message
 
-    def _on_state_manifest(self, shard: int, message: pb.StateManifest, *_: object) -> None:
+    def _on_state_manifest(self, shard: ShardLink, message: pb.StateManifest, *_: object) -> None:
         self._incoming[message.request] = _Incoming(message.run, message)
 
-    def _on_state_chunk(self, shard: int, chunk: pb.StateChunk, payload: memoryview) -> None:
+    def _on_state_chunk(self, shard: ShardLink, chunk: pb.StateChunk, payload: memoryview) -> None:
         if not chunk.request and ("state" in self._link.said or not self._wanted):
             return  # For those that begin; this worker asks for a state, or has one.
         if not (chunk.request or chunk.variable or chunk.offset):
