@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 
+from .drawn import drawn
 from .faults import KINDS, STRANGE_KINDS
 from .job import Job, Result, Settings
 
@@ -16,9 +17,11 @@ from .job import Job, Result, Settings
 _MOST_AHEAD = 3
 
 
-def run(settings: Settings, is_mixed: bool, seed: int) -> Result:
-    """Runs one job."""
-    if is_mixed:
+def run(settings: Settings | None, is_mixed: bool, seed: int) -> Result:
+    """Runs one job; without settings, the one that the tests would draw."""
+    if settings is None:
+        settings = drawn(seed)
+    elif is_mixed:
         settings = settings.harsher(seed) if settings.harsh else settings.mixed(seed)
     return Job(seed, settings).run()
 
@@ -65,6 +68,7 @@ def main() -> int:
     parser.add_argument("--harsh", action="store_true", help="faults at any time")
     parser.add_argument("--stop", action="store_true", help="end with the first wrong job")
     parser.add_argument("--mixed", action="store_true", help="draw all but the faults by the seed")
+    parser.add_argument("--drawn", action="store_true", help="draw all, as test_jobs.py does")
     args = parser.parse_args()
     settings = Settings(
         tuple(args.faults.split(",")),
@@ -81,7 +85,7 @@ def main() -> int:
         args.alike,
         args.harsh,
     )
-    run_one = functools.partial(run, settings, args.mixed)
+    run_one = functools.partial(run, None if args.drawn else settings, args.mixed)
     seeds = range(args.first, args.first + args.count)
     began = time.monotonic()
     wrong: collections.Counter[str] = collections.Counter()

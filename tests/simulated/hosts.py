@@ -5,6 +5,7 @@ from typing import Any, Protocol
 
 import greenlet
 
+from tf_syncdist.errors import ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection import place_request
 from tf_syncdist.transport.session.session import Session
@@ -18,6 +19,8 @@ from .world import Process, World
 _STAY_SECONDS = 600.0
 # After so many runs, workers share out a validation.
 _EPOCH_RUNS = 8
+# So long a script that was started twice takes to build its model.
+_BUILD_SECONDS = 1.5
 
 
 class Director(Protocol):
@@ -92,6 +95,7 @@ class Host:
         self.worker.end()
         self.server: Server | None = None
         self.session: Session | None = None
+        self._has_rival = False
 
     @property
     def is_suspended(self) -> bool:
@@ -122,12 +126,14 @@ class Host:
         intruder = Process(f"intruder {self.index}", self.index, self.clock_offset)
 
         def work() -> None:
-            self.job.open_session(self, self._world.printer(intruder))
+            session = self.job.open_session(self, self._world.printer(intruder))
+            self._world.sleep(_BUILD_SECONDS)
+            session.check()
             # The first one was away, so this one has taken its place.
             intruder.end()
             self.kill_worker()
 
-        intruder.may_fail = True
+        intruder.may_fail = self._has_rival = True
         self._world.start(work, intruder)
 
     def kill_service(self) -> None:
@@ -171,6 +177,15 @@ class Host:
         self._serve()
 
     def _work(self) -> None:
+        try:
+            self._train()
+        except ServiceError as e:
+            # While it was away, the script that was started twice was taken for its next process.
+            if not (self._has_rival and "followed by another" in str(e)):
+                raise
+            self.kill_worker()
+
+    def _train(self) -> None:
         self._join()
         job, me = self.job, self.worker
         say = self._world.printer(me)

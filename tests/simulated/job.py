@@ -54,6 +54,7 @@ class Settings(NamedTuple):
         period: How many runs there are for each exchange, as where models are averaged rarely.
         harsh: Whether faults come before the start, too, and while only a few are left.
         alike: Whether all workers begin with the same values, so that none have to be sent.
+        spread: Within how many seconds the workers are started that the job begins with.
     """
 
     faults: tuple[str, ...]
@@ -69,6 +70,7 @@ class Settings(NamedTuple):
     newcomers: int = 0
     alike: bool = False
     harsh: bool = False
+    spread: float = 1.0
 
     def mixed(self, seed: int) -> "Settings":
         """Returns settings with the same faults, and the rest as chance has it."""
@@ -104,12 +106,14 @@ class Result(NamedTuple):
         seconds: How long it took, in its own time.
         faults: The kinds of faults that it had.
         log: What has happened, with the time and who says so.
+        waited: For how many seconds at most a worker did no run while nothing was at fault.
     """
 
     wrong: str
     seconds: float
     faults: list[str]
     log: list[tuple[float, str, str]]
+    waited: float = 0.0
 
 
 class Job:
@@ -143,6 +147,7 @@ class Job:
         self.hosts = [*named, *(Newcomer(self, number) for number in numbers)]
         self._checks = Checks(settings.workers - settings.b)
         self.faults = Faults(self, settings)
+        self._waited = 0.0
 
     def run(self) -> Result:
         """Runs the job to its end."""
@@ -158,7 +163,8 @@ class Job:
         with inside(world, self.network):
             for host in (*self.tasks, *self.hosts):
                 is_late = 0 < settings.first <= host.index
-                host.start_in(world.random.uniform(0.0, _LATEST_SECONDS if is_late else 1.0))
+                latest = _LATEST_SECONDS if is_late else settings.spread
+                host.start_in(world.random.uniform(0.0, latest))
             world.start(self._direct, None)
             world.run(1e5)
             wrong = "".join(f"{who}: {type(e).__name__}: {e}" for who, e in world.errors[:1])
@@ -167,7 +173,7 @@ class Job:
             seconds = world.now
             log = list(world.log)
             world.close()
-        return Result(wrong, seconds, self.faults.done, log)
+        return Result(wrong, seconds, self.faults.done, log, self._waited)
 
     def _direct(self) -> None:
         """Lets faults happen, then all workers end, and looks whether they do."""
@@ -181,7 +187,15 @@ class Job:
 
     def _await(self, there: Callable[[], bool], what: str) -> None:
         deadline = self.world.now + _RECOVERY_SECONDS
+        seen: dict[Host, tuple[int, float]] = {}
         while not there():
+            now, left = self.world.now, [host for host in self.hosts if not host.is_lost]
+            if any(host.is_suspended or not host.has_come for host in (*left, *self.tasks)):
+                seen.clear()
+            for host in left:
+                if host not in seen or seen[host][0] != host.run or not host.worker.is_alive:
+                    seen[host] = host.run, now
+                self._waited = max(self._waited, now - seen[host][1])
             runs = {host.index: host.run for host in self.hosts}
             assert self.world.now < deadline, f"expected {what}; they are in runs {runs}"
             self.world.sleep(_LOOK_SECONDS)
@@ -201,7 +215,14 @@ class Job:
 
     def open_session(self, host: Host, say: Callable[[str], None]) -> Session:
         """Connects a worker to the job."""
-        return Session(self.config(host), say)
+        network = self.network
+
+        class Known(Session):
+            def _connect(self) -> None:
+                network.sessions[self.incarnation] = network.world.process, self
+                super()._connect()
+
+        return Known(self.config(host), say)
 
     def config(self, host: Host) -> SessionConfig:
         """Returns what a worker is told of the job."""

@@ -57,6 +57,7 @@ class Network:
 
     Attributes:
         hosts: The host at each address.
+        sessions: Every process of a worker that has connected, and its session, by its incarnation.
         slow: Machines whose packets take long, and how many seconds at most.
     """
 
@@ -65,6 +66,7 @@ class Network:
     def __init__(self, world: World) -> None:
         self.world = world
         self.hosts: dict[str, Host] = {}
+        self.sessions: dict[int, tuple[Process, Any]] = {}
         self.slow: dict[int, float] = {}
         # Two groups, and whether nothing passes from the second to the first one either.
         self._cuts: list[tuple[frozenset[int], frozenset[int], bool]] = []

@@ -67,7 +67,7 @@ BUGS = (
     ),
     Bug(
         "who turns to another service does not tell the one before",
-        "transport/session/link.py",
+        "transport/session/shard_link.py",
         "life.send(messages.encode(pb.ToAggregator()))",
         "pass",
     ),
@@ -133,15 +133,7 @@ def notices(bug: Bug, options: list[str]) -> str:
         if source.count(bug.right) != 1:
             raise ValueError(f"Expected {bug.right!r} once in {bug.file}. Change `BUGS`.")
         path.write_text(source.replace(bug.right, bug.wrong))
-        command = [
-            sys.executable,
-            "-m",
-            "tests.simulated",
-            "--mixed",
-            "--harsh",
-            "--stop",
-            *options,
-        ]
+        command = [sys.executable, "-m", "tests.simulated", "--drawn", "--stop", *options]
         environment = {"PYTHONPATH": folder, "PYTHONDONTWRITEBYTECODE": "1"}
         done = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True)
         found = re.search(r"^seed .*", done.stdout, re.MULTILINE)
@@ -157,7 +149,7 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--only", default="", help="a part of a bug's description")
     args = parser.parse_args()
-    options = [f"--count={args.count}", f"--first={args.first}", "--num_faults=4", "--pause=1.5"]
+    options = [f"--count={args.count}", f"--first={args.first}"]
     bugs = [bug for bug in BUGS if args.only in bug.what]
     noticed = 0
     for bug in bugs:

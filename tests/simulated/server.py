@@ -15,6 +15,7 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire.call_guard import Refusals
 
 from .network import KEY, Ended, Network, Pipe, RpcError
+from .watch import WatchedJob
 from .world import Process
 
 _WORKER_BYTES = 2**30
@@ -36,7 +37,7 @@ class Server(AggregatorServer):
 
         def new_job(hello: pb.Hello) -> Job:
             shard = Shard(hello, say, _WORKER_BYTES, clock=world.monotonic)
-            return Job(shard, self._alarm.set, self.shards.failed)
+            return WatchedJob(network, shard, self._alarm.set, self.shards.failed)
 
         self.shards = Shards(new_job)
         self.limits = DEFAULT_LIMITS._replace(worker_bytes=_WORKER_BYTES)
@@ -47,6 +48,8 @@ class Server(AggregatorServer):
 
     def beat(self, request: pb.BeatRequest) -> pb.BeatReply:
         """Answers a heartbeat."""
+        # Size costs nothing in this network, and copying these bytes a tenth of a job's time.
+        request.ClearField("padding")
         return self._beat(request.SerializeToString(), None)
 
     def visit(self, hello: pb.Hello, seconds: float) -> None:

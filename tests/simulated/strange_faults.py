@@ -9,6 +9,7 @@ from tf_syncdist.transport.session.session import SessionConfig
 
 from .hosts import Host
 from .network import Network
+from .watch import PLANNED
 from .world import World
 
 # An error of the service may be found out so much later.
@@ -92,7 +93,7 @@ def fail_service(job: FaultyJob, host: Host) -> None:
         if is_late:
             method(*args, **kwargs)
         job.world.say("FAULT", f"{type(part).__name__}.{name} fails")
-        raise MemoryError("of the test")
+        raise MemoryError(PLANNED)
 
     def look() -> None:
         if host.server is server and server.shards.failure:
@@ -135,10 +136,30 @@ def slow_down(job: FaultyJob, host: Host) -> None:
     job.world.at(dice.uniform(1.0, 9.0), lambda: slow.pop(host.index, None))
 
 
+def thin_link(job: FaultyJob, host: Host) -> None:
+    """Workers find that results come slowly from a machine, so its shard has no part or moves."""
+    addresses = [standby.address for standby in job.config(job.hosts[0]).standbys]
+    for one in job.hosts:
+        if one.run > 0 and host.address in addresses:
+            find = one.session.shares.find_thin
+            thin = frozenset({addresses.index(host.address)})
+            job.world.start(functools.partial(find, thin), one.worker)
+
+
+def cut_and_kill(job: FaultyJob, host: Host) -> None:
+    """A link is cut for long. Meanwhile the service at one end is killed, and a third worker."""
+    dice = job.world.random
+    other, third = dice.sample([one for one in job.hosts if one is not host], 2)
+    job.world.at(dice.uniform(12.0, 20.0), job.network.cut([host.index], [other.index]))
+    job.world.sleep(dice.uniform(2.0, 6.0))
+    host.kill_service()
+    third.kill_worker()
+
+
 STRANGE_KINDS: dict[str, Callable[[Any, Host], None]] = {
     fault.__name__: fault
     for fault in (
         *(start_twice, leave_over, fill_disk, fail_service, replace_host, cut_one_way),
-        slow_down,
+        *(slow_down, thin_link),
     )
 }

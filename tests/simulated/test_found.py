@@ -2,10 +2,11 @@
 
 import pytest
 
-from .faults import KINDS
+from .faults import KINDS, STRANGE_KINDS
 from .job import Job, Settings
 
 _ALL = tuple(KINDS)
+_STRANGE = (*KINDS, *STRANGE_KINDS)[:18]
 _SUDDEN = (
     *("cut_link", "cut_host", "split", "suspend_host", "suspend_service", "suspend_worker"),
     *("lose_host", "kill_service", "kill_worker", "break_connections"),
@@ -107,6 +108,8 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (600048192, Settings(_ALL, 2, 0.8).mixed(600048192)),
         # The simulated network changed the order of messages to a service that was suspended twice.
         (840012923, Settings(_ALL, 2, 0.8).mixed(840012923)),
+        # A script that was started twice came first to a service that was started again.
+        (540056294, Settings(_STRANGE, 4, 1.5).harsher(540056294)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:

@@ -152,6 +152,11 @@ class World:
         """Lets `run` return."""
         self._is_over = True
 
+    def fail(self, error: BaseException) -> None:
+        """Ends all with an error of the process whose turn it is."""
+        self.errors.append((self.process.name if self.process else "nobody", error))
+        self.stop()
+
     def close(self) -> None:
         """Ends all threads that are left; what they still do has no effect."""
         self._is_closed = True
@@ -177,8 +182,7 @@ class World:
                     self.say(process.name, f"ends with {type(e).__name__}: {e}")
                     process.end()
                 elif process is None or process.is_alive:
-                    self.errors.append((process.name if process else "nobody", e))
-                    self.stop()
+                    self.fail(e)
             finally:
                 self._threads.pop(thread, None)
 

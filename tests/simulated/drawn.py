@@ -1,0 +1,61 @@
+"""The kinds of jobs of which each run of the tests draws new ones. The seed says which it is."""
+
+from .faults import ALL_KINDS, KINDS, STRANGE_KINDS
+from .job import Settings
+
+_ALL = tuple(KINDS | STRANGE_KINDS)
+
+
+def fixed(faults: tuple[str, ...], seed: int) -> Settings:
+    """Returns a job of four workers, with two faults soon after one another."""
+    return Settings(
+        *(faults, 2, 0.8),
+        b=seed % 2,
+        ps=2 * (seed // 2 % 2),
+        unknown_length=seed // 4 % 2 > 0,
+        period=1 if seed // 8 % 4 else 20,
+        alike=seed % 3 > 0,
+    )
+
+
+def elastic(faults: tuple[str, ...], seed: int) -> Settings:
+    """Returns a job to which workers come late, and from which some go for good."""
+    return Settings(faults, 2, 2.0, first=2, newcomers=seed % 3)
+
+
+def harsh(faults: tuple[str, ...], seed: int) -> Settings:
+    """Returns a job with faults before the start, while one worker is left, and all at once."""
+    return Settings(faults, 4, 1.5).harsher(seed)
+
+
+def early(faults: tuple[str, ...], seed: int) -> Settings:
+    """Returns a job whose faults come while it waits for its last workers."""
+    return Settings(faults, 3, 1.5, 3, ps=2 * (seed % 4 == 0), harsh=True, spread=8.0)
+
+
+def few(faults: tuple[str, ...], seed: int) -> Settings:
+    """Returns a job in which half of the workers or fewer are enough for a round."""
+    workers = 2 + seed % 2
+    return Settings(faults, 3, 3.0, workers, b=workers - 1, compute_seconds=0.4, harsh=True)
+
+
+def three(faults: tuple[str, ...], seed: int) -> Settings:
+    """Returns a job in which each vote decides."""
+    return Settings(faults, 2, 3.0, 3, compute_seconds=0.4, alike=seed % 2 > 0)
+
+
+DRAWS = (
+    *((fixed, faults) for faults in (*zip(_ALL), _ALL)),
+    *((elastic, faults) for faults in (("kill_worker",), tuple(ALL_KINDS), ("leave",))),
+    *[(harsh, _ALL)] * 2,
+    (early, ("kill_worker", "kill_service", "cut_host", "break_connections")),
+    (few, ("cut_host", "cut_link", "suspend_service")),
+    (three, ("cut_and_kill",)),
+)
+
+
+def drawn(seed: int) -> Settings:
+    """Returns the job of a seed. Seeds that follow one another are of all kinds in turn."""
+    number, kind = divmod(seed, len(DRAWS))
+    make, faults = DRAWS[kind]
+    return make(faults, number)

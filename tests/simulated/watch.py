@@ -1,0 +1,97 @@
+"""Compares what a service believes with what is so, which only a simulated world knows.
+
+A job splits only if several things go wrong at once, so that is too rare to wait for. These checks
+end it as soon as one of the rules in docs/architecture.md ("Members", "Strangers") is broken.
+"""
+
+from collections.abc import Callable
+
+import grpc
+
+from tf_syncdist.aggregation.job import Job
+from tf_syncdist.aggregation.workers.outbox import Outbox, Refused
+from tf_syncdist.aggregation.workers.part import Shard
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+
+from .network import Network
+
+# What the error says that a fault raises in a service.
+PLANNED = "of the test"
+
+_STRANGERS = (grpc.StatusCode.ABORTED, grpc.StatusCode.ALREADY_EXISTS)
+
+
+class WatchedJob(Job):
+    """The real job of a service, which is looked at before and after whatever happens to it."""
+
+    def __init__(
+        self,
+        network: Network,
+        shard: Shard,
+        on_alarm: Callable[[], None],
+        on_failure: Callable[[str], None],
+    ) -> None:
+        def failed(why: str) -> None:
+            # It would begin anew, and nobody would learn of it.
+            self._expect(PLANNED in why, why)
+            on_failure(why)
+
+        super().__init__(shard, on_alarm, failed)
+        self._network = network
+        self._is_former = False
+
+    def join(self, hello: pb.Hello) -> Outbox:
+        has_begun, before = self.attendance.has_begun, self._traces()
+        try:
+            outbox = super().join(hello)
+        except Refused as e:
+            is_same = e.code not in _STRANGERS or self._traces() == before
+            self._expect(is_same, f"worker {hello.worker} was refused, and has left a trace")
+            raise
+        if has_begun and not hello.shard:
+            is_promised = hello.snapshot.term > self.tenure.term
+            self._expect(not is_promised, f"worker {hello.worker} counts for a later service, too")
+        if not has_begun and self.attendance.has_begun and not hello.shard and not hello.elastic:
+            is_whole = len(self._streams) == hello.num_workers or self._quorum.is_alone
+            is_first = before[0] is None and not hello.HasField("snapshot")
+            self._expect(is_whole or not is_first, f"a job begins with {[*self._streams]} only")
+        return outbox
+
+    def handle(self, worker: int, data: bytes, outbox: Outbox | None = None) -> None:
+        quorum = self._quorum
+        members = quorum.members
+        super().handle(worker, data, outbox)
+        if quorum.members is members:
+            return
+        state = quorum.state.message
+        before = dict(zip(state.before, state.processes_before, strict=False))
+        asked = before.keys() - quorum.left
+        if asked & (members - quorum.members) and all(before.values()):
+            known = {w: self._network.sessions[before[w]][1].job_state for w in asked}
+            hold = {w for w in asked if known[w].order >= quorum.state.order}
+            is_half = 2 * len(hold) == len(asked) and (self._hello.has_ps or min(asked) in hold)
+            text = f"it goes on with {state.members}, of which {hold} of {asked} know"
+            self._expect(2 * len(hold) > len(asked) or is_half, text)
+
+    def ended(self, worker: int, incarnation: int) -> None:
+        had_left = worker in self._quorum.left
+        super().ended(worker, incarnation)
+        if not had_left and worker in self._quorum.left and incarnation in self._network.sessions:
+            process, session = self._network.sessions[incarnation]
+            goes_on = process.is_alive and not session.has_failed
+            self._expect(not goes_on, f"worker {worker} is struck off, and has not ended")
+
+    def tick(self) -> float:
+        is_former = not self._hello.shard and self._quorum.state.term_of(0) > self.tenure.term
+        goes_on = is_former and self._is_former and not self.tenure.is_frozen
+        self._expect(not goes_on, "it says that the job is elsewhere, and goes on with it")
+        self._is_former = is_former
+        return super().tick()
+
+    def _traces(self) -> tuple[object, ...]:
+        tenure, quorum = self.tenure, self._quorum
+        return tenure.restoring, tenure.term, tenure.is_frozen, {**quorum.processes}, quorum.state
+
+    def _expect(self, is_right: bool, text: str) -> None:
+        if not is_right:
+            self._network.world.fail(AssertionError(text))
