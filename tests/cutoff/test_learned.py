@@ -7,11 +7,14 @@ import pytest
 
 from tf_syncdist import cutoff
 from tf_syncdist.cutoff import LearnedCutoff, Plan, RoundTimes, SliceView
+from tf_syncdist.cutoff.planning import least_count
 from tf_syncdist.cutoff.policies import replay
 from tf_syncdist.cutoff.policies.learned import LearnedPlanner
+from tf_syncdist.cutoff.policies.training import untrained
 from tf_syncdist.cutoff.predictors import models
 from tf_syncdist.cutoff.predictors.models import RunTimeModel
 from tf_syncdist.errors import RunTimeModelError
+from tf_syncdist.simulation import laws
 
 from .models import model
 from .regimes import regimes, round_times
@@ -52,6 +55,29 @@ def test_it_predicts_from_the_second_round_on() -> None:
     expected = [plan.expected_seconds for plan in plans[1:]]
     # A mean, with the rare rounds in which a node slows down.
     assert np.median(np.abs(np.array(expected) / closed[1:] - 1)) < 0.06
+
+
+@pytest.mark.parametrize(
+    "law, workers, nodes, share",
+    [
+        ("regime_switching", 158, 4, 0.95),
+        ("several_speeds", 64, 16, 0.95),
+        ("drift", 158, 4, 0.95),
+        # Some machine slows down in every fifth round.
+        ("regime_switching", 2175, 32, 0.91),
+    ],
+)
+def test_the_first_rounds_are_near_the_oracle_and_as_good_as_with_any_predictor_alone(
+    law: str, workers: int, nodes: int, share: float
+) -> None:
+    rounds = 1000 if workers < 1000 else 400
+    seconds = laws.law(law, nodes).sample(rounds, workers, np.random.default_rng([0, 0]))
+    least = least_count(0.25, workers)
+    learned = throughput(play(LearnedCutoff().planner(workers), seconds), seconds)
+    assert learned > share * replay.oracle_throughput(seconds, least)
+    assert learned > replay.static_throughputs(seconds).max()
+    for predictor in untrained(workers).values():
+        assert learned > 0.99 * replay.replay(predictor, seconds, least, full_rounds=1)
 
 
 def test_no_fixed_cutoff_is_better_where_workers_are_alike() -> None:

@@ -85,6 +85,18 @@ def test_a_worker_that_is_known_to_be_slow_stays_so_while_it_is_not_waited_for(n
     np.testing.assert_allclose(medians(predictor)[:6], 2.5, rtol=0.1)
 
 
+def test_workers_that_are_late_against_all_chance_have_jumped_as_far_as_others_did() -> None:
+    seconds = regimes(41, NUM_WORKERS, NODES, 1.0, seed=2)
+    seconds[10:20, :6] *= 2.5
+    smoother = fed(Smoother(NUM_WORKERS), seconds[:30])
+    # Workers that are late by chance stay where they are.
+    fed(smoother, seconds[30:38], 20)
+    np.testing.assert_allclose(medians(smoother), 1.0, rtol=0.1)
+    seconds[38:, 18:] *= 2.5
+    fed(smoother, seconds[38:], 18)
+    np.testing.assert_allclose(medians(smoother), np.r_[np.ones(18), np.full(6, 2.5)], rtol=0.1)
+
+
 @pytest.mark.parametrize("name", MAKERS)
 def test_an_absent_worker_is_neither_late_nor_early(name: str) -> None:
     seconds = regimes(50, NUM_WORKERS, NODES, 1.0, seed=2)

@@ -24,6 +24,8 @@ class LastRounds:
 
     def __init__(self, window: int = 10) -> None:
         self._rows: collections.deque[np.ndarray] = collections.deque(maxlen=window)
+        # The logarithms of enough of each row's times.
+        self._logs: collections.deque[np.ndarray] = collections.deque(maxlen=window)
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -33,7 +35,9 @@ class LastRounds:
         late = int(times.present.sum()) - len(known)
         if len(known) + late:
             tail = self._longer_than(times.closed_seconds, late)
-            self._rows.append(np.concatenate((known, tail)))
+            row = np.concatenate((known, tail))
+            self._rows.append(row)
+            self._logs.append(np.log(np.maximum(_resized(row, min(len(row), _ENOUGH)), 1e-6)))
 
     def samples(self, workers: np.ndarray) -> np.ndarray:
         size = int(workers.sum())
@@ -41,8 +45,7 @@ class LastRounds:
 
     def log_score(self, times: RoundTimes) -> float:
         logs = Logs(times)
-        rows = [row if len(row) < _ENOUGH else _resized(row, _ENOUGH) for row in self._rows]
-        pool = np.log(np.maximum(np.sort(np.concatenate(rows)), 1e-6))
+        pool = np.sort(np.concatenate(self._logs))
         parts = int(min(_MOST_PARTS, max(2, len(pool) ** 0.5)))
         ends = pool[np.linspace(0, len(pool) - 1, parts + 1).astype(int)]
         widths = np.maximum(np.diff(ends), _LEAST_WIDTH)
@@ -61,11 +64,13 @@ class LastRounds:
         Under the assumption that all times follow one law these are what late workers may have
         needed. Quantiles instead of draws: equal rounds give equal plans.
         """
-        longer = [row[np.searchsorted(row, seconds, side="right") :] for row in self._rows]
+        longer = [row[row.searchsorted(seconds, side="right") :] for row in self._rows]
         tail = np.concatenate(longer) if longer else np.empty(0)
         if not count or not len(tail):
             return np.full(count, seconds)
-        return np.quantile(tail, (np.arange(count) + 0.5) / count)
+        # What `np.quantile` gives, which takes several times as long.
+        at = (np.arange(count) + 0.5) / count * (len(tail) - 1)
+        return np.interp(at, np.arange(len(tail)), np.sort(tail))
 
 
 def _resized(row: np.ndarray, size: int) -> np.ndarray:

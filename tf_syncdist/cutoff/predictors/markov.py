@@ -5,13 +5,7 @@ from typing import NamedTuple
 import numpy as np
 
 from tf_syncdist.cutoff.planning import RoundTimes
-from tf_syncdist.cutoff.predictors.predictor import (
-    Logs,
-    log_score,
-    log_tail,
-    num_draws,
-    seconds,
-)
+from tf_syncdist.cutoff.predictors.predictor import Logs, log_score, log_tail, num_draws
 
 # No worker says more than this for or against a state, whatever strange time it takes.
 _MOST_EVIDENCE = 8.0
@@ -51,9 +45,10 @@ class Markov:
         self._begins = np.searchsorted(chains.group[self._order], np.arange(num_groups))
         draws = num_draws(num_workers)
         self._dice = random.random((draws, num_groups))
-        self._noise = random.standard_normal((draws, num_workers), np.float32)
-        self._normal_mean, self._slow_mean = chains.means.T.astype(np.float32)
-        self._normal_deviation, self._slow_deviation = chains.deviations.T.astype(np.float32)
+        noise = random.standard_normal((draws, num_workers), np.float32)
+        # Seconds in either state, [draws, num_workers]; only which state it is changes.
+        drawn = chains.means.T[:, None] + chains.deviations.T[:, None] * noise
+        self._normal, self._slow = np.exp(drawn).astype(np.float32, order="C")
         self._log_deviations = np.log(chains.deviations)
         self._next = chains.occupancy
 
@@ -70,11 +65,9 @@ class Markov:
         self._next = np.einsum("gi,gij->gj", state, self._chains.transitions)
 
     def samples(self, workers: np.ndarray) -> np.ndarray:
-        slow = (self._dice < self._next[:, 1])[:, self._chains.group]
-        drawn = np.where(slow, self._slow_deviation, self._normal_deviation)
-        drawn *= self._noise
-        drawn += np.where(slow, self._slow_mean, self._normal_mean)
-        return seconds(drawn, workers)
+        slow = (self._dice < self._next[:, 1]).take(self._chains.group, axis=1)
+        drawn = np.where(slow, self._slow, self._normal)
+        return drawn if workers.all() else drawn[:, workers]
 
     def log_score(self, times: RoundTimes) -> float:
         weights = self._next[self._chains.group]

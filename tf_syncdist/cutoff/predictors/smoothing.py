@@ -7,6 +7,7 @@ from tf_syncdist.cutoff.predictors.predictor import (
     LastDeviations,
     Logs,
     log_score,
+    log_tail,
     num_draws,
     seconds,
 )
@@ -18,6 +19,10 @@ _LEAST_RATE = 0.1
 # A jump is a change by more than 28 % up or 22 % down.
 _JUMP = 0.25
 
+# A worker has jumped if it is late in a row of rounds that chance explains less than once in 200.
+# With 6 in 200, so many are wronged that 158 workers lose 1.5 % of the speed.
+_UNLIKELY = float(np.log(0.005))
+
 _VARIANCE_RATE = 0.05
 _FIRST_DEVIATION, _LEAST_DEVIATION = 0.05, 1e-3
 
@@ -27,8 +32,9 @@ class Smoother:
 
     Each worker has a level of its log-seconds, a mean that begins anew whenever the worker jumps.
     A late worker keeps its level if that is later than the round's end; otherwise it is taken to
-    have been late by a little. What it draws are levels plus the joint deviations that all workers
-    had in one of the last 200 rounds: if a whole machine slows down from time to time, draws do so.
+    have been late by a little or, if chance hardly explains that, to have jumped as far as others
+    have. What it draws are levels plus the joint deviations that all workers had in one of the last
+    200 rounds: if a whole machine slows down from time to time, draws do so.
     """
 
     def __init__(self, num_workers: int, seed: int = 0) -> None:
@@ -36,6 +42,10 @@ class Smoother:
         self._level = np.zeros(num_workers)
         self._age = np.zeros(num_workers)
         self._variance = _FIRST_DEVIATION**2
+        # The logarithm of the chance to be late in the rounds since a worker was last in or jumped.
+        self._chance = np.zeros(num_workers)
+        # How far workers that were in have jumped of late.
+        self._jump = 0.0
         self._last = LastDeviations(num_workers)
         self._noise = self._random.standard_normal(
             (num_draws(num_workers), num_workers), np.float32
@@ -52,13 +62,18 @@ class Smoother:
         unseen = ~logs.seen
         values[unseen] = level[unseen] + noise[unseen]
         late = logs.late
-        later = logs.closed + np.abs(noise[late])
+        self._chance[late] += log_tail((logs.closed - level[late]) / np.sqrt(self._variance))
+        after_jump = level[late] + self._jump * (self._chance[late] < _UNLIKELY)
+        later = np.maximum(logs.closed + np.abs(noise[late]), after_jump)
         # The level, not a draw around it: being late again says nothing new.
         values[late] = np.where(level[late] > logs.closed, level[late], later)
         moved = values - level
         if known.any():
             self._last.add(moved)
         jumped = np.abs(moved) > _JUMP
+        self._chance[logs.seen | jumped] = 0
+        if len(jumps := np.abs(moved[logs.seen & jumped])):
+            self._jump += (_LEAST_RATE if self._jump else 1) * (jumps.mean() - self._jump)
         steady = logs.seen & known & ~jumped
         if steady.any():
             change = np.mean(moved[steady] ** 2) - self._variance
