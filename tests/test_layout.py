@@ -13,6 +13,10 @@ import tf_syncdist
 ROOT = Path(__file__).parents[1]
 PACKAGE = Path(tf_syncdist.__file__).parent
 FOLDERS = sorted({p.parent for p in PACKAGE.rglob("*.py")})
+WRITTEN = [path for path in PACKAGE.rglob("*.py") if path.parent.name != "proto"]
+
+# Names of several classes. The list only shrinks.
+TWICE = set("Ends Exchanges Gathers Job LocalSums Part Place Plan Share Shares Verdict".split())
 
 # From the top to the bottom; a room uses only those that stand further down.
 FLOORS = [
@@ -78,8 +82,23 @@ def test_a_file_name_stands_once_in_a_room() -> None:
     assert [key for key, count in names.items() if count > 1] == []
 
 
+def test_a_class_name_stands_once() -> None:
+    names = collections.Counter(
+        node.name
+        for path in WRITTEN
+        for node in ast.parse(path.read_text()).body
+        if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
+    )
+    assert {name for name, count in names.items() if count > 1} <= TWICE
+
+
+def lines(paths: list[Path]) -> int:
+    return sum(len(path.read_text().splitlines()) for path in paths)
+
+
 def test_the_list_of_files_without_checked_types_only_shrinks() -> None:
     settings = (ROOT / "pyproject.toml").read_text()
     exempt = re.findall(r'^    "(tf_syncdist[\w.]+)",$', settings, re.MULTILINE)
-    assert len(exempt) <= 84
-    assert not [name for name in exempt if not (ROOT / f"{name.replace('.', '/')}.py").exists()]
+    assert len(exempt) <= 29
+    unchecked = [ROOT / f"{name.replace('.', '/')}.py" for name in exempt]
+    assert lines(unchecked) <= 0.25 * lines(WRITTEN)

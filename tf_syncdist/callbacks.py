@@ -71,7 +71,7 @@ class BackupAndRestore(keras.callbacks.Callback):
                 f"`directory` must be the path of a directory. Received: directory={directory!r}."
             )
         is_number = isinstance(save_freq, int) and not isinstance(save_freq, bool)
-        if save_freq != "epoch" and not (is_number and save_freq >= 1):
+        if save_freq != "epoch" and not (is_number and int(save_freq) >= 1):
             raise ValueError(
                 '`save_freq` must be "epoch" or a number of steps, at least 1. '
                 f"Received: save_freq={save_freq!r}."
@@ -100,7 +100,8 @@ class BackupAndRestore(keras.callbacks.Callback):
         if model.optimizer is not None and not model.optimizer.built:
             with strategy.scope():
                 model.optimizer.build(model.trainable_variables)
-        epoch, error = 0, None
+        epoch: int | None = 0
+        error = None
         if self._is_chief:
             try:
                 epoch = self._restore() or 0

@@ -36,14 +36,14 @@ def _layers(name: str) -> tuple[Layer, ...]:
 
 
 @functools.cache
-def _step(name: str, gbps: float, way: str, slice_elements: int = 50_000) -> float:
+def _step(name: str, gbps: float, order: str, slice_elements: int = 50_000) -> float:
     compute = _COMPUTE.get(name, 0.33)
-    return propagation.step_seconds(_layers(name), compute, gbps, _MACHINES, way, slice_elements)
+    return propagation.step_seconds(_layers(name), compute, gbps, _MACHINES, order, slice_elements)
 
 
-def _speed_ups(name: str, bandwidths: Sequence[float], way: str = "priority") -> list[float]:
+def _speed_ups(name: str, bandwidths: Sequence[float], order: str = "priority") -> list[float]:
     """Returns by how many per cent steps are faster than with fifo."""
-    return [100 * (_step(name, g, "fifo") / _step(name, g, way) - 1) for g in bandwidths]
+    return [100 * (_step(name, g, "fifo") / _step(name, g, order) - 1) for g in bandwidths]
 
 
 def _hump(name: str, bandwidths: Sequence[float]) -> tuple[str, float, float]:
@@ -99,8 +99,9 @@ def _bounds() -> tuple[str, bool]:
 
 @PAPER.claim("f6", "the order in which gradients travel changes no weight", "exact", is_quick=False)
 def _same_weights() -> tuple[str, bool]:
-    hashes = {jobs.weights(name, 2)[1] for name in ("sync", "priority")}
-    return f"{len(hashes)} different weights with and without", len(hashes) == 1
+    found = jobs.weights(2)
+    differ = int((found["sync"] != found["priority"]).sum())
+    return f"2 workers: {differ} of {found['sync'].size} weights differ", not differ
 
 
 @PAPER.claim("f7", "the most urgent slice leaves first, and the same bytes travel")

@@ -21,6 +21,7 @@ import threading
 import time
 from collections.abc import Callable
 from types import FrameType
+from typing import Any
 
 # An orderly end has this long. With what comes after it, a process ends within 5 s of its signal.
 _GRACE_SECONDS = 3.0
@@ -96,7 +97,7 @@ class _Watch:
         # and those that have become an exception.
         self._polite_until: dict[int, float] = {}
         self._raised: set[int] = set()
-        self._replaced: dict[int, object] = {}
+        self._replaced: dict[int, Any] = {}
         self._later = WhenItGoesOn()
         self._reader, self._writer = socket.socketpair()
         self._writer.setblocking(False)
@@ -146,7 +147,7 @@ class _Watch:
         give_up_at, pause = time.monotonic() + _GRACE_SECONDS, _FIRST_PAUSE_SECONDS
         while number not in self._raised and time.monotonic() < give_up_at:
             # One that comes just before a system call is not noticed.
-            signal.pthread_kill(threading.main_thread().ident, number)
+            signal.pthread_kill(threading.main_thread().ident or 0, number)
             time.sleep(pause)
             pause = min(2 * pause, _MAX_PAUSE_SECONDS)
         if number == signal.SIGINT and number in self._raised:

@@ -265,7 +265,7 @@ def role_in(cluster: dict[str, list[str]], task_type: str, task_index: int | Non
     return ClusterRole(kind, index, workers, jobs.get("ps", ()))
 
 
-def _addresses(tasks: object) -> list[str]:
+def _addresses(tasks: dict[str, str] | list[str]) -> list[str]:
     if isinstance(tasks, dict):
         return [tasks[i] for i in sorted(tasks, key=int)]
     return list(tasks)
@@ -276,7 +276,8 @@ def _config_in(environment: Mapping[str, str], may_grow: bool = False) -> dict[s
     text = environment.get("TF_CONFIG", "").strip()
     if not text:
         return slurm_step(environment, may_grow)
-    config, why_not = None, ""
+    config: Any = None
+    why_not = ""
     try:
         config = json.loads(text)
     except ValueError as e:

@@ -3,11 +3,12 @@
 import os
 from collections.abc import Collection, Mapping
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 
-def save(path: str | os.PathLike, kind: str, version: int, arrays: Mapping[str, object]) -> None:
+def save(path: str | os.PathLike, kind: str, version: int, arrays: Mapping[str, Any]) -> None:
     """Writes arrays to a file that says what it is.
 
     The file has its name only when it is complete, so nobody ever reads half of one.

@@ -40,7 +40,7 @@ class Plan(NamedTuple):
         reason: One clause that tells a human why.
     """
 
-    count: int
+    count: int  # type: ignore[assignment]  # It hides a method of tuples.
     expected_seconds: float | None
     reason: str
 
@@ -109,7 +109,7 @@ class CutoffPolicy(Protocol):
 
     def get_config(self) -> dict[str, Any]:
         """Returns the arguments that recreate the policy."""
-        return {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        return dataclasses.asdict(self)  # type: ignore[call-overload]
 
     @classmethod
     def from_config(cls, config: Mapping[str, Any]) -> Any:

@@ -42,7 +42,7 @@ class Slice(NamedTuple):
     """
 
     shard: int
-    index: int
+    index: int  # type: ignore[assignment]  # It hides a method of tuples.
     dtype: str
     elements: int
     offset: int
@@ -207,28 +207,28 @@ def plan_by_priority(
     return spread.plan(reversed(buckets))
 
 
-def without(way: Plan, idle: Collection[int]) -> Plan:
+def without(plan: Plan, idle: Collection[int]) -> Plan:
     """Returns a plan in which some shards have no slices, and the others have theirs besides.
 
     Buckets have the same tensors, and slices too, unless each bucket is spread evenly.
     """
-    if way.is_even:
+    if plan.is_even:
         # All slices have the same one.
-        priority = max((part.priority for part in way.slices), default=0)
-        return plan_evenly(way.specs, len(way.num_slices), idle, priority)
-    spread = _Spread(way.specs, len(way.num_slices), idle)
-    return spread.plan(b._replace(slices=tuple(map(spread.place, b.slices))) for b in way.buckets)
+        priority = max((part.priority for part in plan.slices), default=0)
+        return plan_evenly(plan.specs, len(plan.num_slices), idle, priority)
+    spread = _Spread(plan.specs, len(plan.num_slices), idle)
+    return spread.plan(b._replace(slices=tuple(map(spread.place, b.slices))) for b in plan.buckets)
 
 
 @functools.lru_cache
-def whole_tensors(way: Plan) -> dict[int, tuple[int, int]]:
+def whole_tensors(plan: Plan) -> dict[int, tuple[int, int]]:
     """Returns which tensors lie in one piece where all slices of a shard lie in one buffer.
 
     For each it is the shard, and the byte at which it begins there.
     """
     found: dict[int, tuple[int, int]] = {}
     ends: dict[int, tuple[int, int]] = {}
-    for part in way.slices:
+    for part in plan.slices:
         position = part.offset
         for tensor, start, stop in part.pieces if not part.row_elements else ():
             if not start and position % _ALIGNMENT == 0:
@@ -237,7 +237,7 @@ def whole_tensors(way: Plan) -> dict[int, tuple[int, int]]:
                 found.pop(tensor, None)
             position += (stop - start) * ITEM_BYTES[part.dtype]
             ends[tensor] = (part.shard, position)
-    return {t: place for t, place in found.items() if way.specs[t].nbytes >= _LEAST_WHOLE_BYTES}
+    return {t: place for t, place in found.items() if plan.specs[t].nbytes >= _LEAST_WHOLE_BYTES}
 
 
 class _Spread:

@@ -90,8 +90,8 @@ def compare(
     ideal = float(seconds.shape[1] / measured.mean())
     rows = []
     for name, cutoff in cutoffs.items():
-        is_partial = isinstance(cutoff, Threshold)
-        if is_partial:
+        if isinstance(cutoff, Threshold):
+            assert microbatch_seconds is not None
             outcome = microbatches.simulate(microbatch_seconds, cutoff, busy, first_round)
         else:
             outcome = simulate(seconds, cutoff, busy, first_round, train)
@@ -107,7 +107,7 @@ def compare(
                 outcome.dropped,
                 outcome.skipped,
                 outcome.reason,
-                is_partial,
+                isinstance(cutoff, Threshold),
             )
         )
     return rows, oracle

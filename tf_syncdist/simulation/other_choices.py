@@ -57,8 +57,8 @@ def priorities(arguments: flags.FlagValues) -> None:
     rows = []
     for gbps in bandwidths:
         plain, fast = (
-            propagation.step_seconds(layers, compute, gbps, machines, way)
-            for way in ("fifo", "priority")
+            propagation.step_seconds(layers, compute, gbps, machines, order)
+            for order in ("fifo", "priority")
         )
         rows.append((gbps, plain, fast, plain / fast))
     lines = [["Gb/s", "fifo", "priority", "speed-up"]]

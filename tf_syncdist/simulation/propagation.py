@@ -52,20 +52,20 @@ def step_seconds(
     compute_seconds: float,
     gbps: float,
     machines: int,
-    way: str,
+    order: str,
     slice_elements: int = 50_000,
 ) -> float:
     """Returns how long a step takes where every machine has a worker and a part of the service.
 
     Args:
-        way: "fifo": gradients leave in the order of backpropagation, and the next step begins when
-            all results are there. "sliced": the same in small slices. "priority": in these, the
-            first layers' first, and each layer waits for its own variables only.
+        order: "fifo": gradients leave in the order of backpropagation, and the next step begins
+            when all results are there. "sliced": the same in small slices. "priority": in these,
+            the first layers' first, and each layer waits for its own variables only.
     """
     tensors = [(number, shape) for number, layer in enumerate(layers) for shape in layer.shapes]
     specs = [TensorSpec("float32", shape) for _, shape in tensors]
-    priority = way == "priority"
-    if way != "fifo":
+    priority = order == "priority"
+    if order != "fifo":
         plan = plan_by_priority(specs, [n for n, _ in tensors], slice_elements, machines)
     else:
         plan = plan_evenly(specs, machines)

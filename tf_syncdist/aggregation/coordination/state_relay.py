@@ -155,7 +155,7 @@ class StateRelay(Part):
         self._unsaid[worker] += payload.nbytes
         if message.request:
             receiver = self._receiver(worker, message.request, is_last)
-            self._hand_on(relayed, {receiver} & self._streams.keys())
+            self._hand_on(relayed, self._streams.keys() & {receiver})
             return
         start = self._starts.get(message.run)
         if worker != 0 or start is None or not start.agreed:

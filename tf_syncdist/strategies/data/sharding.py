@@ -125,7 +125,7 @@ def is_sharded_by_user(dataset: tf.data.Dataset) -> bool:
     return _policy(dataset) in (_Policy.OFF, _Policy.FILE, _Policy.HINT)
 
 
-def _policy(dataset: tf.data.Dataset) -> _Policy:
+def _policy(dataset: tf.data.Dataset) -> tf.data.experimental.AutoShardPolicy:
     return dataset.options().experimental_distribute.auto_shard_policy
 
 

@@ -150,7 +150,7 @@ class BackupDirectory:
             with _as_os_error(), contextlib.suppress(tf.errors.NotFoundError):
                 tf.io.gfile.remove(self.place(name))
 
-    def _write(self, name: str, arrays: Mapping[str, np.ndarray]) -> None:
+    def _write(self, name: str, arrays: Mapping[str, Any]) -> None:
         unfinished = self.place(f"{name}.{uuid.uuid4().hex}.unfinished")
         with _as_os_error():
             tf.io.gfile.makedirs(self._path)
@@ -198,6 +198,8 @@ def _plain(value: np.ndarray) -> np.ndarray:
 def _check(file: str, found: Sequence[Sequence], variables: Sequence[Any]) -> None:
     there = [(path, dtype, tuple(shape)) for path, dtype, shape in found]
     wanted = [(v.path, np.asarray(v.numpy()).dtype.name, tuple(v.shape)) for v in variables]
+    stored: Any
+    own: Any
     for stored, own in zip(there, wanted, strict=False):
         if (unnumbered(stored[0]), *stored[1:]) != (unnumbered(own[0]), *own[1:]):
             break

@@ -12,7 +12,7 @@ from tf_syncdist.strategies.tf_internals import adapter
 from tf_syncdist.strategies.tf_internals.losses import LossScale
 from tf_syncdist.strategies.tf_internals.update_rules import UpdateRule
 
-Updates = list[tuple[object, list[tf.Variable]]]
+Updates = list[tuple[Any, list[tf.Variable]]]
 
 
 def apply_updates(strategy: tf.distribute.Strategy, updates: Updates) -> None:

@@ -18,7 +18,7 @@ from tf_syncdist.transport.session import state_transfer
 Spec = tuple[str, str, tuple[int, ...]]
 
 
-def variables_sha256(variables: Iterable[object]) -> str:
+def variables_sha256(variables: Iterable[Any]) -> str:
     """Returns a fingerprint of the values of variables.
 
     Args:

@@ -2,7 +2,7 @@
 
 from tf_syncdist.transport.wire.messages import MAX_MESSAGE_BYTES
 
-Options = tuple[tuple[str, int], ...]
+Options = tuple[tuple[str, int | str], ...]
 
 # After so long without anything received, a client asks for a sign of life. Firewalls forget
 # connections on which nothing passes, some after less than four minutes.
