@@ -127,8 +127,7 @@ def _staleness_by_layer() -> tuple[str, bool]:
     "f6", "without backup workers, N workers are one with the whole batch", "exact", is_quick=False
 )
 def _whole_batch() -> tuple[str, bool]:
-    two, one = jobs.weights("sync", 2), jobs.weights("sync", 1)
-    off = max(float(np.abs(a - b).max()) for a, b in zip(two[0], one[0], strict=True))
+    off = float(np.abs(jobs.weights(2)["sync"] - jobs.weights(1)["none"]).max())
     return f"2 workers: weights differ by {off:.0e} at most", off < 1e-5
 
 

@@ -191,8 +191,11 @@ def _tuner() -> tuple[str, bool]:
     is_quick=False,
 )
 def _time_to_accuracy() -> tuple[str, bool]:
-    one, two, joint = jobs.seconds_to_accuracy()
-    figure = f"{one:.2g} s with one, {two:.2g} s with two, {joint:.2g} s with the joint batch"
+    (one, two, joint), rates = zip(*jobs.fastest_to_accuracy(), strict=True)
+    figure = (
+        f"{one:.2f} s with one, {two:.2f} s with two, {joint:.2f} s with the joint batch, each at "
+        f"its best learning rate ({shown(rates)})"
+    )
     return figure, two < one and two < joint
 
 

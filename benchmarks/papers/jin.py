@@ -158,8 +158,9 @@ def _scaling() -> tuple[str, bool]:
     "f6", "a single worker gives the same bits with every strategy", "exact", is_quick=False
 )
 def _alone() -> tuple[str, bool]:
-    found = {jobs.weights(name, 1)[1] for name in ("none", "sync", "async", "elastic", "gossip")}
-    return f"{len(found)} different weights of 5 strategies", len(found) == 1
+    plain, *others = jobs.weights(1).values()
+    equal = sum(np.array_equal(plain, other) for other in others)
+    return f"{equal} of {len(others)} strategies give plain Keras' bits", equal == len(others)
 
 
 @PAPER.claim(

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import faulthandler
-import json
-import pathlib
-import time
-from collections.abc import Sequence
 
 import keras
 import numpy as np
-from absl import app, flags
+from absl import flags
 
 import tf_syncdist
+from benchmarks.common import worker
 from tf_syncdist.propagation import PriorityPropagation
 
 STRATEGIES = {
@@ -25,19 +21,12 @@ STRATEGIES = {
     "gossip": tf_syncdist.GossipStrategy,
 }
 
-_STRATEGY = flags.DEFINE_enum("strategy", "sync", list(STRATEGIES), "Which strategy.")
-_GIVE_UP_AT = flags.DEFINE_float(
-    "give_up_at", None, "time.time() when the process prints its stacks and exits.", required=True
-)
-_RESULT_FILE = flags.DEFINE_string("result_file", None, "Where the result goes.", required=True)
+_STRATEGIES = flags.DEFINE_list("strategies", ["sync"], "With which to train, one after the other.")
 
 
-def main(argv: Sequence[str]) -> None:
-    """Trains and writes the weights."""
-    if len(argv) > 1:
-        raise app.UsageError(f"Expected only flags, received {argv[1:]}; remove them.")
-    faulthandler.dump_traceback_later(max(0.1, _GIVE_UP_AT.value - time.time()), exit=True)
-    make = STRATEGIES[_STRATEGY.value]
+def _weights(strategy: str) -> list[list]:
+    """Returns the weights after a training."""
+    make = STRATEGIES[strategy]
     scope = contextlib.nullcontext() if make is None else make().scope()
     keras.utils.set_random_seed(1)
     with scope:
@@ -46,9 +35,8 @@ def main(argv: Sequence[str]) -> None:
         model.compile(keras.optimizers.SGD(0.05, momentum=0.9), "mse")
     x = np.random.default_rng(0).standard_normal((320, 8)).astype(np.float32)
     model.fit(x, x[:, :1] * x[:, 1:2], batch_size=32, shuffle=False, verbose=0)
-    weights = [w.tolist() for w in model.get_weights()]
-    pathlib.Path(_RESULT_FILE.value).write_text(json.dumps({"weights": weights}))
+    return [w.tolist() for w in model.get_weights()]
 
 
 if __name__ == "__main__":
-    app.run(main)
+    worker.run(lambda: {name: _weights(name) for name in _STRATEGIES.value})

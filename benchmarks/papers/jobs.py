@@ -1,9 +1,8 @@
-"""Trainings of real processes for claims about equal weights."""
+"""What claims need of real processes."""
 
 from __future__ import annotations
 
 import functools
-import hashlib
 import json
 import pathlib
 import subprocess
@@ -13,28 +12,32 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
+from absl import flags
 
 from benchmarks.common import processes
+
+_DATA_DIR = flags.DEFINE_string(
+    "data_dir", None, "Directory of MNIST's IDX files, for crossbow f9. Default: small digits."
+)
 
 _TIMEOUT_SECONDS = 280.0
 _MOST_SECONDS = 1800.0
 
 
-@functools.cache
-def weights(strategy: str, workers: int) -> tuple[list[np.ndarray], str]:
-    """Returns the weights after a small training, and a hash of them; all workers have the same.
+# One job trains with all of them, because a process takes longer to start than to train.
+_STRATEGIES = {1: "none,sync,async,elastic,gossip", 2: "sync,priority"}
 
-    Args:
-        strategy: A name in `job_worker.STRATEGIES`.
-    """
-    outcomes = processes.run_cluster(
-        "benchmarks.papers.job_worker", [[f"--strategy={strategy}"]] * workers, _TIMEOUT_SECONDS
+
+@functools.cache
+def weights(workers: int) -> dict[str, np.ndarray]:
+    """Returns the weights after a small training, by strategy; all workers have the same."""
+    arguments = [[f"--strategies={_STRATEGIES[workers]}"]] * workers
+    first, *others = processes.run_cluster(
+        "benchmarks.papers.job_worker", arguments, _TIMEOUT_SECONDS
     )
-    found = [[np.array(w, np.float32) for w in o.result["weights"]] for o in outcomes]
-    hashes = {hashlib.sha256(b"".join(w.tobytes() for w in ws)).hexdigest() for ws in found}
-    if len(hashes) > 1:
-        raise RuntimeError(f"Expected the same weights on {workers} workers. Received: {hashes}.")
-    return found[0], hashes.pop()
+    if any(other.result != first.result for other in others):
+        raise RuntimeError(f"Expected the same weights on {workers} workers. Received: others.")
+    return {name: np.concatenate(found, axis=None) for name, found in first.result.items()}
 
 
 def overlap() -> tuple[float, float, float]:
@@ -48,16 +51,20 @@ def overlap() -> tuple[float, float, float]:
 _RATES = (0.02, 0.04, 0.08)
 
 
-def seconds_to_accuracy() -> tuple[float, float, float]:
-    """Returns the seconds with one learner, with two, and by synchronous SGD with their batch."""
-    found: dict[tuple[str, int], float] = {}
+def fastest_to_accuracy() -> list[tuple[float, float]]:
+    """Returns seconds and learning rate of one learner, of two, and of SGD with their batch."""
+    found = dict.fromkeys(
+        [("model_averaging", 1), ("model_averaging", 2), ("mirrored", 2)], (np.inf, np.nan)
+    )
+    arguments = ["--parts=learners", "--learners=1,2", "--seeds=3", "--op_threads=1"]
+    if _DATA_DIR.value:
+        arguments.append(f"--data_dir={_DATA_DIR.value}")
     for rate in _RATES:
-        flags = ["--parts=learners", "--learners=1,2", "--seeds=3", "--op_threads=1"]
-        for row in _rows("benchmarks.mixing", [*flags, f"--learning_rate={rate}"]):
+        for row in _rows("benchmarks.mixing", [*arguments, f"--learning_rate={rate}"]):
             if row["devices"] == 1 and row["seconds_to_target"]:
                 system = (row["strategy"], row["learners"])
-                found[system] = min(found.get(system, np.inf), row["seconds_to_target"])
-    return found["model_averaging", 1], found["model_averaging", 2], found["mirrored", 2]
+                found[system] = min(found[system], (row["seconds_to_target"], rate))
+    return list(found.values())
 
 
 @functools.cache
@@ -67,16 +74,16 @@ def propagation_gains(ratios: tuple[float, ...]) -> list[float]:
     Args:
         ratios: How long the exchange takes, by the computing of a step.
     """
-    flags = ["--models=vgg19", "--modes=fifo,priority", "--steps=3"]
-    found = _rows("benchmarks.propagation", [*flags, f"--ratios={','.join(map(str, ratios))}"])
+    arguments = ["--models=vgg19", "--modes=fifo,priority", "--steps=3"]
+    found = _rows("benchmarks.propagation", [*arguments, f"--ratios={','.join(map(str, ratios))}"])
     steps = {(row["mode"], round(row["ratio"], 2)): row["step_seconds"] for row in found}
     return [100 * (steps["fifo", r] / steps["priority", r] - 1) for r in ratios]
 
 
-def _rows(module: str, flags: Sequence[str]) -> list[dict[str, Any]]:
+def _rows(module: str, arguments: Sequence[str]) -> list[dict[str, Any]]:
     """Returns what another benchmark has measured."""
     with tempfile.TemporaryDirectory() as directory:
         file = pathlib.Path(directory) / "rows.json"
-        command = [sys.executable, "-m", module, *flags, f"--json_out={file}"]
+        command = [sys.executable, "-m", module, *arguments, f"--json_out={file}"]
         subprocess.run(command, check=True, stdout=sys.stderr, timeout=_MOST_SECONDS)
         return json.loads(file.read_text())

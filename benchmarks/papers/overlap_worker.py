@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-import faulthandler
-import json
-import pathlib
 import time
-from collections.abc import Sequence
 
 import keras
 import numpy as np
 import tensorflow as tf
-from absl import app, flags
 
 import tf_syncdist
-
-_GIVE_UP_AT = flags.DEFINE_float(
-    "give_up_at", None, "time.time() when the process prints its stacks and exits.", required=True
-)
-_RESULT_FILE = flags.DEFINE_string("result_file", None, "Where the result goes.", required=True)
+from benchmarks.common import worker
 
 _STEPS = 12
 _PAUSE_SECONDS = 0.2
@@ -45,11 +36,8 @@ class _Waiting(keras.layers.Layer):
         return waited
 
 
-def main(argv: Sequence[str]) -> None:
+def _measure() -> dict[str, float]:
     """Measures steps that compute, that exchange, and that do both."""
-    if len(argv) > 1:
-        raise app.UsageError(f"Expected only flags, received {argv[1:]}; remove them.")
-    faulthandler.dump_traceback_later(max(0.1, _GIVE_UP_AT.value - time.time()), exit=True)
     strategy = tf_syncdist.ModelAveragingStrategy(transport="tcp")
     with strategy.scope():
         layers = [keras.Input((400,)), _Waiting(), keras.layers.Dense(500), keras.layers.Dense(1)]
@@ -67,13 +55,12 @@ def main(argv: Sequence[str]) -> None:
         return float(np.median(np.diff(begins)))
 
     seconds(0.0, 0.0)
-    found = {
+    return {
         "compute": seconds(_PAUSE_SECONDS, 0.0),
         "exchange": seconds(0.0, _GBPS),
         "both": seconds(_PAUSE_SECONDS, _GBPS),
     }
-    pathlib.Path(_RESULT_FILE.value).write_text(json.dumps(found))
 
 
 if __name__ == "__main__":
-    app.run(main)
+    worker.run(_measure)
