@@ -25,7 +25,8 @@ SCRIPT = """
     strategy = tf_syncdist.SyncReplicasStrategy(connect_timeout_seconds=100.0)
     keras.utils.set_random_seed(strategy.worker_index)
     with strategy.scope():
-        model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
+        # One kernel is large enough for Adam's update in one pass.
+        model = keras.Sequential([keras.Input((3,)), *map(keras.layers.Dense, (128, 128, 1))])
         model.compile("adam", "mse")
     epochs = []
 
@@ -43,7 +44,7 @@ SCRIPT = """
         ],
     )
     iterations = int(model.optimizer.iterations.numpy())
-    sha256 = tf_syncdist.variables_sha256(model.trainable_variables)
+    sha256 = tf_syncdist.variables_sha256([*model.weights, *model.optimizer.variables])
     print(f"RESULT {epochs} {iterations} {sha256}")
 """
 

@@ -88,6 +88,11 @@ class Runs:
         self.token.assign(0)
         self._ends.assign([0.0, 0.0])
 
+    @property
+    def exchanges_gradients(self) -> bool:
+        """Whether an update is made of the gradients of several workers."""
+        return isinstance(self.controller, RunController) and not self.has_learners
+
     def counted_alone(self) -> tuple[int, float]:
         first, last = self._ends.numpy()
         return int(self.token.numpy()), float(last - first)

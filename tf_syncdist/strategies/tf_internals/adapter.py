@@ -450,6 +450,20 @@ def make_anew(variable: keras.Variable) -> None:
     _private(variable, "_initialize")(variable.numpy())
 
 
+def slots_of_adam(optimizer: Any, variable: tf.Variable) -> tuple[tf.Variable, tf.Variable]:
+    """Returns Adam's two moments of a variable; in public they are told apart by names only."""
+    number = _private(optimizer, "_get_variable_index")(variable)
+    moments = (_private(optimizer, name)[number] for name in ("_momentums", "_velocities"))
+    first, second = (moment.value for moment in moments)
+    return first, second
+
+
+def mark_as_used(variable: tf.Variable) -> None:
+    """Lets a graph list a variable of which it takes the handle only; reading it would do so."""
+    for copy in components(variable):
+        _private("tensorflow.python.ops.resource_variable_ops", "variable_accessed")(copy)
+
+
 def all_layers(model: keras.Model) -> list[keras.Layer]:
     """Returns the layers of a model and theirs; `model.layers` has the outermost ones only."""
     return list(_private(model, "_flatten_layers")())

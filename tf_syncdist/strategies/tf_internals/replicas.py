@@ -8,7 +8,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.strategies.tf_internals import adapter, number_variables
+from tf_syncdist.strategies.tf_internals import adapter, fused_adam, number_variables
 from tf_syncdist.strategies.tf_internals.variables import BATCH_STATISTICS
 
 # With one device these options lead to tf.data's own iterator. MultiDeviceIterator, the default,
@@ -60,7 +60,11 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
 
             def apply(gradients: list, learning_rate: Any, numbers: Sequence[int] = ()) -> Any:
                 chosen = [variables[n] for n in numbers] or variables
-                return merge_fn(strategy, list(zip(gradients, chosen, strict=True)), learning_rate)
+                pairs = list(zip(gradients, chosen, strict=True))
+                if self._hooks.exchanges_gradients:
+                    # A single worker ends with the bits of plain Keras.
+                    pairs = fused_adam.update(strategy, optimizer, pairs, learning_rate)
+                return merge_fn(strategy, pairs, learning_rate)
 
             return self._hooks.update(optimizer, variables, gradients, learning_rate, apply)
 

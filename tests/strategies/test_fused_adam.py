@@ -1,0 +1,91 @@
+"""Adam's update in one pass is the one that Keras makes."""
+
+import subprocess
+import sys
+from typing import Any
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+import tf_syncdist
+from tf_syncdist.strategies.step.step_tracing import Runs
+
+pytestmark = pytest.mark.timeout(280)
+
+
+def trained(make: Any, strategy: Any, **options: Any) -> list[np.ndarray]:
+    """Trains a model, and returns its weights and the optimizer's state."""
+    x = np.random.default_rng(0).normal(size=(64, 128)).astype("f4")
+    with strategy.scope():
+        keras.utils.set_random_seed(1)
+        model = keras.Sequential([keras.Input((128,)), *map(keras.layers.Dense, (128, 1))])
+        model.compile(make(0.001, **options), "mse", jit_compile=False)
+    model.fit(x, x[:, 0], batch_size=8, shuffle=False, verbose=0)
+    state = [v.numpy() for v in model.optimizer.variables if v.dtype == "float32"]
+    return [*model.get_weights(), *state]
+
+
+@pytest.mark.parametrize(
+    ("make", "options", "is_fused"),
+    [
+        (keras.optimizers.Adam, {}, True),
+        (keras.optimizers.Adam, {"gradient_accumulation_steps": 2, "clipnorm": 0.5}, True),
+        (keras.optimizers.AdamW, {"weight_decay": 0.1, "use_ema": True}, True),
+        (keras.optimizers.Adam, {"amsgrad": True}, False),
+        (keras.optimizers.Nadam, {}, False),
+    ],
+)
+def test_weights_and_moments_end_as_in_plain_keras(
+    monkeypatch: pytest.MonkeyPatch, make: Any, options: dict, is_fused: bool
+) -> None:
+    expected = trained(make, tf.distribute.get_strategy(), **options)
+    emit, emitted = tf.raw_ops.ResourceApplyAdam, []
+
+    def count(**inputs: Any) -> Any:
+        emitted.append(inputs["var"])
+        return emit(**inputs)
+
+    monkeypatch.setattr(tf.raw_ops, "ResourceApplyAdam", count)
+    monkeypatch.setattr(Runs, "exchanges_gradients", True)
+    found = trained(make, tf_syncdist.SyncReplicasStrategy(), **options)
+    for value, wanted in zip(found, expected, strict=True):
+        np.testing.assert_allclose(value, wanted, rtol=2e-4, atol=2e-6)
+    # The other variables are small.
+    assert len(emitted) == is_fused
+
+
+def test_a_step_is_known_to_use_the_moments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker that comes back copies the variables that its step uses, and no others."""
+    monkeypatch.setattr(Runs, "exchanges_gradients", True)
+    strategy = tf_syncdist.SyncReplicasStrategy()
+    with strategy.scope():
+        kernel, optimizer = keras.Variable(np.ones((128, 128), "f4")), keras.optimizers.Adam()
+        optimizer.build([kernel])
+    step = tf.function(lambda: strategy.run(lambda: optimizer.apply([tf.ones((128, 128))])))
+    graph = step.get_concrete_function().graph
+    assert "ResourceApplyAdam" in str(graph.as_graph_def())
+    assert sum(variable.shape == (128, 128) for variable in graph.variables) == 3
+
+
+TWO_DEVICES = """
+import runpy, sys
+import keras, numpy as np, tensorflow as tf
+import tf_syncdist
+(cpu,) = tf.config.list_physical_devices("CPU")
+tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * 2)
+test = runpy.run_path(sys.argv[1])
+test["Runs"].exchanges_gradients = True
+strategies = tf_syncdist.SyncReplicasStrategy(), tf.distribute.get_strategy()
+assert strategies[0].num_replicas_in_sync == 2
+for found, wanted in zip(*(test["trained"](keras.optimizers.Adam, s) for s in strategies)):
+    np.testing.assert_allclose(found, wanted, rtol=2e-4, atol=2e-6)
+"""
+
+
+def test_a_worker_with_two_devices_ends_as_plain_keras() -> None:
+    job = subprocess.run(
+        [sys.executable, "-c", TWO_DEVICES, __file__], capture_output=True, text=True, timeout=250
+    )
+    assert job.returncode == 0, job.stderr
