@@ -4,7 +4,9 @@
 
 Each worker has one core of this machine, as if it were a machine of its own, and the batch is the
 same however many there are. In `pictures`, decoding and augmenting JPEG files takes most of the
-time; in `cnn` and `mlp`, computing does.
+time; in `cnn` and `mlp`, computing does. `--kinds=minilm` fine-tunes all 23 million weights of a
+pretrained transformer by Adam, with batches of 16 x 64 and of 8 x 16 tokens. It needs the extra
+`pretrained`, and downloads 91 MB.
 """
 
 from __future__ import annotations
@@ -54,8 +56,8 @@ def _make_pictures(folder: pathlib.Path, count: int) -> None:
         path.write_bytes(tf.io.encode_jpeg(picture).numpy())
 
 
-def _turn(kind: str, workers: int, pictures: pathlib.Path) -> float:
-    """Runs a job and returns how many examples it has trained on in a second."""
+def _turn(kind: str, workers: int, pictures: pathlib.Path) -> dict[str, float]:
+    """Runs a job and returns how many examples it has trained on in a second, for each training."""
     command = ["tf_syncdist.launch", f"--num_workers={workers}", "-m", "benchmarks.speedup.worker"]
     command += [f"--kind={kind}", f"--pictures={pictures}", f"--epochs={_EPOCHS.value}"]
     job = subprocess.run(
@@ -69,10 +71,10 @@ def _turn(kind: str, workers: int, pictures: pathlib.Path) -> float:
         errors="replace",
         timeout=_TIMEOUT_SECONDS.value,
     )
-    found = re.findall(r"examples_per_second=([0-9.]+)", job.stdout)
-    if job.returncode or len(found) != 1:
+    found = re.findall(r"(\S+): examples_per_second=([0-9.]+)", job.stdout)
+    if job.returncode or not found:
         sys.exit(f"failed with status {job.returncode}:\n{job.stdout[-4000:]}")
-    return float(found[0])
+    return {name: float(rate) for name, rate in found}
 
 
 def main(argv: list[str]) -> None:
@@ -89,10 +91,13 @@ def main(argv: list[str]) -> None:
             print(f"turn {turn + 1} of {_TURNS.value} ...", file=sys.stderr, flush=True)
             for kind in _KINDS.value:
                 for workers in numbers:
-                    found = _turn(kind, workers, pathlib.Path(folder))
-                    rates.setdefault((kind, workers), []).append(found)
+                    for name, rate in _turn(kind, workers, pathlib.Path(folder)).items():
+                        rates.setdefault((name, workers), []).append(rate)
+                        print(
+                            f"  {name}, {workers}: {rate} examples/s", file=sys.stderr, flush=True
+                        )
     rows: list[dict[str, Any]] = []
-    print("trained    workers  examples/s  times as fast")
+    print("trained       workers  examples/s  times as fast")
     for (kind, workers), found in rates.items():
         alone = rates[kind, 1]
         times = [many / one for many, one in zip(found, alone, strict=True)]
@@ -101,7 +106,7 @@ def main(argv: list[str]) -> None:
             row | {"times": statistics.median(times), "least": min(times), "most": max(times)}
         )
         print(
-            f"{kind:9}  {workers:7}  {row['examples_per_second']:10.0f}  "
+            f"{kind:12}  {workers:7}  {row['examples_per_second']:10.1f}  "
             f"{rows[-1]['times']:.2f} ({min(times):.2f} to {max(times):.2f})"
         )
     if _JSON_OUT.value:

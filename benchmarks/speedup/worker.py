@@ -9,7 +9,9 @@ from typing import Any
 
 from absl import app, flags
 
-_KIND = flags.DEFINE_enum("kind", "pictures", ["pictures", "cnn", "mlp"], "What is trained.")
+_KIND = flags.DEFINE_enum(
+    "kind", "pictures", ["pictures", "cnn", "mlp", "minilm"], "What is trained."
+)
 _PICTURES = flags.DEFINE_string("pictures", None, "Folder with pictures of two classes.")
 _EPOCHS = flags.DEFINE_integer("epochs", 3, "Timed epochs.", lower_bound=1)
 
@@ -23,8 +25,40 @@ def _take_core() -> None:
     os.sched_setaffinity(0, {cores[task.get("index", 0) % len(cores)]})
 
 
+def _time(name: str, model: Any, examples: int, **data: Any) -> None:
+    """Trains for one epoch, in which TensorFlow traces, then for some that are timed."""
+    import keras
+
+    ends: list[float] = []
+    note = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: ends.append(time.monotonic()))
+    model.fit(**data, epochs=1 + _EPOCHS.value, verbose=0, callbacks=[note])
+    if model.distribute_strategy.is_chief:
+        rate = examples * _EPOCHS.value / (ends[-1] - ends[0])
+        print(f"{name}: examples_per_second={rate:.2f}", flush=True)
+
+
+def _fine_tune(strategy: Any) -> None:
+    """Trains a pretrained transformer with large batches, and with small ones."""
+    import keras
+    import keras_hub
+    import numpy as np
+    import tensorflow as tf
+
+    with strategy.scope():
+        model = keras_hub.models.TextClassifier.from_preset(
+            "hf://sentence-transformers/all-MiniLM-L6-v2", num_classes=2, preprocessor=None
+        )
+        model.compile(optimizer=keras.optimizers.Adam(1e-5), jit_compile=False)
+    random = np.random.default_rng(0)
+    for texts, tokens, steps in ((16, 64, 3), (8, 16, 8)):
+        words = random.integers(1000, 30000, (texts * steps, tokens), np.int32)
+        x = {"token_ids": words, "segment_ids": 0 * words, "padding_mask": words > 0}
+        data = tf.data.Dataset.from_tensor_slices((x, words[:, 0] % 2)).batch(texts)
+        _time(f"minilm-{texts}x{tokens}", model, len(words), x=data, shuffle=False)
+
+
 def main(argv: list[str]) -> None:
-    """Trains for one epoch, then for some that are timed."""
+    """Trains, and prints how fast."""
     if len(argv) > 1:
         raise app.UsageError(f"Expected only flags, received {argv[1:]}; remove them.")
     _take_core()
@@ -34,6 +68,10 @@ def main(argv: list[str]) -> None:
     import tf_syncdist
 
     keras.utils.set_random_seed(1)
+    strategy = tf_syncdist.SyncReplicasStrategy(print_report=False)
+    if _KIND.value == "minilm":
+        _fine_tune(strategy)
+        return
     layers = keras.layers
     random = np.random.default_rng(0)
     data: dict[str, Any]
@@ -54,18 +92,10 @@ def main(argv: list[str]) -> None:
         convolutions = [layers.Conv2D(32, 3, activation="relu") for _ in range(3)]
         hidden = [layers.Dense(1024, "relu") for _ in range(2)]
         stack = convolutions if _KIND.value == "cnn" else hidden
-    strategy = tf_syncdist.SyncReplicasStrategy(print_report=False)
     with strategy.scope():
         model = keras.Sequential([keras.Input(shape), *stack, layers.Flatten(), layers.Dense(1)])
         model.compile("sgd", keras.losses.BinaryCrossentropy(from_logits=True))
-    ends: list[float] = []
-    note = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: ends.append(time.monotonic()))
-    model.fit(**data, epochs=1 + _EPOCHS.value, verbose=0, callbacks=[note])
-    if strategy.is_chief:
-        # Without the first epoch, in which TensorFlow traces.
-        print(
-            f"examples_per_second={examples * _EPOCHS.value / (ends[-1] - ends[0]):.1f}", flush=True
-        )
+    _time(_KIND.value, model, examples, **data)
 
 
 if __name__ == "__main__":
