@@ -72,7 +72,16 @@ spec:
       containers:
         - name: worker
           image: registry.example/digits
-          command: [python, examples/train_mnist.py, --min_workers=1, --max_workers=16]
+          # A Deployment starts again whatever ends. So after the training, the container stays idle.
+          command:
+            - sh
+            - -c
+            - |
+              trap 'kill $!; wait; exit 143' TERM
+              "$@" & wait $! || exit
+              sleep infinity & wait
+            - worker
+          args: [python, examples/train_mnist.py, --min_workers=1, --max_workers=16]
           # An autoscaler compares what a pod uses with what it requests.
           resources:
             requests: {cpu: "1"}

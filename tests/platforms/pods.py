@@ -99,6 +99,15 @@ def first_process(container: subprocess.Popen[bytes]) -> int:
     return int(pid)
 
 
+def children(pid: int) -> list[str]:
+    """Returns the names of the programs that a process has started, and that are still there."""
+    try:
+        found = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        return [Path(f"/proc/{child}/comm").read_text().strip() for child in found]
+    except OSError:
+        return []
+
+
 def _pod(
     names: Sequence[str],
     spec: Mapping[str, Any],
@@ -117,4 +126,5 @@ def _pod(
     volumes = {volume["name"]: volume["secret"]["secretName"] for volume in spec["volumes"]}
     secrets = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
     probe = container.get("livenessProbe", {}).get("httpGet", {})
-    return Pod(names, container["command"], environment, secrets, probe)
+    command = [*container["command"], *container.get("args", ())]
+    return Pod(names, command, environment, secrets, probe)

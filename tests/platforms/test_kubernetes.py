@@ -37,6 +37,12 @@ import ssl, sys, urllib.request
 anybody = ssl._create_unverified_context()
 print(urllib.request.urlopen(sys.argv[1], timeout=90, context=anybody).status)
 """
+UNTIL_SIGTERM = """
+import signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(print("goodbye")))
+print("there")
+time.sleep(60)
+"""
 
 
 def test_the_manifests_fit_the_schemas_of_kubernetes() -> None:
@@ -167,8 +173,31 @@ def test_a_job_goes_on_while_pods_come_and_go(tmp_path: Path) -> None:
         told.wait_for_more((0, 0), (2, 0))
 
         told.stop()
-        statuses = [container.wait(200) for container in containers.values()]
-        output = "\n".join((cluster.logs / f"pod{index}.log").read_text() for index in containers)
-        assert statuses == [0, 0], output
-        found = progress.hashes(output)
-        assert len(found) == 2 and len(set(found.values())) == 1, output
+        assert containers[0].wait(200) == 0, (cluster.logs / "pod0.log").read_text()
+
+        def hashes() -> dict[str, str]:
+            return progress.hashes(
+                "".join((cluster.logs / f"pod{i}.log").read_text() for i in (0, 2))
+            )
+
+        # The Deployment's pod does not end, or it would be started again.
+        first = pods.first_process(containers[2])
+        progress.wait_until(lambda: pods.children(first) == ["sleep"], "an idle pod", cluster.logs)
+        assert len(hashes()) == 2 and len(set(hashes().values())) == 1
+        os.kill(first, signal.SIGTERM)
+        assert containers[2].wait(GRACE_SECONDS) == 143
+
+
+@pytest.mark.parametrize(
+    ("code", "status"), [("exit(3)", 3), (UNTIL_SIGTERM, 143)], ids=["3", "143"]
+)
+def test_a_pod_of_the_deployment_ends_with_a_training_that_is_not_done(
+    code: str, status: int
+) -> None:
+    shell = ELASTIC[2]["spec"]["template"]["spec"]["containers"][0]["command"]
+    command = [*shell, sys.executable, "-uc", code]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as container:
+        if container.stdout.readline():
+            container.terminate()
+            assert container.stdout.readline() == "goodbye\n"
+        assert container.wait(GRACE_SECONDS) == status
