@@ -35,7 +35,7 @@ def test_the_silence_of_a_service_that_is_gone_breaks_no_stream_to_the_next_one(
     # A heartbeat that was sent to the former one, and is given up now.
     session._on_silence(address)
     assert session.connections[0]._call.is_active()
-    session.first.welcomed_at -= 60.0
+    session.first.open_since -= 60.0
     session._on_silence(address)
     service.until(lambda: times_connected_again() == 2)
 

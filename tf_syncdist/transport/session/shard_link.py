@@ -1,6 +1,7 @@
 """All that a worker knows of one shard. The session's lock guards it."""
 
 import contextlib
+import math
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Connection, Outgoing
@@ -18,7 +19,8 @@ class ShardLink:
         terms: Where the shard is. One that cannot move stays in term 0.
         connection: The newest stream; only there once `is_opened`.
         is_ready: Whether the worker was let in on that stream, and it has not broken.
-        welcome: The last one, which came at `welcomed_at`.
+        open_since: When that stream was opened or let in; infinite once it has broken.
+        welcome: The last one.
         down: For how long the shard has been looked for since.
         life: Shows the service that this worker has not ended. Nothing is said there while it is
             open. If the process is killed the system closes it, unlike a network that is cut.
@@ -33,7 +35,7 @@ class ShardLink:
         self.index, self.is_first, self.terms = index, index == 0, terms
         self.is_opened = self.is_ready = self.has_neighbours = False
         self.welcome: pb.Welcome | None = None
-        self.welcomed_at = 0.0
+        self.open_since = math.inf
         self.down: WaitingTime | None = None
         self.life: MessageSocket | None = None
         self.memory: SharedMemory | None = None
