@@ -89,11 +89,12 @@ def main() -> int:
     seeds = range(args.first, args.first + args.count)
     began = time.monotonic()
     wrong: collections.Counter[str] = collections.Counter()
-    simulated, count = 0.0, 0
+    simulated, waited, count = 0.0, 0.0, 0
     with concurrent.futures.ProcessPoolExecutor(args.jobs) as pool:
         in_time = itertools.takewhile(lambda _: time.monotonic() - began < args.seconds, seeds)
         for seed, result in run_all(pool, run_one, in_time, _MOST_AHEAD * args.jobs):
             simulated += result.seconds
+            waited = max(waited, result.waited)
             count += 1
             if args.log:
                 for when, who, text in result.log:
@@ -107,7 +108,7 @@ def main() -> int:
     seconds = time.monotonic() - began
     print(
         f"{count} jobs, {wrong.total()} of them wrong, {simulated:.0f} simulated seconds in "
-        f"{seconds:.0f} s"
+        f"{seconds:.0f} s; after the last fault, a worker waited {waited:.1f} s at most"
     )
     return min(1, wrong.total())
 

@@ -29,8 +29,9 @@ def harsh(faults: tuple[str, ...], seed: int) -> Settings:
 
 
 def early(faults: tuple[str, ...], seed: int) -> Settings:
-    """Returns a job whose faults come while it waits for its last workers."""
-    return Settings(faults, 3, 1.5, 3, ps=2 * (seed % 4 == 0), harsh=True, spread=8.0)
+    """Returns a job whose faults come while it waits for its last worker."""
+    ps = 0 if seed % 4 else 2
+    return Settings(faults, 5, 1.0, ps=ps, compute_seconds=0.4, harsh=True, latest=7.0)
 
 
 def few(faults: tuple[str, ...], seed: int) -> Settings:
@@ -48,9 +49,10 @@ DRAWS = (
     *((fixed, faults) for faults in (*zip(_ALL), _ALL)),
     *((elastic, faults) for faults in (("kill_worker",), tuple(ALL_KINDS), ("leave",))),
     *[(harsh, _ALL)] * 2,
-    (early, ("kill_worker", "kill_service", "cut_host", "break_connections")),
+    (early, ("kill_worker", "kill_worker", "kill_service", "cut_host")),
     (few, ("cut_host", "cut_link", "suspend_service")),
     (three, ("cut_and_kill",)),
+    (three, ("cut_in_turn",)),
 )
 
 

@@ -7,7 +7,7 @@ from tf_syncdist.aggregation.rounds.quorum import may_take_over
 from tf_syncdist.transport.wire.job_state import newest as newest_of
 
 from .hosts import Host
-from .strange_faults import STRANGE_KINDS, FaultyJob, cut_and_kill
+from .strange_faults import STRANGE_KINDS, FaultyJob, cut_and_kill, cut_in_turn
 from .world import Process
 
 
@@ -18,6 +18,7 @@ class FaultSettings(Protocol):
     count: int
     pause: float
     harsh: bool
+    first: int
 
 
 def kill_worker(job: FaultyJob, host: Host) -> None:
@@ -113,7 +114,7 @@ KINDS: dict[str, Callable[[Any, Host], None]] = {
 ALL_KINDS = KINDS | STRANGE_KINDS | {"leave": leave}
 
 # Several at once, which is too much on top of others.
-_COMBINED_KINDS = {"cut_and_kill": cut_and_kill}
+_COMBINED_KINDS = {"cut_and_kill": cut_and_kill, "cut_in_turn": cut_in_turn}
 
 # After these a machine does not come back.
 _FOR_GOOD = ("lose_host", "leave")
@@ -168,12 +169,19 @@ class Faults:
             and not any(job.network.are_apart(one.index, other.index) for other in (*there, *tasks))
         ]
         left = {one.number for one in sound if one is not host}
-        is_nobody_lost = len(there) == len(job.hosts) and kind not in _FOR_GOOD
+        # An elastic job may begin without those that have not come.
+        awaited = [one for one in job.hosts if not one.is_lost and not self._settings.first]
+        is_nobody_lost = len({*there, *awaited}) == len(job.hosts) and kind not in _FOR_GOOD
         if self._settings.harsh and is_nobody_lost:
             return newest < 0 or bool(left)
         # Who is gone counts until the others have agreed to go on without it.
         held = [one.session.job_state.message for one in sound if one.session is not None]
         # Of a job with `ps` tasks, half is not enough where one of those is lost, too.
         half = False if job.tasks else None
-        is_enough = may_take_over(left, newest_of(held), half)
+        state, known = newest_of(held), job.network.sessions
+        # A process that was replaced is the member until the others have agreed on the next one.
+        asleep = {name for name, (process, _) in known.items() if process.may_fail}
+        for group in ((state.members, state.processes), (state.before, state.processes_before)):
+            left -= {worker for worker, name in zip(*group, strict=False) if name in asleep}
+        is_enough = may_take_over(left, state, half)
         return newest > 0 and 2 * len(left) > len(there) and is_enough

@@ -54,7 +54,7 @@ class Settings(NamedTuple):
         period: How many runs there are for each exchange, as where models are averaged rarely.
         harsh: Whether faults come before the start, too, and while only a few are left.
         alike: Whether all workers begin with the same values, so that none have to be sent.
-        spread: Within how many seconds the workers are started that the job begins with.
+        latest: Within how many seconds the last worker is started; the others are within one.
     """
 
     faults: tuple[str, ...]
@@ -70,7 +70,7 @@ class Settings(NamedTuple):
     newcomers: int = 0
     alike: bool = False
     harsh: bool = False
-    spread: float = 1.0
+    latest: float = 1.0
 
     def mixed(self, seed: int) -> "Settings":
         """Returns settings with the same faults, and the rest as chance has it."""
@@ -163,8 +163,8 @@ class Job:
         with inside(world, self.network):
             for host in (*self.tasks, *self.hosts):
                 is_late = 0 < settings.first <= host.index
-                latest = _LATEST_SECONDS if is_late else settings.spread
-                host.start_in(world.random.uniform(0.0, latest))
+                latest = settings.latest if host is self.hosts[-1] else 1.0
+                host.start_in(world.random.uniform(0.0, _LATEST_SECONDS if is_late else latest))
             world.start(self._direct, None)
             world.run(1e5)
             wrong = "".join(f"{who}: {type(e).__name__}: {e}" for who, e in world.errors[:1])

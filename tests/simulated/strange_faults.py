@@ -156,6 +156,22 @@ def cut_and_kill(job: FaultyJob, host: Host) -> None:
     third.kill_worker()
 
 
+def cut_in_turn(job: FaultyJob, host: Host) -> None:
+    """The first shard's machine is cut off and, just while it takes over, the next one instead."""
+    world, network, hosts = job.world, job.network, job.hosts
+    place = max(hosts, key=lambda one: one.run).session.first.terms.place
+    first, second, third = (hosts[(place + step) % len(hosts)] for step in range(3))
+    terms, end = third.session.first.terms, world.now + 5.0
+    before, network.slow[third.index] = terms.let_in, 0.05
+    heal = network.cut([first.index], [one.index for one in hosts if one is not first])
+    while terms.let_in == before and world.now < end:
+        world.sleep(0.005)
+    heal()
+    del network.slow[third.index]
+    heal = network.cut([second.index], [one.index for one in hosts if one is not second])
+    world.at(world.random.uniform(1.0, 10.0), heal)
+
+
 STRANGE_KINDS: dict[str, Callable[[Any, Host], None]] = {
     fault.__name__: fault
     for fault in (

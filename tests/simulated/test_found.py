@@ -110,6 +110,10 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (840012923, Settings(_ALL, 2, 0.8).mixed(840012923)),
         # A script that was started twice came first to a service that was started again.
         (540056294, Settings(_STRANGE, 4, 1.5).harsher(540056294)),
+        # A service stood still before it had let workers in, and they waited for it.
+        (42, Settings(("replace_host",), 3, 3.0, 3, unknown_length=True, compute_seconds=0.4)),
+        # Heartbeats went to a machine's successor, and one of two streams stayed where it was.
+        (24004947, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(827756)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:

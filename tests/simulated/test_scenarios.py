@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from .job import Job, Result, Settings
+from .watch import PLANNED
 
 Step = tuple[float, Callable[[Job], object]]
 
@@ -165,3 +166,22 @@ def test_who_is_left_by_all_others_that_have_ended_elsewhere_does_not_go_on_alon
         job.faults = Script(job, [(5.0, act)])
         result = job.run()
         assert "to be level again" in result.wrong, (seed, result.wrong)
+
+
+@pytest.mark.parametrize("ps", [0, 2])
+def test_who_is_done_comes_back_to_a_service_that_fails_while_another_is_behind(ps: int) -> None:
+    def act(job: Job) -> None:
+        service, last = (job.tasks or job.hosts)[0].server.job, max(host.run for host in job.hosts)
+        job.last_run = last + 4
+        job.hosts[2].worker.suspended_until = job.world.now + 2.5
+        while job.hosts[0].runs_done is None or job.hosts[1].runs_done is None:
+            job.world.sleep(0.01)
+        service.fail(MemoryError(PLANNED))
+        job.world.sleep(8.0)
+        assert [host.runs_done for host in job.hosts] == [job.last_run] * 3
+        job.world.stop()
+        job.world.sleep(1.0)
+
+    job = Job(0, Settings((), workers=3, b=1, ps=ps, compute_seconds=0.05))
+    job.faults = Script(job, [(3.0, act)])
+    assert not job.run().wrong

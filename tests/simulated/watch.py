@@ -42,10 +42,12 @@ class WatchedJob(Job):
 
     def join(self, hello: pb.Hello) -> Outbox:
         has_begun, before = self.attendance.has_begun, self._traces()
+        seeds = {hello.snapshot.state.job_seed, self._quorum.state.message.job_seed} - {0}
         try:
             outbox = super().join(hello)
         except Refused as e:
-            is_same = e.code not in _STRANGERS or self._traces() == before
+            is_stranger = e.code in _STRANGERS or (has_begun and len(seeds) > 1)
+            is_same = not is_stranger or self._traces() == before
             self._expect(is_same, f"worker {hello.worker} was refused, and has left a trace")
             raise
         if has_begun and not hello.shard:
