@@ -173,7 +173,8 @@ class Faults:
         awaited = [one for one in job.hosts if not one.is_lost and not self._settings.first]
         is_nobody_lost = len({*there, *awaited}) == len(job.hosts) and kind not in _FOR_GOOD
         if self._settings.harsh and is_nobody_lost:
-            return newest < 0 or bool(left)
+            has_begun = any(session.started for _, session in job.network.sessions.values())
+            return not has_begun or any(one.has_variables for one in sound if one is not host)
         # Who is gone counts until the others have agreed to go on without it.
         held = [one.session.job_state.message for one in sound if one.session is not None]
         # Of a job with `ps` tasks, half is not enough where one of those is lost, too.

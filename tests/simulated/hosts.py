@@ -102,6 +102,13 @@ class Host:
         """Whether one of its processes has no turn."""
         return max(self.worker.suspended_until, self.service.suspended_until) > self._world.now
 
+    @property
+    def has_variables(self) -> bool:
+        """Whether its worker's process has done a run, or was there when the job began."""
+        known = self.job.network.sessions.values()
+        began = [session.started for process, session in known if process is self.worker]
+        return self.run > 0 or any(one and not one.in_progress for one in began)
+
     def start_in(self, seconds: float) -> None:
         """Starts the worker's process, as a launcher does, unless the machine is lost by then."""
 
