@@ -59,6 +59,7 @@ OBSTACLES = {
     "python -m benchmarks.elastic_spot": why_not,
     "python -m benchmarks.hosts": why_not,
     "python -m tf_syncdist.launch --hosts": lambda: "tests/cluster/test_hosts.py runs such jobs",
+    "--kinds=minilm": lambda: "it needs the extra `pretrained`, which wants another Keras",
     "examples/finetune_text.py": lambda: "tests/examples/test_finetuning.py installs what it needs",
     "python examples/ray/": lambda: "tests/examples/test_ray.py runs it, without asking clouds",
     "sbatch ": lambda: "it needs a Slurm cluster; see tests/platforms",
