@@ -83,6 +83,10 @@ class WatchedJob(Job):
             goes_on = process.is_alive and not session.has_failed
             self._expect(not goes_on, f"worker {worker} is struck off, and has not ended")
 
+    def fail(self, error: Exception) -> None:
+        super().fail(error)
+        self._expect(self.tenure.is_frozen, "it goes on with what an error has left")
+
     def tick(self) -> float:
         is_former = not self._hello.shard and self._quorum.state.term_of(0) > self.tenure.term
         goes_on = is_former and self._is_former and not self.tenure.is_frozen
