@@ -146,4 +146,6 @@ def test_a_terminal_that_stops_who_writes_ends_no_worker(tmp_path: Path) -> None
     launcher = ["-m", "tf_syncdist.launch", "--num_workers=2:3", str(tmp_path / "script.py")]
     command = [sys.executable, "-c", IN_BACKGROUND, *launcher]
     job = subprocess.run(command, capture_output=True, text=True, timeout=50)
-    assert job.returncode == 0 and job.stdout.count("] done") == 2, job.stdout
+    assert job.returncode == 0, job.stdout
+    assert all(f"[worker {index}] done" in job.stdout for index in range(2)), job.stdout
+    assert "ending worker" not in job.stdout
