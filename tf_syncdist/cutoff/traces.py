@@ -87,7 +87,7 @@ def checked(trace: Trace, num_workers: int | None = None) -> Trace:
     _refuse(~(np.isfinite(closed) & (closed >= 0)), closed, "the time at which each round closed")
     _refuse(
         np.isnan(seconds).all(axis=1),
-        closed,
+        seconds[:, 0],
         "at least one worker's time in each round, not only NaN",
     )
     return trace

@@ -1,6 +1,5 @@
 """Prediction by a deep Markov model. Its formulas are written once, for NumPy and for Keras."""
 
-import collections
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -135,8 +134,10 @@ class Network:
         self._model = DeepMarkov(weights)
         self._mean, self._deviation = (float(v) for v in weights.scale)
         self._floor = float(weights.floor)
-        self._start = weights.start
-        self._state = np.zeros(len(weights.read_state), np.float32)
+        self._window = int(weights.window)
+        # Of the unit and of z. All windows that have begun go on together, the oldest one first.
+        self._first = np.zeros((1, len(weights.read_state)), np.float32), weights.start[None]
+        self._states, self._zs = self._first
         self._random = np.random.default_rng(seed)
         self._num_workers = len(weights.mean_bias)
         draws, latent = num_draws(self._num_workers), len(weights.start)
@@ -145,7 +146,6 @@ class Network:
         if self._num_workers <= LARGE:
             self._inference_noise = self._random.standard_normal((draws, latent), np.float32)
             self._move_noise = self._random.standard_normal((draws, latent), np.float32)
-        self._window: collections.deque[np.ndarray] = collections.deque(maxlen=int(weights.window))
         self._last = LastDeviations(self._num_workers)
         self._means = np.zeros((0, 0), np.float32)
         self._spreads = self._means
@@ -153,12 +153,11 @@ class Network:
     def observe(self, times: RoundTimes) -> None:
         logs = Logs(times)
         values = ((logs.values - self._mean) / self._deviation).astype(np.float32)
-        if self._window:
+        if self._means.size:
             self._impute(values, logs)
             if self._num_workers > LARGE:
                 self._last.add(values - self._means.mean(axis=0))
-        self._window.append(self._model.read(values))
-        self._predict()
+        self._predict(self._model.read(values))
 
     def samples(self, workers: np.ndarray) -> np.ndarray:
         drawn = self._last.draws()
@@ -184,7 +183,8 @@ class Network:
         late = logs.late
         if not len(late):
             return
-        drawn = self._means[:, late] + (self._spreads * self._noise)[:, late]
+        spreads = np.broadcast_to(self._spreads, self._means.shape)[:, late]
+        drawn = self._means[:, late] + spreads * self._noise[:, : len(late)]
         chance = (drawn > values[late]) * self._random.random(drawn.shape, np.float32)
         picked = drawn[chance.argmax(axis=0), np.arange(len(late))]
         # Where no draw is late, the model did not expect it at all; it is late by a little.
@@ -192,11 +192,11 @@ class Network:
         barely = values[late] + little * np.float32(self._floor)
         values[late] = np.where(chance.any(axis=0), picked, barely)
 
-    def _predict(self) -> None:
-        model, state, z = self._model, self._state, self._start
-        spread = np.zeros_like(z)
-        for read in self._window:
-            state = model.remember(read, state)
-            z, spread = model.infer(z, state)
-        moved, spread = model.move(z + spread * self._inference_noise)
+    def _predict(self, read: np.ndarray) -> None:
+        model = self._model
+        states = model.remember(read, self._states)
+        zs, spreads = model.infer(self._zs, states)
+        self._states = np.concatenate((states, self._first[0]))[-self._window :]
+        self._zs = np.concatenate((zs, self._first[1]))[-self._window :]
+        moved, spread = model.move(zs[0] + spreads[0] * self._inference_noise)
         self._means, self._spreads = model.emit(moved + spread * self._move_noise)

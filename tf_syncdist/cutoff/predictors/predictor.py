@@ -65,13 +65,18 @@ _COEFFICIENTS = (0.254829592, -0.284496736, 1.421413741, -1.453152027, 1.0614054
 
 def log_tail(z: np.ndarray) -> np.ndarray:
     """Returns log P(Z > z) of a standard normal Z, far out, too."""
-    x = np.abs(z) * np.sqrt(0.5)
-    t = 1 / (1 + _P * x)
-    series = np.zeros_like(t)
-    for coefficient in reversed(_COEFFICIENTS):
-        series = t * (coefficient + series)
-    upper = np.log(0.5 * series) - x * x
+    upper = np.log(_series(z)) - 0.5 * z * z
     return np.where(z > 0, upper, np.log1p(-np.exp(upper)))
+
+
+def _series(z: np.ndarray) -> np.ndarray:
+    """Returns P(Z > |z|) / exp(-z^2 / 2)."""
+    t = 1 / (1 + _P * 0.5**0.5 * np.abs(z))
+    series = 0.5 * _COEFFICIENTS[-1] * t
+    for coefficient in _COEFFICIENTS[-2::-1]:
+        series += 0.5 * coefficient
+        series *= t
+    return series
 
 
 def log_score(times: RoundTimes, means: Any, deviations: Any, weights: Any = 1.0) -> float:
@@ -81,10 +86,14 @@ def log_score(times: RoundTimes, means: Any, deviations: Any, weights: Any = 1.0
     """
     logs = Logs(times)
     z = (logs.values.astype(means.dtype) - means) / deviations
-    density = (weights * np.exp(-0.5 * z * z) / (_ROOT * deviations)).sum(axis=0)
-    late = np.broadcast_to(weights, z.shape)[:, logs.late]
-    tails = (late * np.exp(log_tail(z[:, logs.late]))).sum(axis=0)
-    return mean_score(logs, density[logs.seen], tails)
+    # Far out, all is outliers; smaller numbers would be denormal, and slow.
+    bell = np.exp(-0.5 * np.minimum(z * z, 100))
+    likely = bell / (_ROOT * deviations)
+    z = z[:, logs.late]
+    upper = _series(z) * bell[:, logs.late]
+    likely[:, logs.late] = np.where(z > 0, upper, 1 - upper)
+    likely = (weights * likely).sum(axis=0)
+    return mean_score(logs, likely[logs.seen], likely[logs.late])
 
 
 def mean_score(logs: Logs, densities: np.ndarray, tails: np.ndarray) -> float:
