@@ -8,11 +8,11 @@
     python -m benchmarks.cutoff_jobs --json_out=cutoff_jobs.json
     python -m benchmarks.mixing --data_dir=DIR --json_out=mixing.json
     python -m benchmarks.fill --rows=allreduce.json,fit.json,hosts.json docs/performance.md
-    python -m benchmarks.fill --rows=mixing.json docs/mixing.md
+    python -m benchmarks.fill --rows=mixing.json,cutoff_jobs.json docs/performance.md
 
 A table stands between the lines `<!-- table: NAME -->` and `<!-- end of table -->`, where NAME is
-allreduce, fit_overhead, hosts, propagation, cutoffs, cutoff_decisions, cutoff_jobs, mixing_learners
-or mixing_jobs.
+allreduce, fit_overhead, hosts, propagation, cutoffs, cutoff_decisions, cutoff_jobs, papers,
+mixing_learners or mixing_jobs.
 """
 
 from __future__ import annotations
@@ -173,8 +173,8 @@ def _propagation(rows: Sequence[Row]) -> str:
         cells += [_milliseconds(steps.get(mode)) for mode in modes]
         lines.append([model, f"{gbps:.2f}" if gbps else "no limit", *cells, *ratios])
     note = (
-        "Milliseconds per step, medians. The last columns: the speed-up of priority over fifo, and "
-        "the step of priority divided by the larger one of computing and exchange."
+        "Milliseconds per step, medians. The last two columns: fifo's time divided by priority's, "
+        "and priority's time divided by the longer of *computing* and *exchange*."
     )
     return f"{note}\n\n{_markdown(lines)}"
 
@@ -205,12 +205,12 @@ def _by_cutoff(rows: Sequence[Row], keys: Sequence[str]) -> dict[tuple, dict[str
 
 def _cutoffs(rows: Sequence[Row]) -> str:
     """Returns throughputs as fractions of the oracle's, a line for each law."""
-    lines = [["law", "factor", "workers", "late ones", *_CUTOFFS.values()]]
+    lines = [["law", "factor", "workers", *_CUTOFFS.values()]]
     keys = ("law", "factor", "workers", "late_workers_stay_busy")
     for (law, factor, workers, busy), found in _by_cutoff(rows, keys).items():
         cells = [f"{found[n]['oracle_ratio']:.3f}" if n in found else "" for n in _CUTOFFS]
-        head = [law, f"{factor:g}" if factor else "", f"{workers:,}"]
-        lines.append([*head, "busy" if busy else "", *cells])
+        name = f"{law}, late workers stay busy" if busy else law
+        lines.append([name, f"{factor:g}" if factor else "", f"{workers:,}", *cells])
     note = "Contributions per second, as a fraction of the greedy oracle's."
     return f"{note}\n\n{_markdown(lines)}"
 
@@ -277,14 +277,15 @@ _MIXING = {
     "steps_per_second": "steps/s",
     "examples_per_second": "images/s",
 }
-_SEEDS_OF_MIXING = ("reached it", "each seed's s")
+_SEEDS_OF_MIXING = ("reached it", "least and most s")
 
 
 def _mixing_cells(row: Row) -> list[str]:
     values = [row[key] for key in _MIXING]
     cells = ["-" if v is None else f"{v:.3g}" if v < 1000 else f"{v:,.0f}" for v in values]
     seconds = [run["seconds_to_target"] for run in row["runs"]]
-    each = " ".join("-" if s is None else f"{s:.3g}" for s in seconds)
+    reached = sorted(s for s in seconds if s is not None)
+    each = " ".join(f"{s:.3g}" for s in reached[:1] + reached[1:][-1:]) or "-"
     return [*cells, f"{row['reached']} of {len(seconds)}", each]
 
 
@@ -292,7 +293,7 @@ def _papers(rows: Sequence[Row]) -> str:
     """Returns the claims of the papers, a line for each."""
     lines = [["", "claim", "the paper's figure", "here", "holds"]]
     for row in rows:
-        holds = "yes" if row["holds"] else f"no: {row['differs']}"
+        holds = "yes" if row["holds"] else f"no: {row['differs']}".removesuffix(": ")
         lines.append([row["claim"], row["text"], row["paper"], row["figure"], holds])
     return _markdown(lines)
 

@@ -4,7 +4,7 @@
     python -m benchmarks.papers --only=p3 --json_out=papers.json
     python -m benchmarks.papers --quick
 
---quick leaves out what starts processes; the rest takes a minute or two. `python -m benchmarks.fill
+--quick leaves out the six slowest; the rest takes a minute or two. `python -m benchmarks.fill
 --rows=papers.json docs/papers.md` writes the table of that page.
 """
 

@@ -9,6 +9,7 @@ import numpy as np
 
 from benchmarks.papers import jobs
 from benchmarks.papers.claims import Paper, near, shown
+from examples.mnist_data import load_digits
 from tf_syncdist.mixing import averaging
 from tf_syncdist.mixing.averaging import Rule
 from tf_syncdist.mixing.tuning import chosen
@@ -183,20 +184,64 @@ def _tuner() -> tuple[str, bool]:
     return f"tries {len(rates)}, keeps {chosen(rates)}", (len(rates), chosen(rates)) == (5, 4)
 
 
+def _passes(learners: int, batch: int, rate: float, seed: int) -> float:
+    """Returns after how many passes over digits a network with a hidden layer knows 95 % of others.
+
+    Each learner has SGD with momentum 0.9, and several are averaged as by the strategy's defaults.
+    """
+    images, labels, tests, answers = _digits()
+    random = np.random.default_rng(seed)
+    # Both layers in one array: [64, hidden] above the transposed [hidden, 10].
+    model = random.normal(0, 0.15, (74, 32))
+    state = Averaged(np.tile(model, (learners, 1, 1)), model, np.zeros_like(model))
+    velocity = np.zeros_like(state.learners)
+    for step in range(1, _MOST_PASSES * len(images) // (learners * batch)):
+        rows = random.integers(0, len(images), (learners, batch))
+        first, second = state.learners[:, :64], state.learners[:, 64:]
+        hidden = np.maximum(images[rows] @ first, 0)
+        logits = hidden @ second.swapaxes(1, 2)
+        odds = np.exp(logits - logits.max(axis=2, keepdims=True))
+        error = (odds / odds.sum(axis=2, keepdims=True) - labels[rows]) / batch
+        back = (error @ second) * (hidden > 0)
+        parts = images[rows].swapaxes(1, 2) @ back, error.swapaxes(1, 2) @ hidden
+        velocity = 0.9 * velocity - rate * np.concatenate(parts, axis=1)
+        state = state.after(velocity, Rule(1 / learners, 0.9), is_round=learners > 1)
+        model = state.central if learners > 1 else state.learners[0]
+        if step % 4 == 0:
+            guesses = (np.maximum(tests @ model[:64], 0) @ model[64:].T).argmax(axis=1)
+            if (guesses == answers).mean() >= 0.95:
+                return step * learners * batch / len(images)
+    return np.inf
+
+
+_MOST_PASSES = 10
+
+
+@functools.cache
+def _digits() -> tuple[np.ndarray, ...]:
+    data = load_digits()
+    images, tests = (x.reshape(len(x), -1).astype(np.float64) for x in (data.x_train, data.x_test))
+    return images, np.eye(10)[data.y_train], tests, data.y_test
+
+
 @PAPER.claim(
     "f9",
-    "several learners on a device get to an accuracy sooner than one, and than synchronous SGD "
-    "with their joint batch",
+    "several learners need fewer passes to an accuracy than synchronous SGD with their joint batch",
     "1.3 to 4 x sooner",
     is_quick=False,
+    differs="in so small a network, a larger learning rate makes up for the larger batch",
 )
-def _time_to_accuracy() -> tuple[str, bool]:
-    (one, two, joint), rates = zip(*jobs.fastest_to_accuracy(), strict=True)
+def _passes_to_accuracy() -> tuple[str, bool]:
+    def fewest(learners: int, batch: int) -> float:
+        rates = (0.02, 0.04, 0.08, 0.16, 0.32, 0.64)
+        return min(np.median([_passes(learners, batch, r, s) for s in range(5)]) for r in rates)
+
+    averaged, joint = [fewest(k, 16) for k in (2, 8)], [fewest(1, 16 * k) for k in (2, 8)]
     figure = (
-        f"{one:.2f} s with one, {two:.2f} s with two, {joint:.2f} s with the joint batch, each at "
-        f"its best learning rate ({shown(rates)})"
+        f"95 % of digits after {shown(averaged, '{:.1f}')} passes with 2 and 8 learners, after "
+        f"{shown(joint, '{:.1f}')} with their joint batch; each at its best learning rate"
     )
-    return figure, two < one and two < joint
+    return figure, np.less(averaged, joint).all()
 
 
 @PAPER.claim(

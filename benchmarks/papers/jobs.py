@@ -12,13 +12,8 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from absl import flags
 
 from benchmarks.common import processes
-
-_DATA_DIR = flags.DEFINE_string(
-    "data_dir", None, "Directory of MNIST's IDX files, for crossbow f9. Default: small digits."
-)
 
 _TIMEOUT_SECONDS = 280.0
 _MOST_SECONDS = 1800.0
@@ -47,26 +42,6 @@ def overlap() -> tuple[float, float, float]:
     return slowest["compute"], slowest["exchange"], slowest["both"]
 
 
-# Of every system, the learning rate counts with which it is fastest.
-_RATES = (0.02, 0.04, 0.08)
-
-
-def fastest_to_accuracy() -> list[tuple[float, float]]:
-    """Returns seconds and learning rate of one learner, of two, and of SGD with their batch."""
-    found = dict.fromkeys(
-        [("model_averaging", 1), ("model_averaging", 2), ("mirrored", 2)], (np.inf, np.nan)
-    )
-    arguments = ["--parts=learners", "--learners=1,2", "--seeds=3", "--op_threads=1"]
-    if _DATA_DIR.value:
-        arguments.append(f"--data_dir={_DATA_DIR.value}")
-    for rate in _RATES:
-        for row in _rows("benchmarks.mixing", [*arguments, f"--learning_rate={rate}"]):
-            if row["devices"] == 1 and row["seconds_to_target"]:
-                system = (row["strategy"], row["learners"])
-                found[system] = min(found[system], (row["seconds_to_target"], rate))
-    return list(found.values())
-
-
 @functools.cache
 def propagation_gains(ratios: tuple[float, ...]) -> list[float]:
     """Returns by how many per cent priorities are faster than fifo, measured by another benchmark.
@@ -74,7 +49,9 @@ def propagation_gains(ratios: tuple[float, ...]) -> list[float]:
     Args:
         ratios: How long the exchange takes, by the computing of a step.
     """
-    arguments = ["--models=vgg19", "--modes=fifo,priority", "--steps=3"]
+    arguments = ["--models=vgg19", "--modes=fifo,priority", "--steps=3", "--warmup_steps=1"]
+    # Long steps, so that the processor does not decide.
+    arguments.append("--compute_seconds=1.6")
     found = _rows("benchmarks.propagation", [*arguments, f"--ratios={','.join(map(str, ratios))}"])
     steps = {(row["mode"], round(row["ratio"], 2)): row["step_seconds"] for row in found}
     return [100 * (steps["fifo", r] / steps["priority", r] - 1) for r in ratios]

@@ -123,9 +123,12 @@ def _urgent_first() -> tuple[str, bool]:
 
 
 @PAPER.claim(
-    "f8", "f1 with real sockets and a limited link, on both sides of the hump", is_quick=False
+    "f8",
+    "f1 with real sockets and a limited link, on both sides of the hump",
+    is_quick=False,
+    differs="measured only beside other work, where small slices waited for the processor",
 )
 def _real_sockets() -> tuple[str, bool]:
-    gains = jobs.propagation_gains((0.4, 0.85, 4.0))
-    figure = f"{shown(gains, '{:+.0f}')} % where the exchange takes 0.4, 0.85 and 4 x the computing"
+    gains = jobs.propagation_gains((0.4, 0.85, 3.0))
+    figure = f"{shown(gains, '{:+.0f}')} % where the exchange takes 0.4, 0.85 and 3 x the computing"
     return figure, gains[1] > gains[0] + 5 and gains[1] > gains[2] + 5

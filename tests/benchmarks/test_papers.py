@@ -21,9 +21,10 @@ def test_a_claim_holds_unless_it_is_said_why_not(claim: Claim) -> None:
 def test_the_page_has_every_claim_with_a_figure() -> None:
     rows = [line.split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| ")]
     found = {row[0].removeprefix("| "): row for row in rows if len(row) == 5}
-    for claim in (c for c in CLAIMS if c.is_quick):
+    for claim in CLAIMS:
         _, text, paper, figure, holds = found[claim.name]
         assert (text, paper) == (claim.text, claim.paper)
         assert figure and holds.startswith("no" if claim.differs else "yes")
     assert len({claim.name for claim in CLAIMS}) == len(CLAIMS) == 39
+    assert sum(bool(claim.differs) for claim in CLAIMS) <= 3
     assert all(paper.title.rpartition(" ")[2] in PAGE.read_text() for paper in PAPERS)

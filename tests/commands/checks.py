@@ -157,5 +157,5 @@ def _check_a_mixing_row(row: dict[str, Any]) -> None:
 
 def filled(directory: Path, output: str) -> None:
     """The tables of the page have the new rows in them."""
-    page = (directory / "docs" / "mixing.md").read_text()
+    page = (directory / "docs" / "performance.md").read_text()
     assert re.search(r"\| ElasticAveragingStrategy|\| elastic_averaging \| 2 \|", page)
