@@ -65,7 +65,8 @@ class Shard:
                 )
             self.quorum = Quorum(
                 hello.num_workers,
-                half=True if hello.has_ps else None,
+                # The other half may be where this shard has moved; the first one then decides.
+                half=True if hello.has_ps else False if hello.shard else None,
                 is_alone=hello.standbys <= 1,
                 job_seed=0 if hello.shard else dice.getrandbits(63),
                 tell=lambda state: self.streams.tell_all(pb.ToWorker(state=state)),
