@@ -36,8 +36,8 @@ def early(faults: tuple[str, ...], seed: int) -> Settings:
 
 def few(faults: tuple[str, ...], seed: int) -> Settings:
     """Returns a job in which half of the workers or fewer are enough for a round."""
-    workers = 2 if seed % 4 else 3
-    return Settings(faults, 4, 4.0, workers, b=workers - 1, compute_seconds=0.4, harsh=True)
+    workers = 2 + seed % 2
+    return Settings(faults, 3, 3.0, workers, b=workers - 1, compute_seconds=0.4, harsh=True)
 
 
 def three(faults: tuple[str, ...], seed: int) -> Settings:
@@ -50,7 +50,7 @@ DRAWS = (
     *((elastic, faults) for faults in (("kill_worker",), tuple(ALL_KINDS), ("leave",))),
     *[(harsh, _ALL)] * 2,
     (early, ("kill_worker", "kill_worker", "kill_service", "cut_host")),
-    (few, ("cut_host", "suspend_service")),
+    (few, ("cut_host", "cut_link", "suspend_service")),
     (three, ("cut_and_kill",)),
     (three, ("cut_in_turn",)),
 )
