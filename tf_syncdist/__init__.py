@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from tf_syncdist.strategies.model_averaging import ModelAveragingStrategy
     from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
     from tf_syncdist.strategies.tf_internals.variables import variables_sha256
+    from tf_syncdist.strategies.tf_internals.whole_batch import gather_batch
 
 __version__ = "0.1.0"
 
@@ -29,6 +30,7 @@ __all__ = [
     "callbacks",
     "cutoff",
     "errors",
+    "gather_batch",
     "propagation",
     "variables_sha256",
 ]
@@ -39,6 +41,7 @@ _HOMES = {
     "GossipStrategy": "tf_syncdist.strategies.gossip",
     "ModelAveragingStrategy": "tf_syncdist.strategies.model_averaging",
     "SyncReplicasStrategy": "tf_syncdist.strategies.sync_replicas",
+    "gather_batch": "tf_syncdist.strategies.tf_internals.whole_batch",
     "variables_sha256": "tf_syncdist.strategies.tf_internals.variables",
 }
 

@@ -12,6 +12,8 @@ CASES = (
     "reduction_none",
     "divided",
     "dice",
+    "overlap",
+    "pairs",
     "outputs",
     "own_divided",
     "own_share",
@@ -19,12 +21,17 @@ CASES = (
     "own_with_keras",
     "own_like_tensorflow",
     "own_reduced",
+    "own_rule",
+    "own_rule_eager",
+    "loaded",
     "own_sum",
     "own_mean_eager",
+    "own_pairs",
+    "own_anchors",
     "own_for_each",
 )
 # Where devices make a difference: what is added up over them, and what needs the whole batch.
-ON_DEVICES = ("dice", "outputs", "own_divided")
+ON_DEVICES = ("dice", "overlap", "outputs", "own_divided", "own_pairs")
 ON_WORKERS = tuple(case for case in CASES if case not in ("outputs", "own_divided"))
 
 

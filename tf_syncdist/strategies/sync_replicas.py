@@ -290,21 +290,23 @@ class SyncReplicasStrategy(KerasStrategy):
         kwargs = kwargs or {}
         if self._runs.site is not None:
             return super().run(fn, args, kwargs, options)
-        with self._runs.scaling(self._scale_of_losses(args)):
+        share = None
+        if args and isinstance(args[0], Part):
+            args, share = (args[0].batch, *args[1:]), args[0].share
+        with self._runs.scaling(self._scale_of_losses(fn, args)):
             if self._member is None or self._is_local():
-                emit = functools.partial(super().run, fn, args, kwargs, options)
-                scale = self._runs.loss_scale
-                if scale and scale.has_own_step and scale.count > 1 and not tf.executing_eagerly():
-                    # Only a trace of it all tells whether the program divides its loss.
-                    tf.function(emit, autograph=False).get_concrete_function()
-                return emit()
+                step = losses.observed(self._runs, adapter.convert(fn))
+                return super().run(step, args, kwargs, options)
             legacy_keras.check(fn)
             if adapter.is_tf_function(fn):
                 return self._lifted(fn)(*args, **kwargs)
-            call, share = method_hooks.current(), None
-            if args and isinstance(args[0], Part):
-                args, share = (args[0].batch, *args[1:]), args[0].share
-            elif call is not None and call.method == "train_on_batch" and not call.is_legacy:
+            call = method_hooks.current()
+            if (
+                share is None
+                and call is not None
+                and call.method == "train_on_batch"
+                and not call.is_legacy
+            ):
                 # Another one for each batch, but there is one trace for all.
                 like = tf.TensorSpec((), tf.float32)
                 (share,) = adapter.call_python(lambda: [np.float32(self._share)], [], [like])

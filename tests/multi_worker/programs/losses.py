@@ -46,6 +46,28 @@ def dice(true: tf.Tensor, made: tf.Tensor) -> tf.Tensor:
     return 1 - 2 * both / each
 
 
+def overlap(true: tf.Tensor, made: tf.Tensor) -> tf.Tensor:
+    """Needs the whole batch, and says nothing of workers."""
+    return 1 - 2 * tf.reduce_sum(true * made) / tf.reduce_sum(true + made)
+
+
+def pairs(_: Any, made: tf.Tensor) -> tf.Tensor:
+    """Compares examples with one another."""
+    scores = 5 * tf.matmul(made, tf.sin(made), transpose_b=True)
+    labels = tf.range(tf.shape(made)[0])
+    return tf.reduce_mean(tf.nn.sparse_softmax_cross_entropy_with_logits(labels, scores))
+
+
+def own_pairs(_: Any, made: tf.Tensor) -> tf.Tensor:
+    """Compares this worker's examples with all."""
+    own, every = tf.range(tf.shape(made)[0]), tf_syncdist.gather_batch(made)
+    context = tf.distribute.get_replica_context()
+    if strategy and context:
+        own += context.replica_id_in_sync_group * tf.shape(made)[0]
+    scores = 5 * tf.matmul(made, tf.sin(every), transpose_b=True)
+    return tf.reduce_mean(tf.nn.sparse_softmax_cross_entropy_with_logits(own, scores))
+
+
 class CalledLoss(keras.losses.Loss):
     """Makes one number without Keras' reduction."""
 
@@ -75,6 +97,19 @@ class Own(keras.Sequential):
         variables = self.trainable_variables
         self.optimizer.apply_gradients(zip(tape.gradient(loss, variables), variables, strict=True))
         return {"loss": keras.ops.mean(loss)}
+
+
+class ByItself(Own):
+    """Updates its weights by a rule of its own, without any strategy in mind."""
+
+    def train_step(self, data: Any) -> dict[str, tf.Tensor]:
+        inputs, true = data
+        with tf.GradientTape() as tape:
+            loss = mean(true, self(inputs, training=True))
+        variables = self.trainable_variables
+        for variable, gradient in zip(variables, tape.gradient(loss, variables), strict=True):
+            variable.assign_sub(0.1 * gradient)
+        return {"loss": loss}
 
 
 class Reduces(Own):
@@ -147,6 +182,8 @@ CASES: dict[str, tuple[Callable[[], keras.Model], dict[str, Any]]] = {
     ),
     "divided": (lambda: model_of(dense()), {"loss": lambda t, m: mean(t, m) / replicas()}),
     "dice": (lambda: model_of(dense()), {"loss": dice}),
+    "overlap": (lambda: model_of(dense(kernel_regularizer="l2")), {"loss": overlap}),
+    "pairs": (lambda: model_of(dense()), {"loss": pairs}),
     "outputs": (
         many_outputs,
         {"loss": OUTPUTS, "loss_weights": dict(zip(OUTPUTS, WEIGHTS, strict=True))},
@@ -160,11 +197,21 @@ CASES: dict[str, tuple[Callable[[], keras.Model], dict[str, Any]]] = {
     "own_with_keras": (lambda: model_of(dense(), own=with_keras), {"loss": "mse"}),
     "own_like_tensorflow": (lambda: model_of(dense(), own=like_tensorflow), {}),
     "own_reduced": (lambda: Reduces([keras.Input((5,)), dense()]), {"loss": "mse"}),
+    "own_rule": (lambda: ByItself([keras.Input((5,)), dense()]), {}),
+    "own_rule_eager": (lambda: ByItself([keras.Input((5,)), dense()]), {"run_eagerly": True}),
+    "loaded": (lambda: model_of(dense()), {"loss": "mse"}),
     "own_sum": (lambda: model_of(dense(), own=total), {}),
     "own_mean_eager": (
         lambda: model_of(dense(), own=lambda t, m: tf.reduce_sum((t - m) ** 2) / len(t)),
         {"run_eagerly": True},
     ),
+    "own_pairs": (
+        lambda: model_of(
+            dense(), own=lambda t, m: pairs(t, tf_syncdist.gather_batch(m)) + mean(t, m)
+        ),
+        {},
+    ),
+    "own_anchors": (lambda: model_of(dense(), own=own_pairs), {}),
     "own_for_each": (
         lambda: model_of(dense(), own=lambda t, m: tf.reduce_mean((t - m) ** 2, -1) / 8),
         {},
@@ -182,6 +229,10 @@ def main() -> None:
             model.compile(keras.optimizers.SGD(0.1, momentum=0.5), **compiled)
         labels = dict.fromkeys(OUTPUTS, y) if case == "outputs" else y
         how = {"batch_size": BATCH_SIZE, "shuffle": False, "verbose": 0}
+        if case == "loaded":
+            model.fit(x, labels, **how)
+            if strategy is None or strategy.is_chief:
+                model.set_weights([0.1 * np.ones(w.shape) for w in model.get_weights()])
         history = model.fit(x, labels, epochs=2, **how).history
         results[case] = {
             "weights": [w.tolist() for w in model.get_weights()],

@@ -20,7 +20,6 @@ from tf_syncdist.strategies.step.deferred_update_graph import specs_of
 from tf_syncdist.strategies.step.step_tracing import Runs
 from tf_syncdist.strategies.step.traced_step import TracedStep
 from tf_syncdist.strategies.tf_internals import adapter, graph_effects
-from tf_syncdist.strategies.tf_internals.losses import num_examples
 
 
 class ElasticRuns(Runs):
@@ -70,7 +69,7 @@ class ElasticRuns(Runs):
         )
 
     def _emit_step(self, step: DividedStep, data: Any, pieces: int) -> Any:
-        site, scale = self.site, self.loss_scale
+        site = self.site
         assert site is not None
 
         def piece(index: Any) -> Any:
@@ -79,8 +78,6 @@ class ElasticRuns(Runs):
                 return rows.piece(data, index, pieces, least=0)
 
         example = piece(tf.constant(0))
-        if scale is not None:
-            scale.examples = num_examples(example)
         traced = step.backward.get_concrete_function(example)
         logs, gradients = traced.structured_outputs
         places = [n for n, g in enumerate(gradients) if g is not None]
@@ -93,9 +90,7 @@ class ElasticRuns(Runs):
             number = share[index]
             part = piece(number)
             logs, found = step.backward(part)
-            weight = 1.0
-            if scale is None or scale.replicas:
-                weight = tf.cast(rows.batch_size(part) / size, tf.float32)
+            weight = tf.cast(rows.batch_size(part) / size, tf.float32)
             own = [_plus(o, found[n], weight) for o, n in zip(own, places, strict=True)]
             return index + 1, share, logs, own
 

@@ -219,17 +219,35 @@ class EpochExchange:
         mine = self._state.fingerprints({*self._kept})
         said = [(Combination.LARGEST, np.array(largest)), *((Combination.ONE, c) for c in chosen)]
         common, _, found = self._gather(
-            pb.START, 3 * fit + 1, said, hashes=_named(mine), stop=bool(difference)
+            pb.START, 5 * fit + 1, said, hashes=_named(mine), stop=bool(difference)
         )
         if found.stop:
             self._refuse(fit, difference)
-        self._compare(mine, found)
+        if self._done:
+            self._take_over_loaded(fit, self._differing(mine, found), found.reference)
         return common
+
+    def _take_over_loaded(self, fit: int, differing: list[str], reference: int) -> None:
+        """Gives worker 0's variables to all if any worker differs, before anybody goes on.
+
+        One that asked for them would miss the first run, and so would its examples. But it has to
+        ask if workers know other variables, or are ahead of the others.
+        """
+        known = layout_of([spec for one in self._state.specs() for spec in one]) % 2**50
+        known = np.array(0.0 if self._controller.is_ahead else known)
+        said = [(Combination.LARGEST, known), (Combination.SMALLEST, known)]
+        (most, least), _, found = self._gather(pb.START, 5 * fit + 3, said, stop=bool(differing))
+        values = None
+        if found.stop and most == least:
+            said = [(Combination.ONE, value) for value in self._state.read()]
+            values = self._gather(pb.START, 5 * fit + 4, said)[0]
+        if differing:
+            self._controller.mend(reference, differing, values)
 
     def _refuse(self, fit: int, difference: str) -> None:
         """Raises on all workers an error that says in what one of them differs."""
         mine = [(Combination.ONE, np.array(difference.encode(), f"S{_MOST_TEXT}"))]
-        (told,), *_ = self._gather(pb.START, 3 * fit + 2, mine, weight=bool(difference))
+        (told,), *_ = self._gather(pb.START, 5 * fit + 2, mine, weight=bool(difference))
         said = difference or told.item().decode(errors="replace")
         raise ModelMismatchError(
             "Expected every worker to train the same model in the same way. Received: "
@@ -245,7 +263,7 @@ class EpochExchange:
         """
         is_chief = self._session.config.worker == 0
         mine = [(Combination.SUM, np.array(epoch or 0 if is_chief else 0))]
-        (begin,), _, found = self._gather(pb.START, 3 * fit, mine, stop=is_chief and epoch is None)
+        (begin,), _, found = self._gather(pb.START, 5 * fit, mine, stop=is_chief and epoch is None)
         return None if found.stop else int(begin)
 
     def forget_sums(self) -> None:
@@ -380,18 +398,22 @@ class EpochExchange:
 
     def _compare(self, mine: list[tuple[str, int]], found: Gathered) -> None:
         """Mends this worker if it differs from the one whose fingerprints have come."""
-        if self._controller.is_ahead:
-            return
+        differing = self._differing(mine, found)
+        if differing:
+            self._controller.mend(found.reference, differing)
+
+    def _differing(self, mine: list[tuple[str, int]], found: Gathered) -> list[str]:
+        """Returns the names of variables in which this worker differs from that one."""
+        if self._controller.is_ahead or found.reference == self._session.config.worker:
+            return []
         own = _named(mine)
         others = dict(zip(found.hashes[::2], found.hashes[1::2], strict=True))
         # A worker that has come later may know fewer variables, or in another order.
-        differing = [
+        return [
             name
             for (name, value), key in zip(mine, own[::2], strict=True)
             if others.get(key, value) != value
         ]
-        if differing and found.reference != self._session.config.worker:
-            self._controller.mend(found.reference, differing)
 
 
 def _named(prints: list[tuple[str, int]]) -> list[int]:

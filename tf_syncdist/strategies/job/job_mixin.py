@@ -1,5 +1,6 @@
 """How a strategy takes part in its job, and what it tells of it: who is there, and how it went."""
 
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -21,7 +22,7 @@ from tf_syncdist.strategies.step.controller import LocalReport, RunController
 from tf_syncdist.strategies.step.step_tracing import Runs
 from tf_syncdist.strategies.step.traced_step import TracedStep
 from tf_syncdist.strategies.tf_internals import adapter
-from tf_syncdist.strategies.tf_internals.losses import ReplicaCount
+from tf_syncdist.strategies.tf_internals.replica_count import ReplicaCount
 from tf_syncdist.strategies.tf_internals.replicas import WorkerExtended
 from tf_syncdist.strategies.tf_internals.variables import VariableRegistry
 from tf_syncdist.transport.session.session import SessionConfig
@@ -32,6 +33,8 @@ class JobMixin:
 
     # Whether workers may wait for one another, and count runs alike.
     _fits_together = True
+    # Whether the program has asked how many replicas there are, outside of its steps.
+    _program_counts = False
 
     def __init__(self, runs: Runs, devices: Sequence[str]) -> None:
         """Is called when this worker has joined its job."""
@@ -146,8 +149,15 @@ class JobMixin:
     @property
     def num_replicas_in_sync(self) -> int:
         """N x devices: over how many replicas the loss of an update is averaged."""
-        if self._runs.loss_scale is not None:
-            self._runs.loss_scale.is_divided = True
+        scale = self._runs.loss_scale
+        if scale is not None:
+            return scale.replicas
+        reader = sys._getframe(1).f_globals.get("__name__", "").split(".")[0]
+        self._program_counts |= reader not in ("keras", "tensorflow", "tf_keras", "tf_syncdist")
+        return self._replicas_in_update
+
+    @property
+    def _replicas_in_update(self) -> ReplicaCount:
         return ReplicaCount(self._aggregate * len(self.extended.worker_devices))
 
     @property

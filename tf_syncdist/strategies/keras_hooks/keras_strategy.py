@@ -19,6 +19,7 @@ from tf_syncdist.strategies.data.iterators import WorkerDataset
 from tf_syncdist.strategies.data.skipping import SkippingInput
 from tf_syncdist.strategies.job import combining
 from tf_syncdist.strategies.job.job_mixin import JobMixin
+from tf_syncdist.strategies.job.membership import say
 from tf_syncdist.strategies.keras_hooks import (
     common_warnings,
     compiled_steps,
@@ -32,8 +33,8 @@ from tf_syncdist.strategies.keras_hooks.shared_files import SharedFiles
 from tf_syncdist.strategies.keras_hooks.validation import Validation
 from tf_syncdist.strategies.step.step_tracing import Runs
 from tf_syncdist.strategies.step.traced_step import TracedStep
-from tf_syncdist.strategies.tf_internals import adapter
-from tf_syncdist.strategies.tf_internals.losses import LossScale, num_examples
+from tf_syncdist.strategies.tf_internals import adapter, losses
+from tf_syncdist.strategies.tf_internals.losses import LossScale
 from tf_syncdist.strategies.tf_internals.number_variables import outside_of_run
 from tf_syncdist.strategies.tf_internals.replicas import Lifted
 from tf_syncdist.strategies.tf_internals.variables import variables_in_training
@@ -183,17 +184,31 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
         call = method_hooks.current()
         return call is not None and not call.trains
 
-    def _scale_of_losses(self, batch: Any) -> LossScale | None:
+    def _scale_of_losses(self, step: Callable, batch: tuple) -> LossScale | None:
         """Returns how losses add up in a run: in Keras' methods programs are plain ones."""
         call = method_hooks.current()
         if call is None or call.is_legacy:
             return None
-        workers = self._aggregate if call.trains else 1
-        return LossScale(
-            workers * len(self.extended.worker_devices),
-            has_own_step=call.trains and not call.is_standard,
-            examples=num_examples(adapter.select_replica(0, batch)),
+        count = in_update = self._replicas_in_update
+        if not call.trains:
+            count = len(self.extended.worker_devices)
+        if count == 1 or call.method.startswith("predict"):
+            return LossScale(count, in_update)
+        found = losses.found_of(
+            self._runs,
+            call.model,
+            "train" if call.trains else "test",
+            adapter.convert(step),
+            adapter.select_replica(0, batch),
+            self._say,
         )
+        return LossScale(count, in_update, found)
+
+    def _say(self, text: str) -> None:
+        if self._member is not None:
+            self._controller.say_once(text)
+        else:
+            say(text)
 
     def _common_logs(self, model: Any, logs: Any) -> Any:
         """Returns the logs of an epoch's last run, which Keras takes, as all workers have them."""
@@ -325,7 +340,8 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
 
     def _converted(self, fn: Callable, args: tuple) -> Callable:
         """Returns a replica function as it is traced; XLA compiles what it can, if asked to."""
-        converted, call = adapter.convert(fn), method_hooks.current()
+        converted = losses.observed(self._runs, adapter.convert(fn))
+        call = method_hooks.current()
         if call is None or not call.trains or fn != call.model.train_step:
             return converted
         # Where workers have not agreed at the start of a fit, each finds it by itself.

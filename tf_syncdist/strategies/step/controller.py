@@ -407,14 +407,20 @@ class RunController:
         """Counts this worker's runs from a later one: it has come while the job was in progress."""
         self.run = max(self.run, run)
 
-    def mend(self, giver: int, names: Sequence[str]) -> None:
+    def mend(
+        self, giver: int, names: Sequence[str], values: Sequence[np.ndarray] | None = None
+    ) -> None:
+        """Takes over the variables of a worker from which this one differs, unless it has them."""
         more = f" and {len(names) - 1} more variable(s)" if len(names) > 1 else ""
         self.settle()
         self._on_notice(
             f"worker {self._session.config.worker} differs from worker {giver} in {names[0]!r}"
             f"{more} after {self.run} run(s): it takes over that worker's variables"
         )
-        self._take_over(giver)
+        if values is None:
+            self._take_over(giver)
+        else:
+            self._store.assign(values)
 
     # How.
 

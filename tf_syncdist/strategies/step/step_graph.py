@@ -25,17 +25,20 @@ from tf_syncdist.strategies.tf_internals.variables import is_local
 
 
 def run_in_graph(
-    runs: Runs, fn: Callable[[], Any], inputs: Any, shares: Sequence[tf.Tensor] = ()
+    runs: Runs,
+    fn: Callable[[], Any],
+    inputs: Any,
+    shares: Sequence[tf.Tensor] = (),
+    averaged: Sequence[tf.Variable] = (),
 ) -> Any:
     """Emits one run of a replica function into the graph that is being built.
 
     `shares` say what each device has of the batch, if not all have as many examples.
 
     A run begins when its `inputs` are there: an iterator that has come to its end must not begin
-    one.
+    one. Variables are `averaged` at its end if it changes them without an optimizer.
     """
     site = TracedStep()
-    scaled = runs.loss_scale and runs.loss_scale.replicas
 
     def trace(begin: Callable[[], None] = lambda: None) -> Any:
         def compute() -> Any:
@@ -43,14 +46,18 @@ def run_in_graph(
             runs.fold_seed()
             with runs.at(site):
                 begin()
-                return fn()
+                result = fn()
+                runs.average(averaged)
+                return result
 
         return tf.function(compute, autograph=False).get_concrete_function()
 
     traced = _trace(runs, site, trace)
-    if runs.loss_scale is not None and runs.loss_scale.replicas != scaled:
-        # What it has computed before it asked for the number of replicas counts on the strategy.
-        return run_in_graph(runs, fn, inputs, shares)
+    if runs.loss_scale is not None and not averaged and not runs.stays_local():
+        updated = {id(v) for _, variables in site.updates for v in variables}
+        apart = update_rules.come_apart(traced, runs.registry, updated)
+        if apart:
+            return run_in_graph(runs, fn, inputs, shares, apart)
     if not site.exchanges and (runs.stays_local() or not graph_effects.has_exchange(traced)):
         site.deferral = None
         return _called_alone(runs, traced)

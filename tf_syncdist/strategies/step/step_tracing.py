@@ -26,6 +26,7 @@ from tf_syncdist.strategies.tf_internals import (
     table_rows,
 )
 from tf_syncdist.strategies.tf_internals.losses import LossScale
+from tf_syncdist.strategies.tf_internals.replicas import WorkerReplicaContext
 from tf_syncdist.strategies.tf_internals.variables import VariableRegistry, is_local
 
 
@@ -48,6 +49,7 @@ class Runs:
     """Turns `strategy.run(fn)` into runs.
 
     Attributes:
+        needs_all: Whether rounds wait for all workers.
         stays_local: Tells whether exchanges stay within this worker now (evaluate and predict).
     """
 
@@ -64,7 +66,7 @@ class Runs:
         self.controller: RunController | None = None
         self.strategy = strategy
         self.stays_local: Callable[[], bool] = strategy._is_local
-        self._needs_all = needs_all
+        self.needs_all = needs_all
         self._compression = compression
         self.registry: VariableRegistry = strategy._registry
         self._current = _Current()
@@ -105,6 +107,11 @@ class Runs:
     def loss_scale(self) -> LossScale | None:
         return self._current.loss_scale
 
+    @property
+    def share(self) -> tf.Tensor | None:
+        """What the replica on this thread has of the batch, if not all have as many examples."""
+        return self._current.share
+
     @contextlib.contextmanager
     def _on_thread(self, **current: Any) -> Iterator[None]:
         before = {name: getattr(self._current, name) for name in current}
@@ -140,6 +147,13 @@ class Runs:
     def scaling(self, loss_scale: LossScale | None) -> contextlib.AbstractContextManager:
         return self._on_thread(loss_scale=loss_scale)
 
+    @contextlib.contextmanager
+    def trying(self, trial: Any) -> Iterator[None]:
+        """Lets a function see that it is a replica's, although nobody is to execute it."""
+        with self._on_thread(site=None, loss_scale=trial, applies=False):
+            with WorkerReplicaContext(self.strategy, 0, self):
+                yield
+
     def fold_seed(self) -> None:
         """Gives the graph that is being built a seed of this worker's own, if it has one at all.
 
@@ -166,14 +180,15 @@ class Runs:
         owner, function = getattr(given, "__self__", given), getattr(given, "__func__", given)
         sites = self._eager_sites.setdefault(owner, weakref.WeakKeyDictionary())
         if function not in sites:
-            outputs = [] if training else self._outputs_without_exchange(fn)
+            # What a step of Keras' changes may be averaged although nothing else is exchanged.
+            is_run = training or self.loss_scale is not None
+            outputs = [] if is_run else self._outputs_without_exchange(fn)
             if outputs:
                 return outputs[0]
             sites[function] = TracedStep()
         site = sites[function]
-        site.loss_scale = site.loss_scale or self.loss_scale
         mode = self.controller.begin(site, *shares)
-        with self.at(site), self.scaling(site.loss_scale):
+        with self.at(site):
             if mode is Mode.COMPUTE:
                 self._compute_eagerly(site, fn, training)
             elif mode is Mode.REPLAY:
@@ -199,6 +214,17 @@ class Runs:
         before = [(v, v.numpy()) for v in found if not is_local(v)]
         site.reset()
         site.eager_outputs = fn()
+        if self.loss_scale is not None and not training:
+            updated = {id(v) for _, variables in site.updates for v in variables}
+            site.averaged = site.averaged or [
+                v
+                for v, value in before
+                if v.trainable
+                and v.dtype.is_floating
+                and id(v) not in updated
+                and value.tobytes() != v.numpy().tobytes()
+            ]
+            self.average(site.averaged)
         expected = len(site.updates) + len(site.scalers)
         # Runs that accumulate gradients, or whose gradients overflow, update nothing.
         site.updates = site.updates or earlier
@@ -248,15 +274,14 @@ class Runs:
         """Is told what an optimizer is given, which may change that before it exchanges it."""
         self._current.were_rows = table_rows.which_are_rows(gradients)
 
-    def part_of_update(self, values: Any) -> Any:
+    def part_of_update(self, reduce_op: Any, values: Any) -> Any:
         """Returns what a replica adds to a sum, which may be that of an optimizer's gradients."""
         applies, self._current.applies = self._current.applies, False
         if self.loss_scale is None:
             return values
         if applies:
             return self.loss_scale.parts(values, self._current.share)
-        self.loss_scale.on_exchange()
-        return values
+        return self.loss_scale.exchanged(reduce_op, values)
 
     def leaves_worker(self) -> bool:
         """Returns whether reductions are over all workers now, and not over one's devices."""
@@ -293,6 +318,16 @@ class Runs:
             results = [r / tf.cast(count, r.dtype) for r in results]
         return [tf.cast(r, v.dtype) for r, v in zip(results, values, strict=True)]
 
+    def average(self, variables: Sequence[tf.Variable]) -> None:
+        """Gives all workers the mean of variables that a step has changed on each of them."""
+        if not variables:
+            return
+        parts = self.loss_scale.parts([v.read_value() for v in variables])
+        means = self.all_reduce(tf.distribute.ReduceOp.SUM, parts)
+        for variable, mean in zip(variables, means, strict=True):
+            for component in adapter.components(variable):
+                component.assign(mean)
+
     def all_finite(self, optimizer: object, finite: tf.Tensor) -> tf.Tensor:
         if not self.leaves_worker():
             return finite
@@ -306,7 +341,7 @@ class Runs:
         return tf.equal(total[0], 0)
 
     def on_gradient_of_exchange(self) -> None:
-        if not self._needs_all:
+        if not self.needs_all:
             raise ValueError(
                 "Expected no exchange between workers inside of what is differentiated, because "
                 "with backup workers, or another cutoff than FullSync(), a round goes on without "

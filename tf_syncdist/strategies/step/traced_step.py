@@ -9,7 +9,6 @@ import tensorflow as tf
 from tf_syncdist.propagation.slices import Plan
 from tf_syncdist.strategies.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.strategies.tf_internals import adapter
-from tf_syncdist.strategies.tf_internals.losses import LossScale
 from tf_syncdist.strategies.tf_internals.update_rules import UpdateRule
 
 Updates = list[tuple[Any, list[tf.Variable]]]
@@ -44,7 +43,6 @@ class TracedStep:
     """One place in a program where training runs happen: one trace of one replica function.
 
     Attributes:
-        loss_scale: How the losses of runs without a graph add up.
         outputs: What the last computed run returned.
         unlike_replay: Why applying stored results through the optimizers is not all that the
             function does; empty if it is.
@@ -59,6 +57,7 @@ class TracedStep:
         shared_updates: Traced updates, which the computed run and its replay have in common.
         older_optimizers: Optimizers older than Keras 3; a replay knows nothing of them.
         updates: Optimizers in their order, with the variables that each of them updates.
+        averaged: Variables that it changes without an optimizer, if it has no graph.
         deferral: Its update, if that is made in the next run.
         replay: Emits what a run does that does not compute, if that is no update by optimizers.
         local_steps: A `LocalSteps` if some runs between two exchanges are left out.
@@ -67,8 +66,8 @@ class TracedStep:
     def __init__(self, is_probe: bool = False) -> None:
         self.is_probe = is_probe
         self.eager_outputs: Any = None
-        self.loss_scale: LossScale | None = None
         self.outputs: list[np.ndarray] | None = None
+        self.averaged: list[tf.Variable] = []
         self.unlike_replay = ""
         self.synchronized = False
         self.variables: list[tf.Variable] | None = None

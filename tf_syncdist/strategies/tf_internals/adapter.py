@@ -4,9 +4,11 @@ Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.2
 3.16; with another version that has moved one of them, the error names what has moved.
 """
 
+import collections
 import contextlib
 import functools
 import importlib
+import threading
 import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -56,6 +58,53 @@ def changed(owner: object, attributes: Mapping[str, Any]) -> Iterator[None]:
         own.update(before)
 
 
+class _Here(threading.local):
+    """What is called in place of methods on this thread."""
+
+    def __init__(self) -> None:
+        self.instead: dict[tuple[Any, str], Callable[..., Any]] = {}
+
+
+_here, _replacing = _Here(), threading.Lock()
+# How many threads have replaced a method.
+_replaced: collections.Counter[tuple[Any, str]] = collections.Counter()
+
+
+@contextlib.contextmanager
+def replaced_here(owner: Any, name: str, instead: Callable[..., Any]) -> Iterator[None]:
+    """Has `instead` called in place of a method for a while, on this thread only.
+
+    It is given that method before its arguments.
+    """
+    key = (owner, name)
+    with _replacing:
+        if not _replaced[key]:
+            setattr(owner, name, _for_each_thread(key, vars(owner)[name]))
+        _replaced[key] += 1
+    before = _here.instead.get(key)
+    _here.instead[key] = instead
+    try:
+        yield
+    finally:
+        _here.instead.pop(key)
+        if before is not None:
+            _here.instead[key] = before
+        with _replacing:
+            _replaced[key] -= 1
+            if not _replaced[key]:
+                setattr(owner, name, vars(owner)[name].original)
+
+
+def _for_each_thread(key: tuple[Any, str], original: Callable[..., Any]) -> Callable[..., Any]:
+    @own_code
+    def call(*args: Any, **kwargs: Any) -> Any:
+        found = _here.instead.get(key)
+        return original(*args, **kwargs) if found is None else found(original, *args, **kwargs)
+
+    call.original = original
+    return call
+
+
 if keras.config.backend() != "tensorflow":
     raise UnsupportedVersionError(
         "Expected Keras with the backend 'tensorflow', because the strategies are those of "
@@ -89,6 +138,8 @@ def _seam(owner: Any, name: str) -> str:
 # tf.function of our own hides the caller's AutoGraph status.
 _AUTOGRAPH = "tensorflow.python.autograph"
 _control_status_ctx = _private(f"{_AUTOGRAPH}.core.ag_ctx", "control_status_ctx")
+_ControlStatusCtx = _private(f"{_AUTOGRAPH}.core.ag_ctx", "ControlStatusCtx")
+_Status = _private(f"{_AUTOGRAPH}.core.ag_ctx", "Status")
 _tf_convert = _private(f"{_AUTOGRAPH}.impl.api", "tf_convert")
 
 # Keeps AutoGraph from converting a method of ours that a tf.function calls. Unlike
@@ -191,18 +242,29 @@ _FILE_PATH = _seam(keras.callbacks.ModelCheckpoint, "_get_file_path")
 SWAP = _seam(keras.callbacks.SwapEMAWeights, "_tf_swap_variables")
 _SWAP_EXACTLY = _seam(keras.callbacks.SwapEMAWeights, "_backend_swap_variables")
 
-# Eager tensors do not tell which operation has made them. Debuggers are told of each operation.
-_OP_CALLBACKS = "tensorflow.python.framework.op_callbacks"
-add_op_callback = _private(_OP_CALLBACKS, "add_op_callback")
-remove_op_callback = _private(_OP_CALLBACKS, "remove_op_callback")
+# Where Python's numbers become tensors. What a number has to say for itself is asked too late, when
+# it is no longer known of which type the tensor is to be.
+CONVERSIONS = _private("tensorflow.python.framework", "tensor_conversion_registry")
+_seam(CONVERSIONS, "convert")
+
+# What AutoGraph calls for conditions, and so does tf.cond.
+CONDITIONS = _private("tensorflow.python.ops", "cond")
+
+# What `tf.function` makes has no public class.
+FUNCTION = type(tf.function(lambda: None))
+
+# A graph that is not to become a function as a whole.
+FuncGraph = _private("tensorflow.python.framework.func_graph", "FuncGraph")
+
+# A gradient that another tape records is a part of what is learnt. Tapes tell nobody.
+_is_recorded = _private("tensorflow.python.eager.record", "could_possibly_record")
+_IS_RECORDING = _seam(tf.GradientTape(), "_recording")
 
 # Keras divides by the number of replicas what it has reduced itself, and nothing else.
 LOSSES = _private("keras.src.losses", "loss")
 SCALE_LOSS = _seam("keras.src.losses.loss", "scale_loss_for_distribution")
 UNSCALE_LOSS = _seam("keras.src.losses.loss", "unscale_loss_for_distribution")
-COMPILED_LOSSES = _private("keras.src.trainers", "compile_utils")
-GET_LOSS = _seam("keras.src.trainers.compile_utils", "get_loss")
-ADDED_LOSS = _seam(keras.Model, "_aggregate_additional_loss")
+COMPILED_LOSSES = _private("keras.src.trainers.compile_utils", "CompileLoss")
 
 # After an epoch Keras takes the metrics, or the last step's logs if these have other keys.
 METRICS_OR_LOGS = _seam(keras.Model, "_get_metrics_result_or_logs")
@@ -211,6 +273,12 @@ METRICS_OR_LOGS = _seam(keras.Model, "_get_metrics_result_or_logs")
 def convert(fn: Callable) -> Callable:
     """Returns a replica function converted by AutoGraph as its caller's status asks for."""
     return _tf_convert(fn, _control_status_ctx(), convert_by_default=False)
+
+
+def python_function(function: Any) -> Callable:
+    """Returns what a tf.function traces, converted by AutoGraph as there."""
+    status = _ControlStatusCtx(_Status.ENABLED)
+    return _tf_convert(function.python_function, status, convert_by_default=True)
 
 
 class _CalledAsItIs(_EagerFunc):
@@ -269,6 +337,11 @@ def let_threads_sleep() -> None:
 def number_sums_over_gpus_while_tracing() -> None:
     """See `_Launcher`."""
     setattr(_Launcher, _seam(_Launcher, "_prefer_unique_instance_key"), False)
+
+
+def is_watched_by_another(tape: tf.GradientTape) -> bool:
+    """Returns whether what is computed now is recorded, and not only by this tape."""
+    return _is_recorded() and not getattr(tape, _IS_RECORDING)
 
 
 def is_tf_function(fn: Callable) -> bool:

@@ -13,6 +13,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.strategies.tf_internals import adapter, update_rules
+from tf_syncdist.strategies.tf_internals.update_rules import EXCHANGE_NAME
 
 # What is summed as what.
 SUM_DTYPES = {
@@ -23,9 +24,6 @@ SUM_DTYPES = {
     tf.int32: tf.int32,
     tf.int64: tf.int64,
 }
-
-# Inside of a run, exchanges carry this name.
-EXCHANGE_NAME = "tf_syncdist_exchange"
 
 
 def count_writes(function: Any) -> Counter[int]:

@@ -1,57 +1,50 @@
 """Makes Keras' losses those of the whole batch where each replica has a part of it.
 
-Keras divides by the number of replicas what it has reduced itself. It takes a loss function's
-single number as it is, which would make the gradient N times too large with N replicas; and it
-divides a sum over examples that a layer adds, which would make it N times too small. Here it
-divides nothing: gradients are averaged, and what is a sum over examples is multiplied.
+Gradients are averaged over the replicas. What is no mean over examples, but a sum, is multiplied
+where it is differentiated, and so is what a step shows of it. `loss_terms.py` finds out which.
 """
 
 import contextlib
-from collections.abc import Callable, Sequence
+import weakref
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import keras
-import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.strategies.tf_internals import adapter
+from tf_syncdist.strategies.tf_internals import adapter, loss_terms, loss_trial
+from tf_syncdist.strategies.tf_internals.loss_terms import Found, Term
+from tf_syncdist.strategies.tf_internals.loss_trial import Trial
+from tf_syncdist.strategies.tf_internals.replica_count import counting
+from tf_syncdist.strategies.tf_internals.whole_batch import gather_batch
 
 
 class LossScale:
     """How the losses of one `strategy.run` add up.
 
-    A plain program takes a mean over the examples that it sees. Where each replica sees a part of
-    them, the gradients of these means are to be averaged. But a program for `tf.distribute` has
-    divided its loss by the number of replicas, or by the size of the whole batch, so that its
-    gradients are to be added up. It asks how many replicas there are, differentiates a sum over
-    examples, or reduces gradients itself; a plain program does not.
-
     Args:
-        count: Over how many replicas the gradients of a plain program are averaged.
-        has_own_step: Whether the program differentiates its loss itself.
-        examples: How many examples a replica has; `None` if its graph is one for any number.
+        count: Over how many replicas gradients are averaged.
+        in_update: How many there are in an update; more than in an evaluation.
+        found: What is known of the step; `None` if all its losses are means.
 
     Attributes:
-        is_divided: Whether the program divides its losses.
-        has_gradients: Whether the program has differentiated its loss.
-        has_exchanged: Whether the program has reduced something over the replicas itself.
+        share: What this replica's part is of the whole batch, in examples.
     """
 
-    def __init__(self, count: int, has_own_step: bool, examples: int | None) -> None:
-        self.count = count
-        self.has_own_step = has_own_step
-        self.examples = examples
-        self.is_divided = self.has_gradients = self.has_exchanged = False
+    def __init__(self, count: int, in_update: int, found: Found | None = None) -> None:
+        self.count = self.replicas = count
+        self.in_update = in_update
+        self.share: Any = 1 / count
+        self._found = found
+        self.gathers = found is not None and found.gathers
+        self._terms = iter(found.terms if found else ())
+        self._reduces = iter(found.reduces if found else ())
 
-    @property
-    def replicas(self) -> int:
-        """Over how many replicas gradients are averaged; 0 if they are added up."""
-        return 0 if self.is_divided else self.count
-
-    def on_exchange(self) -> None:
-        """Is told that the program reduces something over the replicas itself."""
-        self.has_exchanged = True
-        self.is_divided = self.is_divided or self.has_gradients
+    def begun(self, share: tf.Tensor | None) -> "LossScale":
+        """Returns this scale for a replica that begins its step, with its share of the batch."""
+        scale = LossScale(self.count, self.in_update, self._found)
+        scale.share = self.share if share is None else share
+        return scale
 
     def parts(self, gradients: Any, share: tf.Tensor | None = None) -> Any:
         """Returns a replica's gradients as what they are of those of the whole batch.
@@ -65,158 +58,110 @@ class LossScale:
             lambda g: tf.math.scalar_mul(tf.cast(factor, g.dtype), g), gradients
         )
 
+    def exchanged(self, reduce_op: Any, values: Any) -> Any:
+        """Returns what a replica adds to an exchange that the step makes itself."""
+        is_sum = str(getattr(reduce_op, "value", reduce_op)).upper() == "SUM"
+        return self.parts(values, self.share) if next(self._reduces, False) and is_sum else values
 
-class _SeenByLosses:
-    """Tells the running step that a tensor was computed with this number."""
+    def gradient(
+        self,
+        original: Callable,
+        tape: Any,
+        target: Any,
+        sources: Any,
+        output_gradients: Any = None,
+        **how: Any,
+    ) -> Any:
+        """Differentiates so that the mean over the replicas is the whole batch's gradient."""
+        if self._found is None or not loss_trial.is_update(tape, sources):
+            return original(tape, target, sources, output_gradients, **how)
+        targets = tf.nest.flatten(target)
+        found = [next(self._terms, []) for _ in targets]
+        if not any(term.degree for terms in found for term in terms):
+            return original(tape, target, sources, output_gradients, **how)
+        given = tf.nest.flatten(output_gradients) if output_gradients is not None else None
+        values, factors = [], []
+        for n, (value, terms) in enumerate(zip(targets, found, strict=True)):
+            start = tf.ones_like(value) if given is None else given[n]
+            for term, weight, factor in self._weighed(value, terms, start):
+                values.append(term)
+                factors.append(weight * tf.cast(factor, weight.dtype))
+        return original(tape, values, sources, factors, **how)
 
-    __slots__ = ()
-    # What Keras' operations take the number for; they do not know subclasses.
-    dtype: type
+    def whole(self, value: Any) -> Any:
+        """Returns a value that a step shows as it is for the whole batch, as far as it tells."""
+        if self._found is None or not loss_trial.is_shown(value):
+            return value
+        terms = next(self._terms, [])
+        if not any(term.degree for term in terms):
+            return value
+        for term, weight, factor in self._weighed(value, terms, tf.ones_like(value)):
+            more = tf.cast(factor - 1, weight.dtype)
+            value += more * tf.reduce_sum(term * weight)
+        return value
 
-    @property
-    def __tf_tensor__(self) -> Any:
-        # TensorFlow looks for this before it makes a tensor of a number as of any other.
-        scale = _scale()
-        if scale is not None:
-            scale.is_divided = True
-        raise AttributeError
+    def _count(self) -> Any:
+        """Returns how many parts like this one the whole batch has; 0 if it is empty."""
+        return tf.math.divide_no_nan(1.0, self.share) if tf.is_tensor(self.share) else self.count
 
-
-class ReplicaCount(_SeenByLosses, int):
-    """How many replicas there are, or the size of a batch for all of them.
-
-    Programs for `tf.distribute` divide their losses by it. They may have read it long before the
-    training step in which they do so.
-    """
-
-    __slots__ = ()
-    dtype = int
-
-    def __mul__(self, other: Any) -> Any:
-        product = int.__mul__(self, other)
-        return ReplicaCount(product) if isinstance(product, int) else product
-
-    __rmul__ = __mul__
-
-    def __rtruediv__(self, other: Any) -> Any:
-        share = int.__rtruediv__(self, other)
-        return _Share(share) if isinstance(share, float) else share
-
-
-class _Share(_SeenByLosses, float):
-    """The part of something that one replica has."""
-
-    __slots__ = ()
-    dtype = float
-
-
-_SUMS = ("Add", "AddV2", "AddN", "Sub")
-_SAME = ("Cast", "Identity", "Neg", "Reshape", "Squeeze")
-_GIVEN = ("Const", "Placeholder", "ReadVariableOp")
-
-
-class Origins:
-    """Which operation has made a tensor, and so whether a loss is a sum over examples.
-
-    A graph knows it. Of eager tensors, an instance remembers it while it is told of each operation
-    that is executed, as a callback of TensorFlow.
-    """
-
-    def __init__(self) -> None:
-        # With the tensors, or others might get their ids.
-        self._eager: dict[int, tuple[tf.Tensor, str, Sequence[tf.Tensor]]] = {}
-
-    def __call__(
-        self, kind: str, inputs: Any, attributes: Any, outputs: Any, *_: Any, **__: Any
-    ) -> None:
-        self._eager.update((id(v), (v, kind, inputs)) for v in outputs)
-
-    def _of(self, value: tf.Tensor) -> tuple[str, Sequence[tf.Tensor]]:
-        """Returns the type and the inputs of the operation."""
-        if tf.is_symbolic_tensor(value):
-            return value.op.type, value.op.inputs
-        return self._eager.get(id(value), (value, "Const", ()))[1:]
-
-    def is_sum(self, value: tf.Tensor, examples: int | None) -> bool:
-        """Returns whether a loss, or a part of it, is a sum over so many examples.
-
-        Only arithmetic with numbers that do not depend on the batch may come after the sum: whoever
-        divides by how many examples there are has a mean.
-        """
-        kind, inputs = self._of(value)
-        if kind == "Sum":
-            shape = inputs[0].shape
-            return bool(shape.rank) and shape[0] == examples
-        if kind in _SUMS:
-            return any(self.is_sum(v, examples) for v in inputs)
-        if kind in _SAME or (kind == "Mean" and inputs[0].shape.rank == 0):
-            return self.is_sum(inputs[0], examples)
-        if kind not in ("Mul", "RealDiv", "DivNoNan"):
-            return False
-        one, other = inputs
-        if kind == "Mul":
-            one, other = (other, one) if self._is_given(one) else (one, other)
-        elif examples is not None and tf.get_static_value(other) == examples:
-            return False
-        return self._is_given(other) and self.is_sum(one, examples)
-
-    def _is_given(self, value: tf.Tensor) -> bool:
-        """Returns whether a value is the same whatever the batch is."""
-        kind, inputs = self._of(value)
-        return kind in _GIVEN or (kind in _SAME and self._is_given(inputs[0]))
-
-
-def num_examples(batch: Any) -> int | None:
-    return next((v.shape[0] for v in tf.nest.flatten(batch) if getattr(v, "shape", None)), None)
-
-
-# Examples of each of two parts, by which a loss shows what it makes of more of them; and the length
-# of other dimensions that may have any.
-_EXAMPLES, _LENGTH = 2, 4
-_MOST_VALUES = 2**22
+    def _weighed(self, value: tf.Tensor, terms: list[Term], start: tf.Tensor) -> Iterator[tuple]:
+        """Yields terms of a value, their gradients in it, and by what they are multiplied."""
+        paths = [term.path for term in terms]
+        if paths == [()] or tf.executing_eagerly():
+            yield value, start, self._count() ** terms[0].degree
+            return
+        values = [loss_terms.follow(value, path) for path in paths]
+        degrees = {id(v): t.degree for v, t in zip(values, terms, strict=True)}
+        if any(degrees[id(v)] != t.degree for v, t in zip(values, terms, strict=True)):
+            tf.distribute.get_strategy()._say(
+                "a loss has parts that are means and parts that are sums over examples, which "
+                "cannot be told apart as they come out of one tf.function. Return them one by one"
+            )
+        if len(degrees) < len(values):
+            values = list({id(v): v for v in values}.values())
+            terms = [terms[0]._replace(degree=degrees[id(v)]) for v in values]
+        weights = tf.gradients(value, values, start, stop_gradients=values)
+        for term, part, weight in zip(terms, values, weights, strict=True):
+            yield part, weight, self._count() ** term.degree
 
 
 def install() -> None:
     """Wraps what Keras computes losses with, once. Other strategies see no difference."""
     for owner, name, instead in (
-        (adapter.LOSSES, adapter.SCALE_LOSS, _unless_averaged),
-        (adapter.LOSSES, adapter.UNSCALE_LOSS, _unless_averaged),
-        (adapter.COMPILED_LOSSES, adapter.GET_LOSS, _get_loss),
-        (keras.Model, adapter.ADDED_LOSS, _aggregate),
-        (tf.GradientTape, "__enter__", _enter),
-        (tf.GradientTape, "__exit__", _leave),
+        (adapter.LOSSES, adapter.SCALE_LOSS, _as_it_is),
+        (adapter.LOSSES, adapter.UNSCALE_LOSS, _shown_loss),
+        (adapter.COMPILED_LOSSES, "__call__", _of_whole_batch),
+        (keras.metrics.Mean, "update_state", _update_mean),
         (tf.GradientTape, "gradient", _gradient),
     ):
         adapter.wrap_once(owner, name, instead)
 
 
-def _runs() -> Any:
-    """Returns the `Runs` of the current strategy; `None` if it is not one of this package."""
-    return getattr(tf.distribute.get_strategy(), "_runs", None)
-
-
-def _scale() -> LossScale | None:
-    runs = _runs()
+def _scale() -> LossScale | Trial | None:
+    """Returns that of the run of this thread, if its strategy is one of this package."""
+    runs = getattr(tf.distribute.get_strategy(), "_runs", None)
     return None if runs is None else runs.loss_scale
 
 
-def _unless_averaged(original: Callable, value: Any) -> Any:
+def _of_whole_batch(original: Callable, loss: Any, /, *given: Any, **named: Any) -> Any:
     scale = _scale()
-    return value if scale is not None and scale.replicas else original(value)
+    if scale is not None and scale.gathers:
+        flat = tf.nest.flatten((given, named))
+        whole = iter(gather_batch([v for v in flat if v is not None]))
+        flat = [None if v is None else next(whole) for v in flat]
+        given, named = tf.nest.pack_sequence_as((given, named), flat)
+    return original(loss, *given, **named)
 
 
-def _enter(original: Callable, tape: tf.GradientTape) -> tf.GradientTape:
+def _as_it_is(original: Callable, value: Any) -> Any:
+    return original(value) if _scale() is None else value
+
+
+def _shown_loss(original: Callable, value: Any) -> Any:
     scale = _scale()
-    tape._origins = Origins()
-    if scale and scale.has_own_step and scale.count > 1 and tf.executing_eagerly():
-        adapter.add_op_callback(tape._origins)
-    return original(tape)
-
-
-def _leave(original: Callable, tape: tf.GradientTape, *error: Any) -> None:
-    with contextlib.suppress(KeyError):  # It was not asked for.
-        adapter.remove_op_callback(tape._origins)
-    original(tape, *error)
+    if isinstance(scale, Trial):
+        scale.losses.add(id(value))
+    return original(value) if scale is None else value
 
 
 @adapter.own_code
@@ -224,92 +169,134 @@ def _gradient(
     original: Callable, tape: tf.GradientTape, /, target: Any, sources: Any, *args: Any, **how: Any
 ) -> Any:
     scale = _scale()
-    found = original(tape, target, sources, *args, **how)
-    if scale is None or not scale.has_own_step:
+    if scale is None:
+        return original(tape, target, sources, *args, **how)
+    return scale.gradient(original, tape, target, sources, *args, **how)
+
+
+@adapter.own_code
+def _update_mean(
+    original: Callable, metric: keras.metrics.Mean, /, values: Any, *args: Any, **how: Any
+) -> Any:
+    scale = _scale()
+    return original(metric, values if scale is None else scale.whole(values), *args, **how)
+
+
+# Losses of Keras that compare examples, or add up over them before they divide.
+_OF_WHOLE_BATCH = {"circle", "dice", "tversky"}
+_MEANS = {"mean", "mean_with_sample_weight", "sum_over_batch_size"}
+
+
+def _are_means(model: keras.Model, step: str) -> bool:
+    """Returns whether all that a model learns from is known to be means over examples.
+
+    It is if Keras computes it: by its own methods, losses and layers.
+    """
+    if _is_own(model, step) or _is_own(model, "compute_loss"):
+        return False
+    if not all(map(loss_trial.is_of_keras, adapter.all_layers(model))):
+        return False
+    return all(_is_mean(loss) for loss in keras.tree.flatten(model.loss) if loss is not None)
+
+
+def _is_own(model: keras.Model, name: str) -> bool:
+    return name in vars(model) or getattr(type(model), name) is not getattr(keras.Model, name)
+
+
+def _doubt_means(found: Found, say: Callable[[str], None]) -> None:
+    """Says what is assumed of a loss that may be divided by the number of replicas already."""
+    if not any(term.degree for terms in found.terms for term in terms):
+        say(
+            "the loss of train_step is taken for a mean over the examples that it sees. If it is "
+            "multiplied by a number such as 1.0 / num_replicas_in_sync, leave that out, or write 1 "
+            "in place of 1.0"
+        )
+
+
+def _is_mean(loss: Any) -> bool:
+    if isinstance(loss, str):
+        return loss.lower() not in _OF_WHOLE_BATCH
+    function = getattr(loss, "fn", loss)
+    name = getattr(function, "__name__", type(function).__name__)
+    module = getattr(function, "__module__", None) or ""
+    reduction = getattr(loss, "reduction", "mean")
+    return module.startswith("keras.") and name not in _OF_WHOLE_BATCH and reduction in _MEANS
+
+
+# What was found of functions that Keras has made of steps, by what is known of a batch.
+_found: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
+
+
+def found_of(
+    runs: Any,
+    model: keras.Model,
+    kind: str,
+    step: Callable,
+    batch: Any,
+    say: Callable[[str], None],
+) -> Found | None:
+    """Returns what is known of a model's step of a kind, "train" or "test", for a batch."""
+    known = _found.setdefault(getattr(model, f"{kind}_function"), {})
+    key = str([(v.shape[1:], v.dtype) for v in tf.nest.flatten(batch) if hasattr(v, "shape")])
+    if key not in known:
+        known[key] = None
+        if not _are_means(model, f"{kind}_step"):
+            with tf.init_scope(), runs.strategy.scope():
+                known[key] = _find(runs, step, batch, say)
+            if known[key] and runs.strategy._program_counts and _is_own(model, f"{kind}_step"):
+                _doubt_means(known[key], say)
+        found = known[key]
+        if tf.executing_eagerly() and found and any(len(terms) > 1 for terms in found.terms):
+            say(
+                "a loss has parts that are means and parts that are sums over examples, which only "
+                "a graph can tell apart, so all are taken for means or all for sums. Leave "
+                "run_eagerly out"
+            )
+    return known[key]
+
+
+def _find(runs: Any, step: Callable, batch: Any, say: Callable[[str], None]) -> Found | None:
+    in_update = runs.strategy._replicas_in_update
+    try:
+        found = loss_terms.find(step, batch, in_update, False, runs.trying)
+    except Exception as e:  # noqa: BLE001 - a step may want what no other batch has
+        why = (str(e) or repr(e)).splitlines()[0]
+        say(
+            "it is not known how the losses of the parts of a batch add up, so their mean is taken "
+            f'({why}); see "Losses" in docs/keras.md'
+        )
+        return None
+    if found.is_exact:
         return found
-    if any(hasattr(s, "assign") for s in tf.nest.flatten(sources)):
-        scale.has_gradients = True
-        for loss in tf.nest.flatten(target):
-            if loss.shape.rank:
-                # TensorFlow differentiates the sum of such values.
-                is_sum = loss.shape[0] == scale.examples
-            else:
-                is_sum = tape._origins.is_sum(loss, scale.examples)
-            scale.is_divided = scale.is_divided or is_sum
+    why = "with backup workers it cannot be computed from the whole batch"
+    if runs.needs_all:
+        try:
+            whole = loss_terms.find(step, batch, in_update, True, runs.trying)
+            if whole.is_exact:
+                return whole
+            why = "it is not one that was given to `compile`"
+        except Exception as e:  # noqa: BLE001 - as above
+            why = str(e)
+    say(
+        "a loss of the whole batch does not follow from those of its parts, so each worker takes "
+        f'it of its own part, because {why}; see "Losses" in docs/keras.md'
+    )
     return found
 
 
-def _aggregate(original: Callable, model: keras.Model, loss: Any) -> Any:
-    # Keras adds up what a layer has for each example; one number is a mean or a regularizer.
-    total, scale = original(model, loss), _scale()
-    return total if scale is None or not loss.shape.rank else total * scale.count
+def observed(runs: Any, step: Any) -> Callable:
+    """Returns a step that a replica takes, with what it returns as it is for the whole batch."""
+    if runs.loss_scale is None:
+        return step
+    function = step.python_function if adapter.is_tf_function(step) else step
 
+    @adapter.own_code
+    def call(*args: Any, **kwargs: Any) -> Any:
+        scale = runs.loss_scale
+        with contextlib.ExitStack() as stack:
+            if scale.count != scale.in_update:
+                stack.enter_context(counting(lambda: scale.count, scale.in_update))
+            stack.enter_context(runs.scaling(scale.begun(runs.share)))
+            return tf.nest.map_structure(runs.loss_scale.whole, function(*args, **kwargs))
 
-def _get_loss(original: Callable, identifier: Any, y_true: Any, y_pred: Any) -> Any:
-    loss = original(identifier, y_true, y_pred)
-    return loss if loss is None or _runs() is None else _WholeLoss(loss)
-
-
-class _WholeLoss(keras.losses.Loss):
-    """A loss of `compile` whose mean over the parts of a batch is that of the whole batch."""
-
-    def __init__(self, loss: keras.losses.Loss) -> None:
-        super().__init__(loss.name, getattr(loss, "reduction", "sum_over_batch_size"))
-        self._loss = loss
-        self._is_sum: bool | None = None
-
-    def __call__(self, y_true: Any, y_pred: Any, sample_weight: Any = None) -> Any:
-        scale = _scale()
-        if scale is not None:
-            scale.has_exchanged = False
-        value = self._loss(y_true, y_pred, sample_weight)
-        if scale is None or scale.replicas < 2 or scale.has_exchanged:
-            return value
-        if self._is_sum is None:
-            # What is tried out while a run is traced is not to become a part of it.
-            runs = _runs()
-            with runs.at(None), runs.scaling(None):
-                self._is_sum = self._find_out(y_true, y_pred)
-        if not self._is_sum:
-            return value
-        if value.shape.rank:
-            # Keras reports the mean of these values, but differentiates their sum.
-            return value + (scale.replicas - 1) * (value - tf.stop_gradient(value))
-        return value * scale.replicas
-
-    def _find_out(self, y_true: Any, y_pred: Any) -> bool:
-        """Returns whether the loss of a batch is the sum of those of its parts, not their mean."""
-        random = np.random.default_rng(0)
-
-        def of(*parts: tuple[np.ndarray, np.ndarray]) -> float:
-            labels, outputs = (tf.concat(values, 0) for values in zip(*parts, strict=True))
-            return float(tf.reduce_sum(self._loss(labels, outputs)))
-
-        try:
-            a, b = (_part(random, y_true, y_pred) for _ in range(2))
-            with tf.init_scope():
-                first, again, second, twice, whole = of(a), of(a), of(b), of(a, a), of(a, b)
-        except Exception:  # noqa: BLE001 - a loss may want what no other data has
-            return self.reduction in ("sum", "none", None)
-        is_of_parts = _equal(whole, (first + second) / 2) or _equal(whole, first + second)
-        controller = _runs().controller
-        if not is_of_parts and _equal(first, again) and controller is not None:
-            controller.say_once(
-                f"the loss {self.name!r} of a batch does not follow from those of its parts, so "
-                'each worker takes it of its own part; see "Losses" in docs/keras.md'
-            )
-        return _equal(twice, 2 * first) and not _equal(twice, first)
-
-
-def _part(random: np.random.Generator, y_true: Any, y_pred: Any) -> tuple[np.ndarray, np.ndarray]:
-    shapes = [[_EXAMPLES, *(d or _LENGTH for d in v.shape[1:])] for v in (y_true, y_pred)]
-    if max(map(np.prod, shapes)) > _MOST_VALUES:
-        raise ValueError("too large to be tried out")
-    labels = random.integers(0, 2, shapes[0])
-    return labels.astype(y_true.dtype.as_numpy_dtype), random.uniform(0.1, 0.9, shapes[1]).astype(
-        y_pred.dtype.as_numpy_dtype
-    )
-
-
-def _equal(one: float, other: float) -> bool:
-    return bool(np.isclose(one, other, rtol=1e-3, atol=1e-9))
+    return call if function is step else adapter.with_python_function(step, call)

@@ -88,7 +88,10 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
 
     @adapter.own_code
     def all_reduce(self, reduce_op: Any, value: Any, options: Any = None) -> Any:
-        value = self._hooks.part_of_update(value)
+        return self._reduced(reduce_op, self._hooks.part_of_update(reduce_op, value), options)
+
+    @adapter.own_code
+    def _reduced(self, reduce_op: Any, value: Any, options: Any = None) -> Any:
         if not self._hooks.leaves_worker():
             alone = self._inner is None
             return value if alone else super().all_reduce(reduce_op, value, options)
@@ -102,7 +105,7 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
             def gradient(*upstream: tf.Tensor) -> Any:
                 self._hooks.on_gradient_of_exchange()
                 # The gradient of an all-sum is itself an all-sum.
-                return self.all_reduce(reduce_op, list(upstream))
+                return self._reduced(reduce_op, list(upstream))
 
             return self._merge(over_all, values), gradient
 

@@ -6,13 +6,14 @@ graph. So the way from a variable's old value to its new one is followed there.
 """
 
 import enum
+import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 import tensorflow as tf
 
 from tf_syncdist.strategies.tf_internals import adapter
-from tf_syncdist.strategies.tf_internals.variables import VariableRegistry, is_kept
+from tf_syncdist.strategies.tf_internals.variables import VariableRegistry, is_kept, is_local
 
 
 class UpdateRule(enum.Enum):
@@ -31,6 +32,13 @@ class UpdateRule(enum.Enum):
     SAME = "same"
     HANDLE = "handle"
 
+
+# Inside of a run, exchanges carry this name.
+EXCHANGE_NAME = "tf_syncdist_exchange"
+
+# In place of a variable: what only this worker has, such as its part of a batch.
+_OWN = 0
+_RANDOM = re.compile("Random|TruncatedNormal|Multinomial")
 
 _SAME, _ADDED, _AVERAGED = UpdateRule.SAME, UpdateRule.ADDED, UpdateRule.AVERAGED
 _OTHER, _HANDLE = UpdateRule.OTHER, UpdateRule.HANDLE
@@ -65,6 +73,27 @@ def find(
     return {v: joint(set(rules)) for v, rules in writes.items() if set(rules) != {_SAME}}
 
 
+def come_apart(
+    function: Any, registry: VariableRegistry, updated: Collection[int]
+) -> list[tf.Variable]:
+    """Returns weights that a step changes by what only this worker has, and not by an exchange.
+
+    Those that an optimizer has `updated` are none.
+    """
+    used = registry.containers(function.graph.variables)
+    weights = [v for v in used if v.trainable and v.dtype.is_floating and id(v) not in updated]
+    first = {id(adapter.components(v)[0]): v for v in weights}
+    if not first or not first.keys() & writes_of(function, function.graph.variables).keys():
+        return []
+    local = [adapter.components(v)[0] for v in used if is_local(v)]
+    watched = [*local, *(adapter.components(v)[0] for v in weights)]
+    depends_on = _read(function, watched, (), follows=True).depends_on
+    apart = {_OWN, *map(id, local)}
+    while more := {v for v, on in depends_on.items() if on & apart} - apart:
+        apart |= more
+    return [v for variable, v in first.items() if variable in apart]
+
+
 def writes_of(
     function: Any,
     variables: Iterable[tf.Variable],
@@ -75,17 +104,29 @@ def writes_of(
 
     It is only right if values are followed, which takes longer.
     """
+    return _read(function, variables, metrics, follows).writes
+
+
+def _read(
+    function: Any, variables: Iterable[tf.Variable], metrics: Collection[int], follows: bool
+) -> "_Reader":
     handles = {id(v.handle): id(v) for v in variables}
     given: dict[str, list[Dependence]] = {
         inner.op.name: [{handles[id(outer)]: _HANDLE}]
         for outer, inner in function.graph.captures
         if id(outer) in handles
     }
+    if follows:
+        given |= {
+            inner.op.name: [{_OWN: _OTHER}]
+            for outer, inner in function.graph.captures
+            if tf.is_symbolic_tensor(outer) and outer.dtype != tf.resource
+        }
     graph_def = function.graph.as_graph_def()
     library = {f.signature.name: f for f in graph_def.library.function}
     reader = _Reader(library, set(metrics), follows)
     reader.follow(graph_def.node, given)
-    return reader.writes
+    return reader
 
 
 def of_kept(
@@ -113,6 +154,8 @@ class _Reader:
         self._metrics = metrics
         self._follows = follows
         self.writes: dict[int, list[UpdateRule]] = {}
+        # By the variable: on which ones it depends what is written.
+        self.depends_on: dict[int, set[int]] = {}
         # What decides whether the nodes in question are executed at all.
         self._conditions: set[int] = set()
 
@@ -121,7 +164,9 @@ class _Reader:
         # What a node is given stands before it, but for what loops keep for their gradients.
         for node in nodes:
             inputs = [_output(values, i) for i in node.input if not i.startswith("^")]
-            if any(inputs):
+            if self._follows and _RANDOM.search(node.op):
+                values[node.name] = [{_OWN: _OTHER}]
+            elif any(inputs) and EXCHANGE_NAME not in node.name:
                 values[node.name] = self._outputs(node, inputs)
 
     def _outputs(self, node: Any, inputs: list[Dependence]) -> list[Dependence]:
@@ -148,6 +193,7 @@ class _Reader:
         return [{}]
 
     def _write(self, variable: int, depends: Dependence) -> None:
+        self.depends_on.setdefault(variable, set()).update(depends, self._conditions)
         rule = depends.get(variable, _OTHER)
         # What follows from another metric of this worker is no part of a sum over all workers.
         others = (depends.keys() | self._conditions) & self._metrics - {variable}

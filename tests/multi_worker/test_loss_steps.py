@@ -1,0 +1,21 @@
+"""A training step, however written, does what plain Keras does on the whole batch, or says so."""
+
+import collections
+
+import pytest
+
+from .harness import Jobs
+
+pytestmark = pytest.mark.timeout(400)
+
+JOBS = {
+    "two": {"workers": 0, "arguments": {"devices": 2, "first": 0, "count": 15}},
+    "three": {"workers": 0, "arguments": {"devices": 3, "first": 15, "count": 15}},
+}
+
+
+@pytest.mark.parametrize("job", JOBS)
+def test_random_steps_are_those_of_plain_keras(job: str, jobs: Jobs) -> None:
+    verdicts = collections.Counter(jobs[job].results[0].values())
+    assert set(verdicts) <= {"right", "told", "no step"}, jobs[job].logs
+    assert verdicts["right"] >= 10

@@ -1,0 +1,267 @@
+"""Finds out by experiment how the losses of the parts of a batch combine to that of the whole.
+
+A step is traced for any number of rows or, if it asks how many there are, for a few, as one of
+several replicas sees them, and for twice as many. Without Keras' layers there is little in it:
+reductions and arithmetic. They are computed from some rows, from others, and from both together: a
+mean gives the mean of the two, and a sum their sum. Nothing else that the step does is executed.
+"""
+
+import contextlib
+import re
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.strategies.tf_internals.loss_trial import ROWS, Trial
+
+# How often other values are tried.
+_DRAWS = 3
+
+
+class Term(NamedTuple):
+    """What is added up in a value.
+
+    Attributes:
+        path: Which input of which operation leads to it from that value on; empty if it is that.
+        degree: The whole's term is the mean of those of N parts times N ** degree: 0 for a mean or
+            a regularizer, 1 for a sum over examples, -1 for a regularizer that was divided by the
+            number of examples.
+        is_exact: Whether it follows from the parts. If not, as with Dice, the degree is how it
+            grows with more of the same examples.
+    """
+
+    path: "Path"
+    degree: int
+    is_exact: bool
+
+
+class Found(NamedTuple):
+    """What is known of a step.
+
+    Attributes:
+        terms: Of each value that it differentiates or shows, in the order in which it does.
+        reduces: Of each of its own exchanges, whether gradients are reduced there.
+        gathers: Whether the losses of `compile` are given the whole batch.
+        is_exact: Whether all losses follow from the parts.
+    """
+
+    terms: list[list[Term]]
+    reduces: list[bool]
+    gathers: bool
+    is_exact: bool
+
+
+def find(
+    step: Callable,
+    batch: Any,
+    count: int,
+    gathers: bool,
+    within: Callable[[Trial], contextlib.AbstractContextManager],
+) -> Found:
+    """Returns what is known of a step.
+
+    `within` lets a trace see that it is a replica's. In an update there are `count` of them.
+
+    Raises:
+        Exception: Whatever the step objects to, or if it depends on the number of rows.
+    """
+
+    def traced(rows: int | None) -> Trial:
+        trial = Trial(rows, count, gathers)
+        with trial.graph.as_default(), within(trial):
+            trial.trace(step, batch)
+        return trial
+
+    try:
+        # Mostly, one graph will do for any number of rows.
+        part = whole = traced(None)
+        terms = _Experiment(part, whole).found()
+    except Exception:  # noqa: BLE001 - whatever a program says where it finds no number
+        part, whole = traced(ROWS), traced(2 * ROWS)
+        terms = _Experiment(part, whole).found()
+    learnt = (t for v, t in zip(part.seen, terms, strict=True) if id(v) in part.losses)
+    is_exact = all(term.is_exact for each in learnt for term in each)
+    # A step that asks for the whole batch itself knows which rows are its own; a trial does not.
+    is_exact |= part.has_gathered and not gathers
+    return Found(terms, part.reduces, gathers, is_exact)
+
+
+Pair = tuple[tf.Tensor, tf.Tensor]
+# Types of operations, and the numbers of their inputs.
+Path = tuple[tuple[str, int], ...]
+
+_RANDOM = re.compile("Random|TruncatedNormal|Multinomial")
+
+
+class _Experiment:
+    """Compares what a step makes of a part with what it makes of the whole."""
+
+    def __init__(self, part: Trial, whole: Trial) -> None:
+        self._part, self._whole = part, whole
+        # Behind what was given, and those of them that have no rows any more.
+        self._inner: set[int] = set()
+        self._numbers: set[int] = set()
+        self._given: list[Pair] = []
+        ends = {id(p) for p in part.given}
+        left, known = list(zip(part.seen, whole.seen, strict=True)), set()
+        if any(v.graph is not trial.graph for trial in (part, whole) for v in trial.seen):
+            raise ValueError("it is differentiated in a loop")
+        while left:
+            p, w = left.pop()
+            if id(p) in known or p.dtype == tf.resource:
+                continue
+            known.add(id(p))
+            if p.op.type != w.op.type:
+                raise ValueError(f"it depends on the number of rows: {p.op.type}, {w.op.type}")
+            is_read = p.op.type == "ReadVariableOp" and p.dtype.is_floating
+            if id(p) in ends or is_read or (_RANDOM.search(p.op.type) and "Get" not in p.op.type):
+                self._given.append((p, w))
+            else:
+                self._inner.add(id(p))
+                if _row_axis(p, w) is None:
+                    self._numbers.add(id(p))
+                left += zip(p.op.inputs, w.op.inputs, strict=True)
+
+    def found(self) -> list[list[Term]]:
+        # Numbers are taken apart first; values for each example only if that explains more.
+        seen = self._part.seen
+        found = self._terms([list(self._paths(v, self._numbers)) for v in seen])
+        left = [n for n, terms in enumerate(found) if not all(t.is_exact for t in terms)]
+        paths = [list(self._paths(v, self._inner)) if n in left else [] for n, v in enumerate(seen)]
+        if any(len(p) > 1 for p in paths):
+            finer = self._terms(paths)
+            for n in left:
+                if all(t.is_exact for t in finer[n]):
+                    found[n] = finer[n]
+        return found
+
+    def _terms(self, paths: list[list[Path]]) -> list[list[Term]]:
+        """Returns the terms of each value, given the paths to them; without any, it is one."""
+        paths = [ways or [()] for ways in paths]
+        of_part = self._compute(self._part, 0, paths)
+        of_whole = of_part
+        if self._whole is not self._part:
+            of_whole = self._compute(self._whole, 1, paths)
+        kinds: list[set] = [set() for ways in paths for _ in ways]
+        for seed in range(_DRAWS):
+            random = np.random.default_rng(seed)
+            drawn = [_drawn(random, *pair) for pair in self._given]
+            one, other = (of_part([d[n] for d in drawn]) for n in range(2))
+            twice, both = (of_whole([_joined(d[0], d[n], d[2]) for d in drawn]) for n in range(2))
+            for n, kind in enumerate(kinds):
+                values = [result[2 * n] for result in (one, other, twice, both)]
+                kind.add(_kind(values, _close(one[2 * n + 1], other[2 * n + 1])))
+        found = iter([min(k - {None}, key=lambda k: k[1], default=(0, True)) for k in kinds])
+        terms = [[Term(way, *next(found)) for way in ways] for ways in paths]
+        return [t if len({k[1:] for k in t}) > 1 else [t[0]._replace(path=())] for t in terms]
+
+    def _compute(self, trial: Trial, which: int, paths: list[list[Path]]) -> Callable:
+        """Returns a function of what is given that computes terms, and the gradients in them."""
+        fetches: list[tf.Tensor] = []
+        with trial.graph.as_default():
+            for value, ways in zip(trial.seen, paths, strict=True):
+                terms = [follow(value, way) for way in ways]
+                weights = [tf.constant(1.0)]
+                if ways != [()]:
+                    weights = tf.gradients(value, terms, stop_gradients=terms)
+                    terms = [t * w for t, w in zip(terms, weights, strict=True)]
+                for term, weight in zip(terms, weights, strict=True):
+                    fetches += [tf.reduce_sum(term), weight]
+        return trial.compute([pair[which] for pair in self._given], fetches)
+
+    def _paths(self, value: tf.Tensor, within: set[int]) -> Iterator[Path]:
+        """Yields the ways to what is added up in a value; there are none if it is no such sum."""
+        kind = value.op.type
+        if kind not in _LINEAR or id(value) not in within:
+            return
+        inputs = [
+            (n, list(self._paths(v, within)))
+            for n, v in enumerate(value.op.inputs)
+            if n in _LINEAR[kind] and v.dtype.is_floating
+        ]
+        if kind in _ADDS:
+            for n, paths in inputs:
+                # A number that is added once is the same for all parts.
+                if value.op.inputs[n].op.type != "Const" or id(value) not in self._numbers:
+                    yield from (((kind, n), *path) for path in paths or [()])
+        elif sum(bool(paths) for _, paths in inputs) == 1:
+            yield from (((kind, n), *path) for n, paths in inputs for path in paths)
+
+
+# Of which inputs an operation is a linear function, as long as the others stay.
+_ADDS = {"Add", "AddV2", "AddN", "Sub", "Pack", "ConcatV2"}
+_LINEAR: dict[str, Sequence[int]] = dict.fromkeys(_ADDS, range(1000))
+_LINEAR |= {"Mul": (0, 1), "SelectV2": (1, 2)}
+_LINEAR |= dict.fromkeys(
+    "Cast DivNoNan ExpandDims Identity Mean Neg RealDiv Reshape Squeeze Sum".split(), (0,)
+)
+
+
+def follow(value: tf.Tensor, path: Path) -> tf.Tensor:
+    """Returns what a path leads to, or the last value on it that is computed like in the trial."""
+    for kind, number in path:
+        if value.op.type != kind:
+            break
+        value = value.op.inputs[number]
+    return value
+
+
+def _kind(numbers: list[np.ndarray], has_same_weight: bool) -> tuple[int, bool] | None:
+    """Returns a term's degree and whether it is exact; `None` if these values do not tell.
+
+    They are those of a part, of another one, of the first one twice, and of both.
+    """
+    one, other, twice, both = numbers
+    if not np.any(numbers) or not np.all(np.isfinite(numbers)):
+        return None
+    for degree in (0, 1, 2, -1, -2):
+        if has_same_weight and _close(both, (one + other) / 2 * 2.0**degree):
+            return degree, True
+    growth = float(twice) / float(one) if one else 0.0
+    return (round(np.log2(growth)) if 0 < growth < np.inf else 0), False
+
+
+def _row_axis(part: tf.Tensor, whole: tf.Tensor) -> int | None:
+    """Returns the axis whose length depends on the number of rows, if there is one."""
+    if part.shape.rank is None:
+        return 0
+    sizes = zip(part.shape, whole.shape, strict=True)
+    return next((n for n, (p, w) in enumerate(sizes) if p is None or p != w), None)
+
+
+def _drawn(random: np.random.Generator, part: tf.Tensor, whole: tf.Tensor) -> tuple:
+    """Returns values of a part, those of another, and the axis on which their rows are."""
+    axis, dtype = _row_axis(part, whole), part.dtype
+    shape = [ROWS if d is None else d for d in part.shape]
+    if part.op.type == "ReadVariableOp":
+        value = np.full(shape, 0.5, dtype.as_numpy_dtype)
+        return value, value, axis
+    is_given = part.op.type == "Placeholder"
+    values = []
+    for _ in range(2 if is_given and axis is not None else 1):
+        # Rows may be in another order in the whole, so random numbers are the same for all.
+        size = [1 if n == axis and not is_given else d for n, d in enumerate(shape)]
+        if dtype == tf.string:
+            value = random.integers(97, 123, size).astype(np.uint8).view("S1").astype(object)
+        elif dtype.is_floating:
+            value = random.uniform(0.1, 0.9, size)
+        else:
+            value = random.integers(0, 2, size)
+        found = np.broadcast_to(value, shape)
+        values.append(found if dtype == tf.string else found.astype(dtype.as_numpy_dtype))
+    return values[0], values[-1], axis
+
+
+def _joined(one: np.ndarray, other: np.ndarray, axis: int | None) -> np.ndarray:
+    return one if axis is None else np.concatenate([one, other], axis)
+
+
+def _close(one: np.ndarray, other: np.ndarray) -> bool:
+    if np.shape(one) != np.shape(other):
+        return False
+    # Half precision rounds at 1e-3 and adds up with less.
+    tolerance = 1e-4 if np.asarray(one).dtype.itemsize > 2 else 2e-2
+    one, other = (np.asarray(v, "float64") for v in (one, other))
+    return bool(np.abs(one - other).max(initial=0) <= tolerance * np.abs(one).max(initial=0))
