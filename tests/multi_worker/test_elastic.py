@@ -115,6 +115,10 @@ REFUSED = {
         {"TEST_RATE": "0.01"},
         r"ModelMismatchError: .*learning_rate is 0.05 on worker 0 and 0.01 on worker \d",
     ),
+    "other data": (
+        {"TEST_SHIFT": "1"},
+        r"ModelMismatchError: .*the sum of some rows of y is \S+ on worker 0 and \S+ on worker \d",
+    ),
     "another version": (
         {"TEST_LATER_VERSION": "1"},
         "ServiceError: .*Install the same tf_syncdist everywhere",

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.timeout(400)
 
 JOBS = {
     "two": {"workers": 0, "arguments": {"devices": 2, "first": 0, "count": 15}},
-    "three": {"workers": 0, "arguments": {"devices": 3, "first": 15, "count": 15}},
+    "three": {"workers": 0, "arguments": {"devices": 3, "first": 15, "count": 15, "rows": 11}},
 }
 
 

@@ -208,8 +208,6 @@ class SharingProgram(Program):
                     gradient[piece] += 1
                 goes_on = controller.exchange_share([gradient])
             (self.result,) = controller.take_total()
-        elif mode is Mode.REPLAY:
-            (self.result,) = controller.stored_total([TensorSpec("float32", (self._size,))])
         if self.result is not None:
             self.weights = self.weights + self.result
         controller.finish(self, [np.array(controller.run)] if mode is Mode.COMPUTE else None)

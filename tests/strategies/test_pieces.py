@@ -82,5 +82,33 @@ def test_who_was_too_slow_for_any_piece_is_tried_again() -> None:
 
 def test_pieces_without_examples_say_nothing_of_a_workers_speed() -> None:
     worker = Pieces(0, 1, 4)
-    assert worker.give([0, 1], 4.0)[1] == 2.0
-    assert worker.give([0, 1], 0.0)[1] == 2.0
+    worker.filled = 2
+    assert [worker.give(range(4), 4.0)[1] for _ in range(3)] == [0.0, 0.0, 2.0]
+    assert worker.give([2, 3], 9.0)[1] == 2.0
+
+
+def share_out(workers: dict[int, Pieces], run: int, seconds: dict[int, float]) -> list[tuple]:
+    """Does a run; returns the pieces that each worker had at its beginning."""
+    for pieces in workers.values():
+        pieces.begin(run)
+    first = [pieces.mine for pieces in workers.values()]
+    while workers[0].missing:
+        exchange(workers, seconds)
+    return first
+
+
+def test_a_step_in_which_a_worker_compiles_costs_it_no_pieces() -> None:
+    workers = {w: Pieces(w, 2, 4) for w in range(2)}
+    for run in range(12):
+        first = share_out(workers, run, {0: 1.0, 1: 400.0 if run in (0, 6) else 1.0})
+        assert not run or first == [(0, 1), (2, 3)]
+
+
+def test_only_pieces_with_examples_are_shared_out_evenly() -> None:
+    workers = {w: Pieces(w, 2, 8) for w in range(2)}
+    for run in range(3):
+        for pieces in workers.values():
+            pieces.filled = 2
+        first = share_out(workers, run, {0: 1.0, 1: 1.0})
+    assert first == [(0,), (1, 2, 3, 4, 5, 6, 7)]
+    assert [pieces.expected for pieces in workers.values()] == [(0, 1, 2), (1, 2, 2)]

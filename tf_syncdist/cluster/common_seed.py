@@ -108,7 +108,8 @@ def seed_of(environment: Mapping[str, str]) -> int | None:
     except (ClusterConfigError, ValueError, TypeError, AttributeError):
         # The strategy says what is wrong with it.
         return None
-    if role.is_aggregator or role.num_workers < 2:
+    # Workers may join one that is alone in its cluster, and those that join are in none.
+    if role.is_aggregator or (role.num_workers < 2 and not environment.get(SEED_VARIABLE)):
         return None
     text = environment.get(SEED_VARIABLE) or " ".join(role.service_addresses)
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "little") % LIMIT

@@ -198,3 +198,29 @@ def _input_share(before: WorkerReport | None, after: WorkerReport) -> float:
         return after.input_share
     steps = after.step_seconds - before.step_seconds
     return (after.input_seconds - before.input_seconds) / steps if steps else 0.0
+
+
+class LocalReport(NamedTuple):
+    """One worker's own counts.
+
+    Args:
+        rounds: Rounds that this worker has taken part in, one way or another:
+            contributed + late + replayed.
+        contributed: Rounds whose every slice has its values.
+        late: Rounds for which it computed, and at least one slice was closed without it.
+        replayed: Rounds whose result it applied without computing.
+        missed: Rounds among the replayed ones that it skipped by taking over another worker's
+            state.
+        wall_seconds: Time from the end of its first run to the end of its last.
+        nonfinite: Rounds in which its gradients were not finite, if it was to look at them.
+    """
+
+    worker: int
+    num_workers: int
+    rounds: int
+    contributed: int
+    late: int
+    replayed: int
+    missed: int
+    wall_seconds: float
+    nonfinite: int = 0

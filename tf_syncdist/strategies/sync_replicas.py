@@ -2,7 +2,7 @@
 
 import functools
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -14,6 +14,7 @@ from tf_syncdist.propagation import serialize as serialize_propagation
 from tf_syncdist.strategies.data import iterators, rows, sharding
 from tf_syncdist.strategies.data.common_input import CommonOrder, FirstBatch
 from tf_syncdist.strategies.data.iterators import Place, WorkerDataset
+from tf_syncdist.strategies.data.pieces import PiecesOfBatch, Preparer, Unprepared, preparer_of
 from tf_syncdist.strategies.data.pipelines import Preparation
 from tf_syncdist.strategies.data.rows import Part
 from tf_syncdist.strategies.elastic.elastic_controller import ElasticController
@@ -25,17 +26,21 @@ from tf_syncdist.strategies.keras_hooks.keras_strategy import KerasStrategy
 from tf_syncdist.strategies.keras_hooks.method_hooks import KerasCall
 from tf_syncdist.strategies.step.common_variables import CommonState
 from tf_syncdist.strategies.step.controller import RunController
+from tf_syncdist.strategies.step.eager_runs import EagerRuns
 from tf_syncdist.strategies.step.partial_runs import PartialController, PartialRuns
 from tf_syncdist.strategies.step.step_exchanges import POLICIES
 from tf_syncdist.strategies.step.step_graph import run_in_graph
 from tf_syncdist.strategies.step.step_tracing import Runs
 from tf_syncdist.strategies.tf_internals import adapter, losses
-from tf_syncdist.strategies.tf_internals.dataset_operations import draws_again
+from tf_syncdist.strategies.tf_internals.dataset_operations import begin_fit, draws_again
 from tf_syncdist.strategies.tf_internals.devices import local_devices
+from tf_syncdist.strategies.tf_internals.variables import is_batch_statistic
 from tf_syncdist.transport.session.session import SessionConfig
 
 # From which part of the time on that is spent waiting for input a user is told what may help.
 _MUCH_WAITING = 0.2
+# Batch normalization learns badly from the statistics of fewer examples.
+_NORMALIZED_ROWS = 16
 
 
 class SyncReplicasStrategy(KerasStrategy):
@@ -63,7 +68,7 @@ class SyncReplicasStrategy(KerasStrategy):
             of nothing. Use it if some batches take longer than others, such as long sequences, or
             if one worker is always slower. The optimizer needs `gradient_accumulation_steps`.
             Default: `False`.
-        elastic: Whether workers may come and go while `model.fit` runs. The batch size stays the
+        elastic: Whether workers may come and go during the training. The batch size stays the
             same, because those that are there share out each batch. Use it for spot machines.
             Default: `False`.
         pieces: With `elastic`, into how many pieces a batch is cut that workers share out. More
@@ -204,6 +209,7 @@ class SyncReplicasStrategy(KerasStrategy):
         if partial:
             options.check_partial(policy, propagation)
         role = joining.resolve(cluster_resolver, connection, elastic, max_workers)
+        self._chooses_pieces = pieces is None
         given = {"deterministic": deterministic, "partial": partial, "nonfinite": nonfinite}
         pieces = options.pieces(elastic, pieces, role, policy, propagation, given)
         if role.num_workers == 1 and is_fixed(policy):
@@ -216,8 +222,11 @@ class SyncReplicasStrategy(KerasStrategy):
         options.check_order(deterministic, policy)
         options.check_planner(policy, role)
         self._waits_for_all = waits_for_all(policy)
+        self._has_batch_for_each_run = self._waits_for_all and not self._deals_batches
         self._rows_move_in_input = ""
         self._prepares_whole = False
+        # How the pieces of the current fit's batches are prepared, if not with all others.
+        self._preparer: Preparer | None = None
         self._inputs = itertools.count()
         is_prioritized = isinstance(propagation, PriorityPropagation)
 
@@ -253,7 +262,7 @@ class SyncReplicasStrategy(KerasStrategy):
         losses.install()
         if self._member is not None:
             self._take_part(
-                CommonState(self._registry),
+                CommonState(self._registry, accumulates_sums=bool(pieces)),
                 propagation,
                 bucket_bytes,
                 kinds[1],
@@ -261,6 +270,7 @@ class SyncReplicasStrategy(KerasStrategy):
                 overlaps=getattr(propagation, "overlap", True),
                 chooses=isinstance(propagation, AutoPropagation),
             )
+            self._eager_runs = EagerRuns(self._runs, self._controller)
 
     # Legacy Keras tells too little for the strategies that mix models.
     _legacy_keras_call = KerasStrategy._keras_call
@@ -290,35 +300,56 @@ class SyncReplicasStrategy(KerasStrategy):
         kwargs = kwargs or {}
         if self._runs.site is not None:
             return super().run(fn, args, kwargs, options)
-        share = None
+        given, share = args, None
         if args and isinstance(args[0], Part):
             args, share = (args[0].batch, *args[1:]), args[0].share
-        with self._runs.scaling(self._scale_of_losses(fn, args)):
+        scale = self._scale_of_losses(fn, args)
+        if scale is not None and scale.replicas > 1:
+            scale.shares = self._shares(args[0], share)
+        with self._runs.scaling(scale):
             if self._member is None or self._is_local():
                 step = losses.observed(self._runs, adapter.convert(fn))
                 return super().run(step, args, kwargs, options)
             legacy_keras.check(fn)
             if adapter.is_tf_function(fn):
-                return self._lifted(fn)(*args, **kwargs)
-            call = method_hooks.current()
-            if (
-                share is None
-                and call is not None
-                and call.method == "train_on_batch"
-                and not call.is_legacy
-            ):
-                # Another one for each batch, but there is one trace for all.
-                like = tf.TensorSpec((), tf.float32)
-                (share,) = adapter.call_python(lambda: [np.float32(self._share)], [], [like])
-            converted, shares = self._converted(fn, args), ()
-            if share is not None:
-                converted, args = self._runs.sharing(converted), (*args, share)
-                shares = self.experimental_local_results(share)
-            once = functools.partial(super().run, converted, args, kwargs, options)
+                return self._lifted(fn)(*(args if fn.input_signature else given), **kwargs)
+            once = functools.partial(super().run, self._converted(fn, args), args, kwargs, options)
             if not tf.executing_eagerly():
-                return run_in_graph(self._runs, once, (args, kwargs), shares)
-            is_standard = call is not None and call.is_standard
-            return self._runs.run_eagerly(fn, once, is_standard, shares)
+                return run_in_graph(self._runs, once, (args, kwargs))
+            call = method_hooks.current()
+            return self._eager_runs.run(fn, once, call is not None and call.is_standard)
+
+    def _shares(self, batch: Any, share: Any) -> Sequence[tf.Tensor]:
+        """Returns how much of the batch of one of Keras' steps each device has, if that varies."""
+        if self._member is None or self._is_local():
+            # TensorFlow has cut the batch.
+            return rows.shares_of(self.experimental_local_results(batch))
+        if self._pieces:
+            return ()
+        if share is None and method_hooks.current().method == "train_on_batch":
+            # Another one for each batch, but there is one trace for all.
+            like = tf.TensorSpec((), tf.float32)
+            (share,) = adapter.call_python(lambda: [np.float32(self._share)], [], [like])
+            devices = len(self.extended.worker_devices)
+            return [share / devices] * devices
+        return () if share is None else self.experimental_local_results(share)
+
+    def _divided(self, step: Callable, compiles: bool) -> Callable:
+        if not self._pieces:
+            return super()._divided(step, compiles)
+        call = method_hooks.current()
+        how: dict[str, Any] = {"most": self._pieces}
+        if call is not None and not call.is_legacy:
+            how |= {"preparer": self._preparer, "is_of_keras": True}
+            if self._chooses_pieces and any(
+                is_batch_statistic(v.value) for v in call.model.weights
+            ):
+                how["least_rows"] = _NORMALIZED_ROWS
+        cut = functools.partial(PiecesOfBatch, **how)
+        return self._runs.in_pieces(step, cut, compiles, call and call.model.train_function)
+
+    def _batch_like(self, batch: Any) -> Any:
+        return self._preparer.spec if isinstance(batch, Unprepared) else super()._batch_like(batch)
 
     def _why_rows_move(self) -> str:
         if self._pieces:
@@ -346,13 +377,15 @@ class SyncReplicasStrategy(KerasStrategy):
 
     def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
         first = FirstBatch(next(self._inputs), self._member.session.say_first_batch)
+        begin_fit(dataset)
         from_arrays = call is not None and call.batch_size is not None
         if from_arrays:
             # One that Keras starts anew for each epoch would shuffle alike in every epoch, as the
             # seed is common to all workers.
             dataset = dataset.repeat()
         batches = call.batches if from_arrays else int(dataset.cardinality())
-        data = None if call is None else call.arguments.get("x")
+        arguments = {} if call is None else call.arguments
+        data, steps_per_epoch = arguments.get("x"), arguments.get("steps_per_epoch")
         makes_own = isinstance(data, CommonOrder) and data.share[1] > 1
         if makes_own:
             batches = data.all_batches
@@ -376,9 +409,17 @@ class SyncReplicasStrategy(KerasStrategy):
         continued = is_finite and (from_arrays or own or skips or draws_again(dataset))
         has_shares = call is not None and not call.is_legacy
         by_steps = has_shares and call.model.steps_per_execution == 1
+        preparer = None
+        if self._pieces and has_shares and not (own or from_arrays):
+            preparer = preparer_of(dataset, self.worker_index)
+        if preparer is not None and not preparer.waiting.steps:
+            dataset, preparer = preparer.waiting.source, None
+        self._preparer = preparer
         preparation = Preparation() if has_shares else None
         if makes_own:
             dataset = sharding.in_pieces(dataset, self._aggregate).take(batches)
+        elif preparer is not None:
+            dataset = preparer.dataset(self._controller.expected, first, continued)
         else:
             how = (first, continued, has_shares, self._deals_batches, preparation)
             dataset = sharding.divide(dataset, *share, *how)
@@ -390,10 +431,10 @@ class SyncReplicasStrategy(KerasStrategy):
         if by_steps and reads_ahead and len(devices) == 1:
             dataset = iterators.prefetch(dataset, devices[0])
 
-        passes = itertools.count()
+        iterations = itertools.count()
 
         def begin() -> None:
-            if not continued or not next(passes):
+            if not continued or not next(iterations):
                 first.begin_pass()
             self._begin_input()
 
@@ -406,6 +447,16 @@ class SyncReplicasStrategy(KerasStrategy):
         skips_over = by_steps and self._waits_for_all and batches >= 0 and len(devices) == 1
         if skips_over and preparation is not None and preparation.can_skip:
             place = Place(preparation, lambda: self._controller.replays(self._controller.run))
+
+        def missed() -> tuple[int, int]:
+            length = data.all_batches if isinstance(data, CommonOrder) else batches
+            passes, more = iterators.position(self._missed_epochs, steps_per_epoch, length)
+            first.miss(0 if continued else passes)
+            return passes, more
+
+        # Without `steps_per_epoch`, Keras makes one more at the end of an epoch, which it drops.
+        per_pass = (1 if steps_per_epoch else 2) if has_shares and not ends else None
+
         return WorkerDataset(
             dataset,
             batches if continued else None,
@@ -414,8 +465,10 @@ class SyncReplicasStrategy(KerasStrategy):
             # Legacy Keras reads arrays in one go, and counts for itself.
             counts=call is not None and not (call.is_legacy or by_steps),
             is_for_fit=by_steps,
-            missed=(lambda: self._missed_epochs) if has_common_order else None,
+            missed=missed if has_common_order else None,
             place=place,
+            spec=preparer and preparer.spec,
+            iterators_per_pass=per_pass,
         )
 
     # Values.

@@ -82,7 +82,7 @@ def main() -> None:
         model.compile(
             keras.optimizers.SGD(rate), "mse", metrics=["mae"], **HOW[os.environ["TEST_INPUT"]]
         )
-    data: Any = (x, y)
+    data: Any = (x, y + int(os.environ.get("TEST_SHIFT", "0")))
     if os.environ["TEST_INPUT"] != "arrays":
         data = (tf.data.Dataset.from_tensor_slices(data).shuffle(EXAMPLES).batch(BATCH_SIZE),)
     given = {} if len(data) == 1 else {"batch_size": BATCH_SIZE}

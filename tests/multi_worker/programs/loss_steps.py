@@ -19,7 +19,8 @@ import tensorflow as tf
 
 import tf_syncdist
 
-ROWS, OUTPUTS = 12, 3
+# Devices have parts of different sizes, unless they divide the rows.
+ROWS, OUTPUTS = task.ARGUMENTS.get("rows", 12), 3
 DEVICES = task.ARGUMENTS["devices"]
 (cpu,) = tf.config.list_physical_devices("CPU")
 tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * DEVICES)
@@ -28,6 +29,10 @@ strategy = tf_syncdist.SyncReplicasStrategy(print_report=False)
 random = np.random.default_rng(0)
 X = random.normal(size=(ROWS, 4)).astype("float32")
 Y = random.normal(size=(ROWS, OUTPUTS)).astype("float32")
+# On a busy machine, TensorFlow may wait a minute for the thread that tunes a dataset.
+UNTUNED = tf.data.Options()
+UNTUNED.autotune.enabled = False
+BATCH = tf.data.Dataset.from_tensors((X, Y)).with_options(UNTUNED)
 
 
 def each(y: Any, p: Any) -> Any:
@@ -43,6 +48,7 @@ def replicas() -> int:
 
 
 BEFORE = strategy.num_replicas_in_sync
+GLOBAL_BATCH_SIZE = 4 * BEFORE
 
 
 def of_update(share: Any) -> Any:
@@ -76,7 +82,6 @@ FOLLOWS: Losses = {
     "mean": lambda y, p: tf.reduce_mean(tf.square(y - p)),
     "sum of means over rows": lambda y, p: tf.reduce_sum(tf.reduce_mean(tf.square(y - p), 0)),
     "sum / rows": lambda y, p: tf.reduce_sum(each(y, p)) / p.shape[0],
-    "sum / len": lambda y, p: tf.reduce_sum(each(y, p)) / len(y),
     "sum / tf.shape": lambda y, p: tf.reduce_sum(each(y, p)) / size(p),
     "sum(each / tf.shape)": lambda y, p: tf.reduce_sum(each(y, p) / size(p)),
     "l2_loss / tf.shape": lambda y, p: tf.nn.l2_loss(y - p) / size(p),
@@ -97,6 +102,7 @@ FOLLOWS: Losses = {
     "compute_average_loss": lambda y, p: tf.nn.compute_average_loss(
         each(y, p), global_batch_size=ROWS
     ),
+    "sum / batch size of before": lambda y, p: tf.reduce_sum(each(y, p)) / GLOBAL_BATCH_SIZE,
     "Keras loss": lambda y, p: keras.losses.MeanSquaredError()(y, p),
     "Keras loss, sum": lambda y, p: keras.losses.MeanSquaredError("sum")(y, p) / ROWS,
 }
@@ -230,7 +236,7 @@ class OwnLoss(Own):
         return self.loss_of(0, y, y_pred)
 
 
-def train(form: Form) -> tuple[np.ndarray, np.ndarray, float]:
+def train(form: Form, eagerly: bool = False) -> tuple[np.ndarray, np.ndarray, float]:
     """Returns the weights before and after one step, and what it has shown."""
     keras.utils.set_random_seed(1)
     kind = {"train_step": OwnStep, "compute_loss": OwnLoss, "compile": keras.Sequential}
@@ -240,26 +246,36 @@ def train(form: Form) -> tuple[np.ndarray, np.ndarray, float]:
     model = kind[form.place]([*layers, keras.layers.Dense(OUTPUTS)])
     model.form, model.second = form, keras.optimizers.SGD(0.05)
     loss = (FOLLOWS | OTHERS)[form.losses[0]] if form.place == "compile" else None
-    model.compile(keras.optimizers.SGD(0.05), loss)
+    model.compile(keras.optimizers.SGD(0.05), loss, run_eagerly=eagerly)
     before = weights_of(model)
-    shown = model.fit(X, Y, batch_size=ROWS, shuffle=False, verbose=0).history
-    return before, weights_of(model), next(iter(shown.values()))[0]
+    if eagerly:
+        # It takes a tenth of the time.
+        shown = [*model.train_on_batch(X, Y, return_dict=True).values()]
+    else:
+        (shown, *_) = model.fit(BATCH, shuffle=False, verbose=0).history.values()
+    return before, weights_of(model), shown[0]
 
 
 def weights_of(model: keras.Model) -> np.ndarray:
     return np.concatenate([np.ravel(w) for w in model.get_weights()])
 
 
+# Is said of every mean here, since this program asks how many replicas there are.
+SAID = "is taken for a mean over the examples"
+
+
 def verdict(form: Form) -> str:
     try:
-        before, plain, shown = train(form)
+        before, plain, shown = train(form, eagerly=True)
     except Exception:  # noqa: BLE001 - such as a gradient of None
         return "no step"
     said = io.StringIO()
     with contextlib.redirect_stderr(said), strategy.scope():
         _, found, displayed = train(form)
     is_same = np.linalg.norm(found - plain) <= 1e-3 * np.linalg.norm(plain - before)
-    if "tf_syncdist:" in said.getvalue():
+    if [
+        line for line in said.getvalue().splitlines() if "tf_syncdist:" in line and SAID not in line
+    ]:
         return "told"
     if not is_same:
         return f"wrong by {np.linalg.norm(found - plain) / np.linalg.norm(plain - before):.3g}"

@@ -31,13 +31,17 @@ class FirstBatch:
     def __init__(self, number: int, say: Callable[[pb.FirstBatch], None]) -> None:
         self._number = number
         self._say = say
-        self._begun = 0
+        self._has_begun = False
         self._pass = 0
         self._due = 0
         self._looks = True
 
     def begin_pass(self) -> None:
-        self._begun += 1
+        self._has_begun = True
+
+    def miss(self, passes: int) -> None:
+        """Takes note that the others have read some passes before this worker came."""
+        self._pass += passes
 
     def wants(self, index: tf.Tensor) -> tf.Tensor:
         """Emits whether a batch is to be looked at."""
@@ -57,7 +61,8 @@ class FirstBatch:
         if index == 0:
             # One that was begun and never read has no batch 0. A further pass of the same iterator
             # is read ahead, on each worker at another time.
-            is_new, self._pass = self._begun > self._pass, self._begun
+            is_new, self._has_begun = self._has_begun, False
+            self._pass += is_new
             self._looks = is_new and self._pass >= self._due
             if self._looks:
                 self._due = 2 * self._pass
@@ -96,6 +101,7 @@ class CommonOrder(keras.utils.PyDataset):
 
     Args:
         share: This worker, and among how many its batches are dealt out; each makes only its own.
+        is_over: Returns whether a run is not going to be computed, so that any batch will do.
     """
 
     def __init__(
@@ -104,16 +110,21 @@ class CommonOrder(keras.utils.PyDataset):
         seed: tuple[int, ...],
         shuffles: bool = True,
         share: tuple[int, int] = (0, 1),
+        is_over: Callable[[int], bool] | None = None,
     ) -> None:
         super().__init__(dataset.workers, dataset.use_multiprocessing, dataset.max_queue_size)
         self._dataset = dataset
         self._seed = seed
         self._shuffles = shuffles
         self.share = share
+        self._is_over = is_over
         self._epoch = self._pass = self._left = 0
+        # That of the first batch of this pass. Keras looks at some before any pass.
+        self._first_run: int | None = None
+        self._last: Any = None
         self._order = np.arange(0)
 
-    def begin_epoch(self, epoch: int, batches: int | None = None) -> None:
+    def begin_epoch(self, epoch: int, batches: int | None = None, run: int = 0) -> None:
         """Takes another order if a pass begins; to be called before any batch is read.
 
         Keras goes on with a pass that is not over, and ends an epoch early where that is. `None`
@@ -123,6 +134,7 @@ class CommonOrder(keras.utils.PyDataset):
         if self._left <= 0 or batches is None:
             self._pass, self._left = epoch, self._dataset.num_batches
             self._shuffle()
+        self._first_run = run - (self._dataset.num_batches - self._left)
         self._left -= batches or self._left
 
     def _shuffle(self) -> None:
@@ -144,9 +156,14 @@ class CommonOrder(keras.utils.PyDataset):
             self._shuffle()
         if index >= self.num_batches:
             raise IndexError(index)
+        if self._is_over and self._last is not None and self._first_run is not None:
+            if self._is_over(self._first_run + index):
+                return self._last
         worker, num_workers = self.share
         number = (index * num_workers + worker) % len(self._order)
-        return self._dataset[int(self._order[number])]
+        batch = self._dataset[int(self._order[number])]
+        self._last = batch if self._is_over else None
+        return batch
 
     def on_epoch_begin(self) -> None:
         self._dataset.on_epoch_begin()

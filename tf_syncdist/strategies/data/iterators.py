@@ -166,10 +166,12 @@ class WorkerDataset(_KnownToKeras):
         counts: Whether an iteration over a dataset without end has to end by itself.
         batches_per_run: How many of the user's batches make one of all workers.
         is_for_fit: Whether it is read by `fit` only, and for one step at a time.
-        missed: Returns how many iterations the others were ahead when this worker came, so that
-            its first one has the order of theirs; `None` if it need not.
+        missed: Returns how many passes the others were ahead when this worker came, and how many
+            batches besides, so that it reads what they read; `None` if it need not.
+        iterators_per_pass: How many Keras makes, if that is the same for all passes.
         on_wait: Is told how many seconds `fit` waits for each batch.
         place: Where this worker is, if it may leave out what the others have trained on.
+        spec: What the program's batches are like, if the elements are something else.
     """
 
     dataset: tf.data.Dataset
@@ -181,9 +183,11 @@ class WorkerDataset(_KnownToKeras):
     counts: bool = True
     batches_per_run: int = 1
     is_for_fit: bool = False
-    missed: Callable[[], int] | None = None
+    missed: Callable[[], tuple[int, int]] | None = None
     on_wait: Callable[[float], None] = lambda seconds: None
     place: Place | None = None
+    spec: Any = None
+    iterators_per_pass: int | None = None
 
     def __post_init__(self) -> None:
         together = group if self.size is None else split
@@ -192,36 +196,42 @@ class WorkerDataset(_KnownToKeras):
             self.dataset = self._runs
         # The iterator that goes on from one iteration to the next, and how many to leave out.
         self._now: tf.data.Iterator | None = None
-        self._ahead = self.missed or (lambda: 0)
+        self._ahead = self.missed or (lambda: (0, 0))
+        # Tells Keras how many batches of a pass it is not going to see.
+        self.shorten_pass: Callable[[int], None] = lambda batches: None
 
     def __iter__(self) -> Any:
         self.on_iter()
-        ahead, self._ahead = self._ahead(), lambda: 0
+        (passes, batches), self._ahead = self._ahead(), lambda: (0, 0)
+        self.shorten_pass(batches)
         if self.each is None:
-            for _ in range(ahead):
+            for _ in range(passes * (self.iterators_per_pass or 1)):
                 # Each iterator draws an order of its own.
                 begin(self.dataset)
-            elements = begin(self.dataset if self.missed is None else _late(self.dataset))
+            rest = self._behind(batches)
+            is_late = self.missed is not None and self.iterators_per_pass is None
+            elements = begin(_late(rest) if is_late else rest)
         else:
-            rest, missed = self.dataset, ahead * self.each
-            if self.place is not None and self._now is None:
-                self.place.begin(missed)
-            elif missed:
-                rest = rest.skip(missed)
-            elements = now = self._now = self._now or begin(rest)
+            elements = now = self._now = self._now or begin(
+                self._behind(passes * self.each + batches)
+            )
             if self.counts:
-                numbers = tf.data.Dataset.range(self.each)
+                numbers = tf.data.Dataset.range(self.each - batches)
                 elements = begin(numbers.map(as_it_is(lambda _: now.get_next())))
         if self.is_for_fit:
-            if self.place is not None and self.each is None:
-                self.place.begin()
             return WorkerIterator(elements, self.parts, self.size, self.on_wait, self.place)
         return elements
+
+    def _behind(self, batches: int) -> tf.data.Dataset:
+        """Returns what a new iterator reads that is to leave out some batches."""
+        if self.place is not None:
+            self.place.begin(batches)
+        return self.dataset.skip(batches) if batches and self.place is None else self.dataset
 
     @property
     def element_spec(self) -> Any:
         # As the program knows it.
-        spec = self._runs.element_spec
+        spec = self.spec or self._runs.element_spec
         return spec.batch if isinstance(spec, Part) else spec
 
     def cardinality(self) -> tf.Tensor:
@@ -244,6 +254,18 @@ class WorkerDataset(_KnownToKeras):
             parallel_iterations=1,
         )
         return state
+
+
+def position(epochs: int, steps_per_epoch: int | None, length: int) -> tuple[int, int]:
+    """Returns how many passes over an input some epochs of Keras take, and batches besides.
+
+    Its `length` is negative if it has no end, or if that is unknown.
+    """
+    if not steps_per_epoch:
+        return epochs, 0
+    # An epoch ends early where a pass does.
+    passes, epochs = divmod(epochs, -(-length // steps_per_epoch)) if length > 0 else (0, epochs)
+    return passes, epochs * steps_per_epoch
 
 
 def prefetch(dataset: tf.data.Dataset, device: str) -> tf.data.Dataset:

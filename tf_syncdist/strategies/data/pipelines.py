@@ -20,7 +20,7 @@ from tf_syncdist.strategies.data.deals import Deal, bounds
 from tf_syncdist.strategies.data.rows import (
     Part,
     as_it_is,
-    first_rows,
+    between,
     piece,
     seen,
     share_of,
@@ -43,7 +43,7 @@ class See(Protocol):
 
 
 # By how many rows of a batch workers find out that they read, or prepare, something else.
-_SEEN_ROWS = 16
+SEEN_ROWS = 16
 
 
 class Step(NamedTuple):
@@ -70,23 +70,29 @@ class Waiting(NamedTuple):
 
 
 def put_off(
-    dataset: tf.data.Dataset, worker: int, keeps_rows: bool = True, any_order: bool = False
+    dataset: tf.data.Dataset,
+    worker: int,
+    keeps_rows: bool = True,
+    any_order: bool = False,
+    anew: bool = False,
 ) -> Waiting:
     """Lets the `map`s of a dataset wait, as far as that is known to change nothing.
 
     `keeps_rows` says whether a worker has the same rows in each pass. Only then can a cache hold
-    just these. With `any_order`, Python code is taken not to count its calls.
+    just these. With `any_order`, Python code is taken not to count its calls. With `anew`, the
+    order depends on nothing that iterators of earlier fits have read.
     """
     name = kind(dataset)
     moves = name in ("Repeat", "Zip", "Concatenate") or operations.reshuffles(dataset)
     keeps = keeps_rows and not moves
-    below = [put_off(i, worker, keeps, any_order) for i in operations.inputs(dataset)]
+    below = [put_off(i, worker, keeps, any_order, anew) for i in operations.inputs(dataset)]
     if name in operations.MAPS:
         mapped = operations.Mapped(dataset)
         if mapped.can_wait and (any_order or not mapped.calls_in_order):
             step = Step(mapped.for_worker(worker), operations.parallel_calls(dataset))
             return Waiting(below[0].source, (*below[0].steps, step))
-    if not any(each.steps for each in below):
+    is_remade = anew and operations.is_by_place(dataset) and name != "Cache"
+    if not is_remade and not any(each.steps for each in below):
         return Waiting(dataset)
     if name == "Cache" and keeps_rows:
         return Waiting(below[0].source, (*below[0].steps, Step(None)))
@@ -268,7 +274,7 @@ class Division:
             if deal.pieces > 1:
                 batch = with_equal_rows(batch, parts)
             if see is not None:
-                batch = seen(batch, lambda tensors: _see_some(see, number, tensors))
+                batch = seen(batch, lambda tensors: see_some(see, number, tensors))
             return number, batch
 
         @as_it_is
@@ -334,7 +340,7 @@ class Division:
         def part(notes: tf.Tensor, batch: Any) -> Any:
             count, whole, number = tf.unstack(notes[0])
             if has_more:
-                batch = first_rows(batch, tf.maximum(count, 1))
+                batch = between(batch, 0, tf.maximum(count, 1))
             return Part(batch, share_of(count, whole), number) if self._has_shares else batch
 
         parts = batching.again(rows, most).map(part)
@@ -373,14 +379,14 @@ def _look(
 
     def first() -> tf.Tensor:
         if batching.is_plain and all(step.function is not None for step in waiting.steps):
-            return look(rows.enumerate().map(prepare), _SEEN_ROWS)
+            return look(rows.enumerate().map(prepare), SEEN_ROWS)
         return look(rows, 1)
 
     fixed = all(
         isinstance(spec, tf.TensorSpec) and spec.shape.is_fully_defined()
         for spec in tf.nest.flatten(rows.element_spec)
     )
-    later = functools.partial(look, rows, _SEEN_ROWS if fixed else 1)
+    later = functools.partial(look, rows, SEEN_ROWS if fixed else 1)
     return tf.cond(
         see.wants(number),
         lambda: tf.cond(tf.equal(number, 0), first, later),
@@ -388,7 +394,7 @@ def _look(
     )
 
 
-def _see_some(see: See, number: tf.Tensor, tensors: list[tf.Tensor]) -> tf.Tensor:
+def see_some(see: See, number: tf.Tensor, tensors: list[tf.Tensor]) -> tf.Tensor:
     return tf.cond(
         see.wants(number), lambda: see.see(number, tensors), lambda: tf.constant(0, tf.int64)
     )

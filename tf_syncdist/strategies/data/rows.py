@@ -1,6 +1,6 @@
 """Takes some rows of batches that are there."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import keras
@@ -33,7 +33,7 @@ def unstar(batch: tuple, spec: Any) -> Any:
     return batch if type(spec) is tuple else batch[0]
 
 
-def piece(batch: Any, index: Any, pieces: int, least: int = 1, has_share: bool = False) -> Any:
+def piece(batch: Any, index: Any, pieces: Any, least: int = 1, has_share: bool = False) -> Any:
     """Returns one of N pieces of a nest of tensors, each cut by its own length.
 
     They differ by one example at most. If there are fewer examples than pieces, some pieces repeat
@@ -46,8 +46,8 @@ def piece(batch: Any, index: Any, pieces: int, least: int = 1, has_share: bool =
             return tensor
         start, stop = bounds(n, pieces, rows(tensor))
         part = _between(tensor, start, tf.maximum(stop, start + least))
-        whole = tensor.shape[:1].is_fully_defined() and tensor.shape[0] % pieces == 0
-        if whole and isinstance(part, tf.Tensor):
+        is_known = tensor.shape[:1].is_fully_defined() and not tf.is_tensor(pieces)
+        if is_known and tensor.shape[0] % pieces == 0 and isinstance(part, tf.Tensor):
             # Recurrent layers that keep their states ask for a size that is known.
             part.set_shape([tensor.shape[0] // pieces, *tensor.shape[1:]])
         return part
@@ -64,9 +64,19 @@ def share_of(count: tf.Tensor, whole: tf.Tensor) -> tf.Tensor:
     return tf.cast(count / whole, tf.float32)
 
 
-def first_rows(batch: Any, count: Any) -> Any:
+def shares_of(batches: Sequence[Any]) -> list[tf.Tensor]:
+    """Returns how much of all these batches each one is; nothing if they are surely equal."""
+    lengths = {t.shape[0] for t in tf.nest.flatten(batches) if has_batch_axis(t)}
+    if len(lengths) < 2 and None not in lengths:
+        return []
+    sizes = [batch_size(batch) for batch in batches]
+    return [share_of(size, tf.add_n(sizes)) for size in sizes]
+
+
+def between(batch: Any, start: Any, stop: Any) -> Any:
+    """Returns the rows of a nest of tensors from one to before another."""
     return tf.nest.map_structure(
-        lambda tensor: _between(tensor, 0, count) if has_batch_axis(tensor) else tensor, batch
+        lambda tensor: _between(tensor, start, stop) if has_batch_axis(tensor) else tensor, batch
     )
 
 

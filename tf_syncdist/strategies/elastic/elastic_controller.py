@@ -7,51 +7,69 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.strategies.step.controller import Mode, RunController, remember_first_error
 from tf_syncdist.transport.session.session import Session
 
 if TYPE_CHECKING:
     from tf_syncdist.strategies.step.traced_step import TracedStep
 
-# How much the last update counts for the speed of a worker, against all before.
-_NEWEST = 0.3
+# A worker's speed is the median of so many steps, and is known after so many. So a step in which
+# something is compiled says nothing.
+_RECENT, _ENOUGH = 5, 3
 # A worker that was too slow for any piece is believed to be faster from update to update, until it
 # is given one again.
 _FORGIVEN = 0.99
+# Workers whose speeds are closer to the usual one keep their pieces, which they prepare ahead.
+_ALIKE = 1.15
+# For how many runs ahead the input is prepared.
+_READ_AHEAD = 2
 
 
 class Pieces:
     """Shares out the pieces of each batch among the workers that are there.
 
     With its gradients, every worker gives a *record*: that it is there, how long a piece takes it,
-    and which pieces it has computed. All workers receive the sum of the records, so all know who
-    computes which pieces next, without another message. If pieces are missing, as those of a worker
-    that was lost, the others share them out, and exchange their gradients in the same run. A worker
-    that does not know the last record computes nothing until it has seen one.
+    how many pieces have examples, and which ones it has computed. All workers receive the sum of
+    the records, so all know who computes which pieces next, without another message. If pieces are
+    missing, as those of a worker that was lost, the others share them out, and exchange their
+    gradients in the same run. A worker that does not know the last record computes nothing until it
+    has seen one.
 
     Attributes:
         mine: The pieces that this worker is to compute now.
         missing: Those of which the gradients are not there yet.
+        filled: How many pieces of this worker's batch have examples; these are the first ones.
+        expected: Which of how many it is going to compute, if nothing changes: the first one, the
+            one behind the last, and that number.
     """
 
     def __init__(self, worker: int, num_workers: int, count: int) -> None:
         self.mine: tuple[int, ...] = ()
         self._worker = worker
         self._num_workers = num_workers
-        self._count = count
+        self._count = self.filled = count
         self.missing = set(range(count))
+        self.expected = (0, 0, count)
         # How long a piece takes each worker that was in the last exchange; 0 if that is unknown.
         self._seconds: dict[int, float] = {}
-        self._next_run = 0
-        self._own_seconds = 0.0
+        # How many pieces had examples in the run before, and how many all workers count on.
+        self._filled_before, self._usual = 0, count
+        self._next_run = self._measured = 0
+        self._recent: list[float] = []
 
     def begin(self, run: int) -> None:
         if run != self._next_run:
             self._seconds = {}
+        self._filled_before = self.filled if self._seconds else 0
         self._next_run = run + 1
+        self.begin_stage()
+
+    def begin_stage(self) -> None:
+        """Shares out all pieces once more."""
         self.missing = set(range(self._count))
         self._share_out()
+        own = [piece for piece in self.mine if piece < self._usual]
+        self.expected = (own[0], own[-1] + 1, self._usual) if own else (0, 0, self._usual)
 
     def give(self, pieces: Iterable[int], seconds: float) -> np.ndarray:
         """Returns this worker's record: it has computed these pieces in so many seconds.
@@ -59,16 +77,18 @@ class Pieces:
         0 stands for a time that says nothing of its speed.
         """
         done = list(pieces)
-        if done and seconds:
-            each = seconds / len(done)
-            before = self._own_seconds or each
-            self._own_seconds = before + _NEWEST * (each - before)
-        elif not done:
-            self._own_seconds *= _FORGIVEN
-        record = np.zeros(2 * self._num_workers + self._count)
-        record[self._worker] = 1
-        record[self._num_workers + self._worker] = self._own_seconds
-        record[2 * self._num_workers :][done] = 1
+        computed = sum(piece < self.filled for piece in done)
+        if computed and seconds:
+            self._recent = [*self._recent[1 - _RECENT :], seconds / computed]
+            self._measured += 1
+        elif not done and self._recent:
+            self._recent = [statistics.median(self._recent) * _FORGIVEN]
+        each = statistics.median(self._recent) if self._measured >= _ENOUGH else 0.0
+        record = np.zeros(3 * self._num_workers + self._count)
+        # The last batch of an epoch may be smaller than the next one.
+        filled = max(self.filled, self._filled_before)
+        record[self._worker : 3 * self._num_workers : self._num_workers] = (1, each, filled)
+        record[3 * self._num_workers :][done] = 1
         return record
 
     def take(self, record: np.ndarray, is_even: bool = True) -> float:
@@ -80,8 +100,9 @@ class Pieces:
         scale = float(record[: self._num_workers].max())
         if not scale:
             return 0.0
-        here, seconds, done = np.split(record / scale, [self._num_workers, 2 * self._num_workers])
+        here, seconds, filled, done = np.split(record / scale, self._num_workers * np.arange(1, 4))
         self._seconds = {int(w): float(seconds[w]) for w in np.flatnonzero(here)}
+        self._usual = max(1, round(filled.max()))
         counts = np.rint(done)
         found = set(np.flatnonzero(counts).tolist())
         # Who was cut off may have believed in another record than the others, so a piece may be
@@ -94,10 +115,14 @@ class Pieces:
 
     def _share_out(self) -> None:
         missing, first = sorted(self.missing), 0
+        # Those that are most likely empty go with the last one that is not.
+        filled = sum(piece < self._usual for piece in missing) or len(missing[:1])
         self.mine = ()
-        for worker, count in sorted(shares(len(missing), self._seconds).items()):
-            if worker == self._worker:
-                self.mine = tuple(missing[first : first + count])
+        for worker, count in sorted(shares(filled, self._seconds).items()):
+            if worker == self._worker and count:
+                self.mine = tuple(
+                    missing[first : first + count if first + count < filled else None]
+                )
             first += count
 
 
@@ -108,13 +133,16 @@ def shares(count: int, seconds: Mapping[int, float]) -> dict[int, int]:
     """
     known = [s for s in seconds.values() if s > 0]
     usual = statistics.median_low(known) if known else 1.0
+    each = {
+        w: s if s and not 1 / _ALIKE < s / usual < _ALIKE else usual for w, s in seconds.items()
+    }
     given = dict.fromkeys(seconds, 0)
-    ends = [(s or usual, worker) for worker, s in seconds.items()]
+    ends = [(s, worker) for worker, s in each.items()]
     heapq.heapify(ends)
     for _ in range(count if ends else 0):
         end, worker = ends[0]
         given[worker] += 1
-        heapq.heapreplace(ends, (end + (seconds[worker] or usual), worker))
+        heapq.heapreplace(ends, (end + each[worker], worker))
     return given
 
 
@@ -124,7 +152,7 @@ class ElasticController(RunController):
     def __init__(self, session: Session, *args: Any, pieces: int, **options: Any) -> None:
         super().__init__(session, *args, **options)
         config = session.config
-        self._count = pieces
+        self._is_new = True
         self._pieces = Pieces(config.worker, config.num_workers, pieces)
         self._computes: tuple[int, ...] = ()
         self._since: float | None = None
@@ -141,56 +169,72 @@ class ElasticController(RunController):
         if mode is not Mode.SKIP:
             self._pieces.begin(self.run)
         self._total = []
-        self._session.pieces = 0
-        return mode
+        self._session.pieces, self.share = 0, 0.0
+        # Who is behind has no pieces, and is given the stored sums by the same exchanges.
+        return Mode.COMPUTE if mode is Mode.REPLAY else mode
 
-    def take_share(self, size: int) -> np.ndarray:
-        """Returns the pieces that this worker computes now, of a batch with so many examples."""
+    def is_cold(self, site: "TracedStep") -> bool:
+        """Returns whether this worker has come to a job that trains, and is about to take part."""
+        self._session.wait_started()
+        return self._has_just_come and not site.synchronized
+
+    @property
+    def _has_just_come(self) -> bool:
+        started = self._session.started
+        return self._is_new and started is not None and started.in_progress
+
+    def expected(self, by_rows: bool) -> tuple[int, int, int]:
+        """Returns which pieces of a coming batch are worth preparing; see `Pieces.expected`.
+
+        Batches that cannot be prepared `by_rows` are one piece.
+        """
+        if self._has_just_come or self.replays(self.run + _READ_AHEAD):
+            return 0, 0, 1
+        return self._pieces.expected if by_rows else (0, 1, 1)
+
+    def take_share(self, filled: int, is_timed: bool = True) -> np.ndarray:
+        """Returns the pieces that this worker computes now, of a batch that has so many.
+
+        Of the stages of a run, only the last one `is_timed`, so that shares stay the same in it.
+        """
         with remember_first_error(self):
-            # Pieces without examples say nothing of how long one takes.
-            self._since = self._clock() if size >= self._count else None
+            self._since = self._clock() if is_timed else None
+            self._pieces.filled, self._is_new = filled, False
             is_open = self._exchanges.gives and self._session.exchanges_of(self.run) is None
             self._computes = self._pieces.mine if is_open else ()
-            # A small batch has less examples than pieces.
-            ends = [p * size // self._count for p in range(self._count + 1)]
-            filled = [p for p in self._computes if ends[p] < ends[p + 1]]
-            return np.array(filled, np.int32)
+            own = [piece for piece in self._computes if piece < filled]
+            if is_timed:
+                self._session.pieces += len(own)
+                self.share += len(own) / filled
+            return np.array(own, np.int32)
 
-    def exchange_share(self, gradients: Sequence[np.ndarray]) -> bool:
-        """Gives the sum of the gradients of this worker's pieces; returns whether some are missing.
+    def exchange_share(self, sums: Sequence[np.ndarray]) -> bool:
+        """Gives the sums over this worker's pieces; returns whether some are missing.
 
         Then it is to take another share.
         """
         with remember_first_error(self):
-            self._session.pieces += len(self._computes)
             seconds = 0.0 if self._since is None else max(self._clock() - self._since, 1e-6)
             record = self._pieces.give(self._computes, seconds)
-            self._add(self.exchange([*gradients, record]))
+            self._add(self.exchange([*sums, record]))
             return bool(self._pieces.missing) and not self._exchanges.lost
 
     def take_total(self) -> list[np.ndarray]:
-        """Returns the sum of the gradients of all pieces."""
+        """Returns the sums over all pieces, and ends a stage."""
         total, self._total = self._total, []
+        self._pieces.begin_stage()
         return total
-
-    def stored_total(self, specs: Sequence[TensorSpec]) -> list[np.ndarray]:
-        """Returns the same for a run that is over."""
-        with remember_first_error(self):
-            record = TensorSpec("float64", (2 * self._session.config.num_workers + self._count,))
-            way = self.plan([*specs, record])
-            while self._pieces.missing and not self._exchanges.lost:
-                self._add(self.stored(way))
-            return self.take_total()
 
     def _add(self, results: Sequence[np.ndarray]) -> None:
         """Adds what an exchange has brought. All workers do it here, so they get the same bits."""
         *sums, record = results
         factor = self._pieces.take(record, self._session.exchanges.is_even)
+        wide = [np.asarray(s, np.float32 if s.dtype.itemsize == 2 else s.dtype) for s in sums]
         if self._exchanges.lost:
             # Another worker's state is going to take the place of what comes of it.
-            self._total = list(sums)
+            self._total = wide
         elif factor:
-            wide = [np.asarray(s, np.float32 if s.dtype.itemsize == 2 else s.dtype) for s in sums]
             parts = [w if factor == 1 else w * w.dtype.type(factor) for w in wide]
             pairs = zip(self._total, parts, strict=True)
-            self._total = [a + b for a, b in pairs] if self._total else parts
+            # What is computed from a single number is no array.
+            self._total = [*map(np.asarray, [a + b for a, b in pairs] if self._total else parts)]

@@ -125,6 +125,7 @@ class CommonRates:
 _MOST_TEXT = 512
 # Logs that are longer stay a worker's own.
 _MOST_BYTES = 64 * 2**20
+_HARDLY = 1e-15
 
 
 class EpochExchange:
@@ -233,8 +234,8 @@ class EpochExchange:
         One that asked for them would miss the first run, and so would its examples. But it has to
         ask if workers know other variables, or are ahead of the others.
         """
-        known = layout_of([spec for one in self._state.specs() for spec in one]) % 2**50
-        known = np.array(0.0 if self._controller.is_ahead else known)
+        layout = layout_of([spec for one in self._state.specs() for spec in one]) % 2**50
+        known = np.array(0.0 if self._controller.is_ahead else layout)
         said = [(Combination.LARGEST, known), (Combination.SMALLEST, known)]
         (most, least), _, found = self._gather(pb.START, 5 * fit + 3, said, stop=bool(differing))
         values = None
@@ -355,7 +356,7 @@ class EpochExchange:
     def combined(self, logs: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the logs of an epoch's last run, but for metrics, as they are on every worker.
 
-        Single numbers with a fraction are averaged, weighted by the runs that each worker has
+        Single numbers with a fraction are averaged, weighted by the examples that each worker has
         computed. Anything else, such as integers and arrays, is one worker's: worker 0's if that is
         in time. All workers have to ask, with the same keys.
         """
@@ -376,7 +377,9 @@ class EpochExchange:
             else (Combination.MEAN, np.array(float(t)))
             for key, t in tensors.items()
         ]
-        found = self._gather(pb.LOGS, 2 * self._done, said, [*tensors, "", *data], self._weight)
+        # Who has logs of an earlier run only speaks if nobody else can.
+        weight = self._controller.share or _HARDLY * self._weight
+        found = self._gather(pb.LOGS, 2 * self._done, said, [*tensors, "", *data], weight)
         common = dict(zip(tensors, found[0], strict=True))
         same = dict(logs) | {key: float(c) for key, c in common.items() if key not in data}
         sizes = [int(common[key]) for key in data]

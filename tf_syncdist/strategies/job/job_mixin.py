@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.cluster.roles import ClusterRole, resolver_of
-from tf_syncdist.observability.reports import Report
+from tf_syncdist.observability.reports import LocalReport, Report
 from tf_syncdist.propagation import Propagation
 from tf_syncdist.propagation.policies import cutter
 from tf_syncdist.strategies.job import combining
@@ -18,7 +18,7 @@ from tf_syncdist.strategies.job.membership import Membership, say
 from tf_syncdist.strategies.job.options import ConnectionOptions
 from tf_syncdist.strategies.job.seeds import Seeds
 from tf_syncdist.strategies.step.common_variables import CommonState, optimizer_variables
-from tf_syncdist.strategies.step.controller import LocalReport, RunController
+from tf_syncdist.strategies.step.controller import RunController
 from tf_syncdist.strategies.step.step_tracing import Runs
 from tf_syncdist.strategies.step.traced_step import TracedStep
 from tf_syncdist.strategies.tf_internals import adapter

@@ -53,6 +53,8 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
     _pieces = 0
     # Whether batches are dealt out whole, so that each worker makes only its own.
     _deals_batches = False
+    # Whether run after run takes batch after batch.
+    _has_batch_for_each_run = False
     # How much of the batch this worker has that `train_on_batch` was given.
     _share = 1.0
     # How many epochs of a fit were over when this worker came to it.
@@ -131,15 +133,14 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
                 batches of that size; a step takes one for each learner of this worker. The shares
                 of workers may differ in length: who has come to the end of its own takes part no
                 more, and where workers wait for one another, the input ends for all as soon as
-                fewer than N have some left.
+                fewer than N have some left. In an elastic job it tells of one pipeline and one
+                replica, since every worker needs whole batches.
             options: See `tf.distribute.InputOptions`.
         """
         if self._is_alone:
             return super().distribute_datasets_from_function(dataset_fn, options)
-        replicas = self.num_replicas_in_sync
-        dataset = dataset_fn(
-            tf.distribute.InputContext(self.num_workers, self.worker_index, replicas)
-        )
+        place = (self.num_workers, self.worker_index, self.num_replicas_in_sync)
+        dataset = dataset_fn(tf.distribute.InputContext(*() if self._pieces else place))
         ends = int(dataset.cardinality()) != tf.data.INFINITE_CARDINALITY
         dataset, parts = self._grouped(dataset, ends)
         return WorkerDataset(dataset, None, self._begin_input, parts=parts)
@@ -199,7 +200,7 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
             call.model,
             "train" if call.trains else "test",
             adapter.convert(step),
-            adapter.select_replica(0, batch),
+            (self._batch_like(batch[0]),),
             self._say,
         )
         return LossScale(count, in_update, found)
@@ -296,7 +297,7 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
             self._take_from_batch(call.arguments)
             return contextlib.nullcontext()
         self._seeds.fold()
-        self._take_common_order(call.arguments)
+        self._take_common_order(call)
         first = keras.callbacks.LambdaCallback(
             on_epoch_end=lambda *_: self._epochs.synchronize(),
             on_train_end=lambda *_: self._end_fit(),
@@ -313,7 +314,12 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
     def _begin_epoch(self, call: KerasCall, epoch: int) -> None:
         data, steps = call.arguments.get("x"), call.arguments.get("steps_per_epoch")
         if isinstance(data, CommonOrder):
-            data.begin_epoch(epoch, steps and steps * self._batches_per_run)
+            batches, first = steps and steps * self._batches_per_run, epoch - self._missed_epochs
+            # What it shuffles between epochs is to be as on the other workers.
+            for missed in range(first, epoch) if first == call.first_epoch else ():
+                data.begin_epoch(missed, batches)
+                data.on_epoch_end()
+            data.begin_epoch(epoch, batches, self._controller.run if self._fits_together else 0)
         self._member.session.begin_epoch(self._stopping.fit, epoch, self._controller.run)
         if self._fits_together:
             self._controller.input.times.pause()
@@ -327,15 +333,20 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
         is_past = self._fits_together and self._is_past(fit)
         call.files.enter_context(self._files.fitting(fit, callbacks, is_past))
 
-    def _take_common_order(self, arguments: dict[str, Any]) -> None:
+    def _take_common_order(self, call: KerasCall) -> None:
         """Shuffles a PyDataset in place of Keras, which would on each worker in another way."""
-        data = arguments.get("x")
+        arguments, data = call.arguments, call.arguments.get("x")
         if isinstance(data, keras.utils.PyDataset) and data.num_batches is not None:
             # An operation with a seed of its own is told the global one, too.
             seed = abs(tf.compat.v1.get_seed(1)[0])
             shuffles = bool(arguments.get("shuffle", True))
             share = (self.worker_index, self.num_workers) if self._deals_batches else (0, 1)
-            order = CommonOrder(data, (seed, self._stopping.fit), shuffles, share)
+            # Where each run has the next batch, one that is over needs none. Keras' threads begin
+            # with the first one in each epoch, also in the middle of a pass.
+            begins_anew = data.workers > 1 and arguments.get("steps_per_epoch")
+            skips = self._has_batch_for_each_run and not (data.use_multiprocessing or begins_anew)
+            is_over = self._controller.replays if skips else None
+            order = CommonOrder(data, (seed, self._stopping.fit), shuffles, share, is_over)
             arguments.update(x=order, shuffle=False)
 
     def _converted(self, fn: Callable, args: tuple) -> Callable:
@@ -343,17 +354,23 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
         converted = losses.observed(self._runs, adapter.convert(fn))
         call = method_hooks.current()
         if call is None or not call.trains or fn != call.model.train_step:
-            return converted
+            return self._divided(converted, compiles=False)
         # Where workers have not agreed at the start of a fit, each finds it by itself.
-        why_not = self._why_not_compiled(
-            call.model, adapter.select_replica(0, args[0] if args else None)
-        )
+        why_not = self._why_not_compiled(call.model, self._batch_like(args[0]))
+        scale = self._runs.loss_scale
+        if scale is not None and scale.gathers and compiled_steps.compiles(call.model):
+            why_not = why_not or ("" if self._pieces else "the loss needs the rows of all workers")
         if why_not:
             compiled_steps.give_up(call.model, why_not if self.is_chief else "")
-        compiles = compiled_steps.compiles(call.model)
-        if self._pieces:
-            return self._runs.in_pieces(call.model, converted, self._pieces, compiles)
-        return compiled_steps.compiled(call.model, converted) if compiles else converted
+        return self._divided(converted, compiled_steps.compiles(call.model))
+
+    def _divided(self, step: Callable, compiles: bool) -> Callable:
+        """Returns a step of which this worker computes its part; XLA `compiles` that, if asked."""
+        return compiled_steps.compiled(method_hooks.current().model, step) if compiles else step
+
+    def _batch_like(self, batch: Any) -> Any:
+        """Returns what tells how the batch of a replica looks: tensors, or their specs."""
+        return adapter.select_replica(0, batch)
 
     def _why_not_compiled(self, model: Any, batch: Any) -> str:
         with tf.init_scope(), self._runs.at(TracedStep()):
@@ -398,6 +415,9 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
             model, batch_size=call.batch_size, epochs=epochs, steps_per_epoch=steps_per_epoch
         )
         is_late = started.in_progress and fit == started.epoch.fit
+        if self._pieces:
+            # Who comes to a job with other data is to leave it alone.
+            own |= training_settings.of_arrays(call.arguments, is_late or not self.worker_index)
         of_chief = self._files.settings_of_chief(fit, training_settings.packed(own), not is_late)
         difference = training_settings.first_difference(of_chief, own, self.worker_index)
         if is_late:
@@ -405,10 +425,10 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
                 raise ModelMismatchError(
                     "Expected a worker that trains the same model in the same way as the job that "
                     f"it joins. Received: {difference}. Start the same program with the same "
-                    "arguments."
+                    "arguments and data, in the same order."
                 )
             self._controller.start_at(started.epoch.run)
-            self._missed_epochs = started.epoch.epoch - (call.arguments.get("initial_epoch") or 0)
+            self._missed_epochs = started.epoch.epoch - call.first_epoch
             return started.epoch.epoch
         self._missed_epochs = 0
         # All workers compile, or none: the slowest would set the pace. One says why not.

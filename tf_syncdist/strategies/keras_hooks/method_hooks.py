@@ -60,6 +60,10 @@ class KerasCall:
         return self.method in _TRAINING
 
     @property
+    def first_epoch(self) -> int:
+        return self.arguments.get("initial_epoch") or 0
+
+    @property
     def is_legacy(self) -> bool:
         return not isinstance(self.model, keras.Model)
 
@@ -229,10 +233,19 @@ def _build(
         data_batch = call.batch_spec = (
             call.first_batch if is_read else adapter.replica_spec(iterator)
         )
-    original(model, data_batch=data_batch)
+    try:
+        original(model, data_batch=data_batch)
+    except TypeError:
+        # A loss may count on the number of rows, which a step knows and this description does not.
+        original(model, data_batch=tf.nest.map_structure(_with_rows, data_batch))
     if iterator is not None and call.method == "fit":
         # Keras has accepted the input, and is about to tell callbacks of the model.
         model.distribute_strategy._share_files(call)
+
+
+def _with_rows(spec: Any) -> Any:
+    is_open = isinstance(spec, tf.TensorSpec) and spec.shape.rank and spec.shape[0] is None
+    return tf.TensorSpec([2, *spec.shape[1:]], spec.dtype) if is_open else spec
 
 
 def optimizers_of(model: Any) -> dict[str, keras.optimizers.Optimizer]:

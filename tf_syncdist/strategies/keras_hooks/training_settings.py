@@ -72,6 +72,25 @@ def settings_of(model: Any, **arguments: Any) -> dict[str, Any]:
     return found
 
 
+def of_arrays(arguments: Mapping[str, Any], compares: bool) -> dict[str, str]:
+    """Returns settings that tell which arrays a fit is given, if any; unknown unless it `compares`.
+
+    Fractions are rounded, since machines may differ in the last digits of what they prepare.
+    """
+    found = {}
+    for name in ("x", "y"):
+        arrays = [a for a in keras.tree.flatten(arguments.get(name)) if isinstance(a, np.ndarray)]
+        samples = [
+            a[:: len(a) // _MOST_ITEMS + 1] for a in arrays if a.ndim and a.dtype.kind in "biuf"
+        ]
+        sums = [
+            np.abs(sample, dtype=np.float64).sum(where=np.isfinite(sample)) for sample in samples
+        ]
+        if sums:
+            found[f"the sum of some rows of {name}"] = f"{sum(sums):.5g}" if compares else _UNKNOWN
+    return found
+
+
 def _learned(layer: keras.Layer) -> str:
     is_lookup = hasattr(layer, "get_vocabulary")
     items = (layer.get_vocabulary() if is_lookup else layer.bin_boundaries) or ()

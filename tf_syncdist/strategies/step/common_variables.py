@@ -15,9 +15,13 @@ class CommonState:
     """The variables that a worker has in common with the others, and those that are to be.
 
     The new ones are what `unsynchronized` returned last, until `commit` makes them common.
+
+    Args:
+        accumulates_sums: Whether optimizers accumulate the gradients of all workers, not their own.
     """
 
-    def __init__(self, registry: VariableRegistry) -> None:
+    def __init__(self, registry: VariableRegistry, accumulates_sums: bool = False) -> None:
+        self._accumulates_sums = accumulates_sums
         self._registry = registry
         self._common: list[tf.Variable] = []
         self._names: dict[int, str] = {}
@@ -37,7 +41,7 @@ class CommonState:
         candidates = self._registry.containers(site.variables)
         known = {id(v) for v in self._common}
         written = self._registry.containers(site.written) if site.written else ()
-        chosen = vars_lib.synchronized(candidates, owned, written)
+        chosen = vars_lib.synchronized(candidates, owned, written, self._accumulates_sums)
         self._new = [v for v in chosen if id(v) not in known]
         return vars_lib.specs(self._new, self._names)
 
@@ -69,6 +73,8 @@ class CommonState:
     def assign(self, values: Sequence[np.ndarray]) -> None:
         vars_lib.assign(self._common, values)
         self.now_common(self._common)
+        if self._accumulates_sums:
+            return
         # What was accumulated for runs that are skipped belongs to no update any more.
         accumulators = [v for v in self._registry.alive() if vars_lib.is_accumulator(v)]
         vars_lib.assign(accumulators, [np.zeros(v.shape) for v in accumulators])

@@ -6,10 +6,11 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from tf_syncdist.observability.reports import LocalReport
 from tf_syncdist.propagation.slices import Plan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.strategies.step.input_passes import InputPasses
@@ -35,32 +36,6 @@ class Mode(enum.IntEnum):
     CONTINUE = 3
 
 
-class LocalReport(NamedTuple):
-    """One worker's own counts.
-
-    Args:
-        rounds: Rounds that this worker has taken part in, one way or another:
-            contributed + late + replayed.
-        contributed: Rounds whose every slice has its values.
-        late: Rounds for which it computed, and at least one slice was closed without it.
-        replayed: Rounds whose result it applied without computing.
-        missed: Rounds among the replayed ones that it skipped by taking over another worker's
-            state.
-        wall_seconds: Time from the end of its first run to the end of its last.
-        nonfinite: Rounds in which its gradients were not finite, if it was to look at them.
-    """
-
-    worker: int
-    num_workers: int
-    rounds: int
-    contributed: int
-    late: int
-    replayed: int
-    missed: int
-    wall_seconds: float
-    nonfinite: int = 0
-
-
 class remember_first_error:
     """Remembers an error that TensorFlow would otherwise bury in one of its own."""
 
@@ -84,6 +59,7 @@ class RunController:
 
     Attributes:
         offers_early: Whether parts of an exchange may be offered before all of it is there.
+        share: How much of its last run's batch this worker has computed.
     """
 
     def __init__(
@@ -98,7 +74,7 @@ class RunController:
         overlaps: bool = True,
         chooses: bool = False,
     ) -> None:
-        self.run = 0
+        self.run, self.share = 0, 0.0
         self.error: BaseException | None = None
         self.is_running = False
         self._session = session
@@ -166,8 +142,8 @@ class RunController:
             self._begun_at = self._clock()
             self._exchanges.gives = mode is Mode.COMPUTE
             # A worker without examples has nothing to compute, and gives zeros.
-            self._is_idle = mode is Mode.COMPUTE and bool(shares) and not any(shares)
-            self._is_idle = self._is_idle and not site.unlike_replay
+            self.share = float(sum(shares or [1])) if mode is Mode.COMPUTE else 0.0
+            self._is_idle = mode is Mode.COMPUTE and not self.share and not site.unlike_replay
             if self._is_idle:
                 mode = Mode.REPLAY
             elif mode is Mode.COMPUTE:
@@ -358,8 +334,8 @@ class RunController:
 
     def replays(self, run: int) -> bool:
         """Returns whether a coming run is surely not going to be computed."""
-        site = self._exchanges.site
-        if run < self._resume_at:
+        site, started = self._exchanges.site, self._session.started
+        if run < max(self._resume_at, started.run - 1 if started else 0):
             return True
         if site is None or site.unlike_replay or site.outputs is None:
             return False

@@ -180,6 +180,10 @@ class PartialRuns(Runs):
     # Of the optimizer that is about to exchange its gradients.
     _microbatches: int | None = None
 
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.may_exchange = False
+
     def on_apply(self, optimizer: object) -> None:
         super().on_apply(optimizer)
         steps = getattr(optimizer, "gradient_accumulation_steps", None)

@@ -25,15 +25,9 @@ from tf_syncdist.strategies.tf_internals.variables import is_local
 
 
 def run_in_graph(
-    runs: Runs,
-    fn: Callable[[], Any],
-    inputs: Any,
-    shares: Sequence[tf.Tensor] = (),
-    averaged: Sequence[tf.Variable] = (),
+    runs: Runs, fn: Callable[[], Any], inputs: Any, averaged: Sequence[tf.Variable] = ()
 ) -> Any:
     """Emits one run of a replica function into the graph that is being built.
-
-    `shares` say what each device has of the batch, if not all have as many examples.
 
     A run begins when its `inputs` are there: an iterator that has come to its end must not begin
     one. Variables are `averaged` at its end if it changes them without an optimizer.
@@ -57,7 +51,7 @@ def run_in_graph(
         updated = {id(v) for _, variables in site.updates for v in variables}
         apart = update_rules.come_apart(traced, runs.registry, updated)
         if apart:
-            return run_in_graph(runs, fn, inputs, shares, apart)
+            return run_in_graph(runs, fn, inputs, apart)
     if not site.exchanges and (runs.stays_local() or not graph_effects.has_exchange(traced)):
         site.deferral = None
         return _called_alone(runs, traced)
@@ -117,10 +111,17 @@ def run_in_graph(
         return graph_effects.remembered(traced.structured_outputs, lambda: site.outputs)
 
     given = tf.nest.flatten(inputs, expand_composites=True)
-    with tf.control_dependencies([runs.token.read_value(), *filter(tf.is_symbolic_tensor, given)]):
+    ready = [runs.token.read_value(), *filter(tf.is_symbolic_tensor, given)]
+    if site.warm_up is not None:
+        with tf.control_dependencies(ready):
+            (is_cold,) = adapter.call_python(
+                lambda: [np.array(runs.controller.is_cold(site))], [], [tf.TensorSpec((), tf.bool)]
+            )
+        ready.append(tf.cond(is_cold, lambda: site.warm_up() or is_cold, lambda: is_cold))
+    with tf.control_dependencies(ready):
         (mode,) = adapter.call_python(
             lambda *shares: [np.array(runs.controller.begin(site, *shares), np.int32)],
-            shares,
+            runs.shares,
             [tf.TensorSpec((), tf.int32)],
             "begin_run",
         )

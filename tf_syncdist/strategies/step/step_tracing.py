@@ -1,14 +1,14 @@
 """What happens in a training run: its exchanges and updates are found while it is traced.
 
 `step_graph.run_in_graph` builds the graph of a run from what is found here; runs without a graph
-are executed by `Runs.run_eagerly`.
+are executed by `eager_runs.py`.
 """
 
 import contextlib
 import functools
 import hashlib
+import itertools
 import threading
-import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -16,9 +16,9 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.propagation.slices import Plan
-from tf_syncdist.strategies.step.controller import Mode, RunController
+from tf_syncdist.strategies.step.controller import RunController
 from tf_syncdist.strategies.step.deferred_update_graph import parts, specs_of
-from tf_syncdist.strategies.step.traced_step import TracedStep, apply_updates, foreign_change
+from tf_syncdist.strategies.step.traced_step import TracedStep, TrainingFound, apply_updates
 from tf_syncdist.strategies.tf_internals import (
     adapter,
     graph_effects,
@@ -27,7 +27,7 @@ from tf_syncdist.strategies.tf_internals import (
 )
 from tf_syncdist.strategies.tf_internals.losses import LossScale
 from tf_syncdist.strategies.tf_internals.replicas import WorkerReplicaContext
-from tf_syncdist.strategies.tf_internals.variables import VariableRegistry, is_local
+from tf_syncdist.strategies.tf_internals.variables import VariableRegistry
 
 
 class _Current(threading.local):
@@ -35,14 +35,16 @@ class _Current(threading.local):
 
     site: TracedStep | None = None
     loss_scale: LossScale | None = None
-    # How much of the batch's examples a replica has, if not all have as many.
-    share: tf.Tensor | None = None
     # Whether an optimizer is about to exchange its gradients,
     applies = False
+    # which count by their examples already,
+    is_weighed = False
     # of which these are rows of tables,
     were_rows: Sequence[bool] = ()
     # or has those of all workers already.
     has_total = False
+    # The number of the piece of a batch that stands for a replica, where workers share them out.
+    piece: tf.Tensor | None = None
 
 
 class Runs:
@@ -50,6 +52,8 @@ class Runs:
 
     Attributes:
         needs_all: Whether rounds wait for all workers.
+        may_exchange: Whether a loss may have exchanges that the program has not asked for.
+        was_outside: Whether an exchange was executed outside of any run.
         stays_local: Tells whether exchanges stay within this worker now (evaluate and predict).
     """
 
@@ -66,12 +70,11 @@ class Runs:
         self.controller: RunController | None = None
         self.strategy = strategy
         self.stays_local: Callable[[], bool] = strategy._is_local
-        self.needs_all = needs_all
+        self.needs_all = self.may_exchange = needs_all
         self._compression = compression
         self.registry: VariableRegistry = strategy._registry
         self._current = _Current()
-        self._outside = False
-        self._eager_sites: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
+        self.was_outside = False
         with tf.init_scope():
             # Orders the runs of a graph: every run reads it first and writes it last.
             self.token = tf.Variable(0, dtype=tf.int64, trainable=False, name="tf_syncdist_run")
@@ -108,9 +111,13 @@ class Runs:
         return self._current.loss_scale
 
     @property
-    def share(self) -> tf.Tensor | None:
-        """What the replica on this thread has of the batch, if not all have as many examples."""
-        return self._current.share
+    def piece(self) -> tf.Tensor | None:
+        return self._current.piece
+
+    @property
+    def shares(self) -> Sequence[tf.Tensor]:
+        """How much of the batch each device has, if not all replicas may have as many examples."""
+        return () if self.loss_scale is None else self.loss_scale.shares
 
     @contextlib.contextmanager
     def _on_thread(self, **current: Any) -> Iterator[None]:
@@ -121,25 +128,16 @@ class Runs:
         finally:
             vars(self._current).update(before)
 
-    def sharing(self, fn: Callable) -> Callable:
-        """Returns a replica function that is given its share of the batch behind the batch."""
-
-        @adapter.own_code
-        def call(batch: Any, share: tf.Tensor) -> Any:
-            with self._on_thread(share=share):
-                return fn(batch)
-
-        return call
-
     def weigh(self, optimizer: object, gradients: Any) -> Any:
         """Lets gradients that are accumulated before an exchange count by their examples."""
-        share, scale = self._current.share, self.loss_scale
+        scale = self.loss_scale
         steps = getattr(optimizer, "gradient_accumulation_steps", None)
-        if share is None or not steps or scale is None or scale.replicas < 2:
+        # All that is exchanged together is then divided alike.
+        self._current.is_weighed = bool(steps and scale is not None and scale.shares)
+        if not self._current.is_weighed:
             return gradients
-        # All that is exchanged together is divided alike.
-        self._current.share = None
-        return scale.parts(gradients, share * scale.replicas)
+        factor = scale.share * scale.replicas
+        return [None if g is None else scale.parts(g, factor) for g in gradients]
 
     def at(self, site: TracedStep | None) -> contextlib.AbstractContextManager:
         return self._on_thread(site=site)
@@ -165,37 +163,6 @@ class Runs:
             digest = hashlib.blake2b(f"{seed} {worker}".encode(), digest_size=4).digest()
             tf.random.set_seed(int.from_bytes(digest, "little") >> 1)
 
-    def run_eagerly(
-        self,
-        given: Callable,
-        fn: Callable[[], Any],
-        training: bool,
-        shares: Sequence[tf.Tensor] = (),
-    ) -> Any:
-        """Executes one run of a replica function without a graph.
-
-        `given` is the function as the user gave it, which tells one place from another.
-        """
-        # A bound method is made anew for each call; its object and its function stay.
-        owner, function = getattr(given, "__self__", given), getattr(given, "__func__", given)
-        sites = self._eager_sites.setdefault(owner, weakref.WeakKeyDictionary())
-        if function not in sites:
-            # What a step of Keras' changes may be averaged although nothing else is exchanged.
-            is_run = training or self.loss_scale is not None
-            outputs = [] if is_run else self._outputs_without_exchange(fn)
-            if outputs:
-                return outputs[0]
-            sites[function] = TracedStep()
-        site = sites[function]
-        mode = self.controller.begin(site, *shares)
-        with self.at(site):
-            if mode is Mode.COMPUTE:
-                self._compute_eagerly(site, fn, training)
-            elif mode is Mode.REPLAY:
-                self.replay(site)
-        self.controller.finish(site, [])
-        return site.eager_outputs
-
     def replay(self, site: TracedStep) -> None:
         """Applies stored results as the function applies its own, or emits that."""
         site.begin_replay()
@@ -207,59 +174,6 @@ class Runs:
                     site.replay()
         finally:
             site.replaying = False
-
-    def _compute_eagerly(self, site: TracedStep, fn: Callable[[], Any], training: bool) -> None:
-        earlier = site.updates
-        found = [] if earlier else self.registry.alive()
-        before = [(v, v.numpy()) for v in found if not is_local(v)]
-        site.reset()
-        site.eager_outputs = fn()
-        if self.loss_scale is not None and not training:
-            updated = {id(v) for _, variables in site.updates for v in variables}
-            site.averaged = site.averaged or [
-                v
-                for v, value in before
-                if v.trainable
-                and v.dtype.is_floating
-                and id(v) not in updated
-                and value.tobytes() != v.numpy().tobytes()
-            ]
-            self.average(site.averaged)
-        expected = len(site.updates) + len(site.scalers)
-        # Runs that accumulate gradients, or whose gradients overflow, update nothing.
-        site.updates = site.updates or earlier
-        # Only now is it known which optimizers there are, and what they hold.
-        site.synchronized = False
-        self.strategy._on_traced(site)
-        if not training:
-            site.unlike_replay = "it runs without a graph and is not Keras' own train_step"
-        elif site.replay is None and len(site.exchanges) != expected:
-            site.unlike_replay = "some of its exchanges are not those of a Keras optimizer"
-        elif site.updates and not earlier:
-            site.unlike_replay = foreign_change(site.updates, before)
-        elif not site.updates:
-            site.unlike_replay = "its optimizer has not updated anything so far"
-
-    def _outputs_without_exchange(self, fn: Callable[[], Any]) -> list[Any]:
-        """Returns what a function returns; nothing, and has done nothing, if it is a run."""
-        probe = TracedStep(is_probe=True)
-        self._outside = False
-        # If it is no run it may read what waits for the next one.
-        self.controller.settle()
-        copies = [c for v in self.registry.alive() for c in adapter.components(v)]
-        before = [(c, c.read_value()) for c in copies]
-        try:
-            with self.at(probe):
-                return [fn()]
-        except _TrainingFound:
-            pass
-        except tf.errors.OpError:
-            # The exchange is in a tf.function that was traced in another run.
-            if not self._outside:
-                raise
-        for variable, value in before:
-            variable.assign(value)
-        return []
 
     # What `replicas.py` asks and tells while TensorFlow and Keras trace a function.
 
@@ -274,14 +188,15 @@ class Runs:
         """Is told what an optimizer is given, which may change that before it exchanges it."""
         self._current.were_rows = table_rows.which_are_rows(gradients)
 
-    def part_of_update(self, reduce_op: Any, values: Any) -> Any:
-        """Returns what a replica adds to a sum, which may be that of an optimizer's gradients."""
+    def reduce_in_step(self, reduce_op: Any, values: Any, reduce: Callable[[Any], Any]) -> Any:
+        """Reduces a replica's values, which may be an optimizer's gradients."""
         applies, self._current.applies = self._current.applies, False
-        if self.loss_scale is None:
-            return values
-        if applies:
-            return self.loss_scale.parts(values, self._current.share)
-        return self.loss_scale.exchanged(reduce_op, values)
+        scale = self.loss_scale
+        if scale is None:
+            return reduce(values)
+        if not applies:
+            return scale.exchanged(reduce_op, values, reduce)
+        return reduce(scale.parts(values, 1 / scale.replicas if self._current.is_weighed else None))
 
     def leaves_worker(self) -> bool:
         """Returns whether reductions are over all workers now, and not over one's devices."""
@@ -295,7 +210,7 @@ class Runs:
         """Reduces over all workers what is summed over this one's devices already."""
         site = self.site
         if site.is_probe:
-            raise _TrainingFound
+            raise TrainingFound
         were_rows, self._current.were_rows = self._current.were_rows, ()
         wire = [self._as_sent(v) for v in table_rows.in_rows(values, were_rows)]
         if not all(v.shape.is_fully_defined() for v in wire):
@@ -319,10 +234,13 @@ class Runs:
         return [tf.cast(r, v.dtype) for r, v in zip(results, values, strict=True)]
 
     def average(self, variables: Sequence[tf.Variable]) -> None:
-        """Gives all workers the mean of variables that a step has changed on each of them."""
+        """Gives all workers the mean of variables that a step has changed on each device."""
         if not variables:
             return
-        parts = self.loss_scale.parts([v.read_value() for v in variables])
+        scale, parts = self.loss_scale, []
+        for variable in variables:
+            copies = itertools.zip_longest(adapter.components(variable), scale.shares)
+            parts.append(tf.add_n([scale.parts(copy.read_value(), s) for copy, s in copies]))
         means = self.all_reduce(tf.distribute.ReduceOp.SUM, parts)
         for variable, mean in zip(variables, means, strict=True):
             for component in adapter.components(variable):
@@ -366,7 +284,7 @@ class Runs:
             return apply(gradients, learning_rate)
         if not site.replaying:
             site.updates.append((site.scalers.get(id(optimizer), optimizer), variables))
-        if tf.executing_eagerly():
+        if tf.executing_eagerly() or self._current.has_total:
             return apply(gradients, learning_rate)
         rate = tf.convert_to_tensor(learning_rate)
         if site.deferral is not None and site.replaying:
@@ -494,7 +412,7 @@ class Runs:
     def _in_run(self, give: Callable[[Sequence[np.ndarray]], Any]) -> Callable:
         def exchange(*arrays: Any) -> Any:
             if not self.controller.is_running:
-                self._outside = True
+                self.was_outside = True
                 raise RuntimeError(
                     "Expected exchanges within `strategy.run` only. Received: an exchange outside "
                     "of it, in a tf.function that was traced within. Call that function in the "
@@ -503,7 +421,3 @@ class Runs:
             return give([np.asarray(a) for a in arrays]) or []
 
         return exchange
-
-
-class _TrainingFound(BaseException):
-    """Unwinds an eager function when its first exchange shows that it is a training run."""

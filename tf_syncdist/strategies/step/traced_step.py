@@ -39,6 +39,10 @@ def foreign_change(updates: Updates, before: Sequence[tuple[tf.Variable, np.ndar
     return ""
 
 
+class TrainingFound(BaseException):
+    """Unwinds an eager function when its first exchange shows that it is a training run."""
+
+
 class TracedStep:
     """One place in a program where training runs happen: one trace of one replica function.
 
@@ -60,6 +64,9 @@ class TracedStep:
         averaged: Variables that it changes without an optimizer, if it has no graph.
         deferral: Its update, if that is made in the next run.
         replay: Emits what a run does that does not compute, if that is no update by optimizers.
+        warm_up: Emits what a worker does that comes to a job, before anybody waits for it.
+        graph: If a step that is called eagerly has one: what it was traced for, and the function.
+        pieces: Its traces for one piece of a batch. TensorFlow would forget their Python functions.
         local_steps: A `LocalSteps` if some runs between two exchanges are left out.
     """
 
@@ -75,6 +82,9 @@ class TracedStep:
         self.used: set[int] = set()
         self.deferral: DeferredUpdate | None = None
         self.replay: Callable[[], Any] | None = None
+        self.warm_up: Callable[[], None] | None = None
+        self.graph: tuple[object, Callable] | None = None
+        self.pieces: list[object] = []
         self.local_steps: Any = None
         self.reset()
 

@@ -10,6 +10,7 @@ import functools
 import importlib
 import threading
 import types
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -82,7 +83,7 @@ def replaced_here(owner: Any, name: str, instead: Callable[..., Any]) -> Iterato
             setattr(owner, name, _for_each_thread(key, vars(owner)[name]))
         _replaced[key] += 1
     before = _here.instead.get(key)
-    _here.instead[key] = instead
+    _here.instead[key] = instead if before is None else functools.partial(_around, instead, before)
     try:
         yield
     finally:
@@ -93,6 +94,10 @@ def replaced_here(owner: Any, name: str, instead: Callable[..., Any]) -> Iterato
             _replaced[key] -= 1
             if not _replaced[key]:
                 setattr(owner, name, vars(owner)[name].original)
+
+
+def _around(inner: Callable, outer: Callable, original: Callable, /, *args: Any, **how: Any) -> Any:
+    return inner(functools.partial(outer, original), *args, **how)
 
 
 def _for_each_thread(key: tuple[Any, str], original: Callable[..., Any]) -> Callable[..., Any]:
@@ -264,6 +269,9 @@ _IS_RECORDING = _seam(tf.GradientTape(), "_recording")
 LOSSES = _private("keras.src.losses", "loss")
 SCALE_LOSS = _seam("keras.src.losses.loss", "scale_loss_for_distribution")
 UNSCALE_LOSS = _seam("keras.src.losses.loss", "unscale_loss_for_distribution")
+# And what it divides a loss by, if there are masks or weights, is known only where it does so.
+REDUCE_LOSS = _seam("keras.src.losses.loss", "reduce_weighted_values")
+apply_mask = _private("keras.src.losses.loss", "apply_mask")
 COMPILED_LOSSES = _private("keras.src.trainers.compile_utils", "CompileLoss")
 
 # After an epoch Keras takes the metrics, or the last step's logs if these have other keys.
@@ -275,10 +283,10 @@ def convert(fn: Callable) -> Callable:
     return _tf_convert(fn, _control_status_ctx(), convert_by_default=False)
 
 
-def python_function(function: Any) -> Callable:
-    """Returns what a tf.function traces, converted by AutoGraph as there."""
+def call_in_place(_: Callable, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Stands for the call of a tf.function: calls what that traces, converted by AutoGraph."""
     status = _ControlStatusCtx(_Status.ENABLED)
-    return _tf_convert(function.python_function, status, convert_by_default=True)
+    return _tf_convert(function.python_function, status, convert_by_default=True)(*args, **kwargs)
 
 
 class _CalledAsItIs(_EagerFunc):
@@ -585,7 +593,8 @@ def count_batches_of_shares() -> None:
 
     Where a run takes several of the user's batches, an epoch has fewer runs than batches. A dataset
     tells by an attribute `batches_per_epoch`; or, if that is `None` because only Keras knows how
-    many batches there are, by how many of them a run takes, `batches_per_run`.
+    many batches there are, by how many of them a run takes, `batches_per_run`. One that begins in
+    the middle of a pass calls `shorten_pass`.
     """
 
     def initialize(original: Callable, iterator: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -597,5 +606,9 @@ def count_batches_of_shares() -> None:
         if count is not None:
             iterator.data_adapter = CountedBatches(iterator.data_adapter, count)
             iterator._num_batches = count
+        length, batches = iterator._num_batches, weakref.proxy(iterator)
+        dataset = iterator._distributed_dataset
+        if length and iterator.steps_per_epoch and hasattr(dataset, "shorten_pass"):
+            dataset.shorten_pass = lambda missed: setattr(batches, "_num_batches", length - missed)
 
     wrap_once(_EpochIterator, "__init__", initialize)

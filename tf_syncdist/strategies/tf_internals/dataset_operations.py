@@ -6,6 +6,7 @@ that is found, and a pipeline is read as it is.
 """
 
 import functools
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -65,6 +66,20 @@ def reshuffles(dataset: tf.data.Dataset) -> bool:
     return bool(getattr(dataset, "_reshuffle_each_iteration", False))
 
 
+# How many fits have read what a `shuffle` has made, before the last one.
+_fits: weakref.WeakKeyDictionary[tf.data.Dataset, int] = weakref.WeakKeyDictionary()
+
+
+def begin_fit(dataset: tf.data.Dataset) -> None:
+    """Has shuffles that are made `again` draw other orders than in earlier fits."""
+    left, found = [dataset], {}
+    while left:
+        one = left.pop()
+        found[id(one)] = one
+        left += [source for source in inputs(one) if id(source) not in found]
+    _fits.update({one: _fits.get(one, -1) + 1 for one in found.values() if reshuffles(one)})
+
+
 def again(dataset: tf.data.Dataset, source: tf.data.Dataset) -> tf.data.Dataset:
     """Applies to another source what has made a dataset that `is_by_place`."""
     name = kind(dataset)
@@ -79,7 +94,8 @@ def again(dataset: tf.data.Dataset, source: tf.data.Dataset) -> tf.data.Dataset:
             input_dataset=tf.data.experimental.to_variant(source),
             buffer_size=dataset._buffer_size,
             seed=dataset._seed,
-            seed2=dataset._seed2,
+            # Its generator is a new one, which would repeat the orders of the last fit.
+            seed2=dataset._seed2 + (_fits.get(dataset, 0) if reshuffles(dataset) else 0),
             seed_generator=tf.raw_ops.DummySeedGenerator(),
             reshuffle_each_iteration=dataset._reshuffle_each_iteration,
             **source._flat_structure,

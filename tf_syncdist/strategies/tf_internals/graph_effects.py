@@ -83,6 +83,10 @@ def remembered(like: Any, read: Callable[[], Sequence[np.ndarray] | None]) -> An
     """
     flat = tf.nest.flatten(like, expand_composites=True)
     tensors = {n: v for n, v in enumerate(flat) if tf.is_tensor(v) or isinstance(v, tf.TensorSpec)}
+    for place in [n for n, v in tensors.items() if v.dtype == tf.variant]:
+        # Python cannot hold it.
+        flat[place] = tf.raw_ops.OptionalNone()
+        del tensors[place]
 
     def values() -> Sequence[np.ndarray]:
         return read() or [

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.strategies.tf_internals.loss_trial import ROWS, Trial
+from tf_syncdist.strategies.tf_internals.loss_trial import REPLICAS, ROWS, Trial
 
 # How often other values are tried.
 _DRAWS = 3
@@ -30,11 +30,22 @@ class Term(NamedTuple):
             number of examples.
         is_exact: Whether it follows from the parts. If not, as with Dice, the degree is how it
             grows with more of the same examples.
+        divided: How often a mean is divided by the number of replicas, as in a program for
+            `tf.distribute`. Where parts differ in size, that is not the same as a sum.
     """
 
     path: "Path"
     degree: int
     is_exact: bool
+    divided: int = 0
+
+    @property
+    def kind(self) -> tuple[int, int]:
+        return self.degree, self.divided
+
+    @property
+    def is_mean(self) -> bool:
+        return self.kind == (0, 0)
 
 
 class Found(NamedTuple):
@@ -68,24 +79,41 @@ def find(
         Exception: Whatever the step objects to, or if it depends on the number of rows.
     """
 
-    def traced(rows: int | None) -> Trial:
-        trial = Trial(rows, count, gathers)
+    def traced(rows: int | None, replicas: int | None) -> Trial:
+        trial = Trial(rows, replicas, count, gathers)
         with trial.graph.as_default(), within(trial):
             trial.trace(step, batch)
         return trial
 
     try:
         # Mostly, one graph will do for any number of rows.
-        part = whole = traced(None)
+        part = whole = traced(None, None)
         terms = _Experiment(part, whole).found()
     except Exception:  # noqa: BLE001 - whatever a program says where it finds no number
-        part, whole = traced(ROWS), traced(2 * ROWS)
+        part, whole = traced(ROWS, REPLICAS), traced(2 * ROWS, REPLICAS // 2)
         terms = _Experiment(part, whole).found()
+    if part.has_counted:
+        more_rows = _Experiment(part, traced(2 * ROWS, REPLICAS))
+        by_rows = more_rows.terms([[term.path for term in each] for each in terms])
+        terms = [list(map(_apart, *pair)) for pair in zip(terms, by_rows, strict=True)]
+    terms = [t if len({k[1:] for k in t}) > 1 else [t[0]._replace(path=())] for t in terms]
     learnt = (t for v, t in zip(part.seen, terms, strict=True) if id(v) in part.losses)
     is_exact = all(term.is_exact for each in learnt for term in each)
     # A step that asks for the whole batch itself knows which rows are its own; a trial does not.
     is_exact |= part.has_gathered and not gathers
     return Found(terms, part.reduces, gathers, is_exact)
+
+
+def _apart(term: Term, by_rows: Term) -> Term:
+    """Tells apart how a term grows with the rows, and with fewer replicas.
+
+    A sum over examples that is divided by a multiple of the replicas is one that is divided by the
+    size of the whole batch. So it is a sum like any other.
+    """
+    if by_rows.degree >= term.degree:
+        return term
+    divided = term.degree - by_rows.degree - max(0, by_rows.degree)
+    return term._replace(degree=by_rows.degree, divided=max(0, divided))
 
 
 Pair = tuple[tf.Tensor, tf.Tensor]
@@ -116,7 +144,12 @@ class _Experiment:
             if p.op.type != w.op.type:
                 raise ValueError(f"it depends on the number of rows: {p.op.type}, {w.op.type}")
             is_read = p.op.type == "ReadVariableOp" and p.dtype.is_floating
-            if id(p) in ends or is_read or (_RANDOM.search(p.op.type) and "Get" not in p.op.type):
+            if p.op.type.endswith("PyFunc"):
+                # Python could count its calls. What it makes of rows stands for rows.
+                if p.shape.rank is None or (p.op.inputs and _row_axis(p, w) is None):
+                    raise ValueError("Python computes a part of it")
+                self._given.append((p, w))
+            elif id(p) in ends or is_read or (_RANDOM.search(p.op.type) and "Get" not in p.op.type):
                 self._given.append((p, w))
             else:
                 self._inner.add(id(p))
@@ -127,17 +160,17 @@ class _Experiment:
     def found(self) -> list[list[Term]]:
         # Numbers are taken apart first; values for each example only if that explains more.
         seen = self._part.seen
-        found = self._terms([list(self._paths(v, self._numbers)) for v in seen])
+        found = self.terms([list(self._paths(v, self._numbers)) for v in seen])
         left = [n for n, terms in enumerate(found) if not all(t.is_exact for t in terms)]
         paths = [list(self._paths(v, self._inner)) if n in left else [] for n, v in enumerate(seen)]
         if any(len(p) > 1 for p in paths):
-            finer = self._terms(paths)
+            finer = self.terms(paths)
             for n in left:
                 if all(t.is_exact for t in finer[n]):
                     found[n] = finer[n]
         return found
 
-    def _terms(self, paths: list[list[Path]]) -> list[list[Term]]:
+    def terms(self, paths: list[list[Path]]) -> list[list[Term]]:
         """Returns the terms of each value, given the paths to them; without any, it is one."""
         paths = [ways or [()] for ways in paths]
         of_part = self._compute(self._part, 0, paths)
@@ -154,8 +187,7 @@ class _Experiment:
                 values = [result[2 * n] for result in (one, other, twice, both)]
                 kind.add(_kind(values, _close(one[2 * n + 1], other[2 * n + 1])))
         found = iter([min(k - {None}, key=lambda k: k[1], default=(0, True)) for k in kinds])
-        terms = [[Term(way, *next(found)) for way in ways] for ways in paths]
-        return [t if len({k[1:] for k in t}) > 1 else [t[0]._replace(path=())] for t in terms]
+        return [[Term(way, *next(found)) for way in ways] for ways in paths]
 
     def _compute(self, trial: Trial, which: int, paths: list[list[Path]]) -> Callable:
         """Returns a function of what is given that computes terms, and the gradients in them."""
@@ -238,7 +270,7 @@ def _drawn(random: np.random.Generator, part: tf.Tensor, whole: tf.Tensor) -> tu
     if part.op.type == "ReadVariableOp":
         value = np.full(shape, 0.5, dtype.as_numpy_dtype)
         return value, value, axis
-    is_given = part.op.type == "Placeholder"
+    is_given = not _RANDOM.search(part.op.type)
     values = []
     for _ in range(2 if is_given and axis is not None else 1):
         # Rows may be in another order in the whole, so random numbers are the same for all.

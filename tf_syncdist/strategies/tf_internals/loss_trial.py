@@ -12,11 +12,11 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.strategies.tf_internals import adapter
+from tf_syncdist.strategies.tf_internals import adapter, graph_parts
 from tf_syncdist.strategies.tf_internals.replica_count import counting
 
 # Rows of a part; the whole has two parts. How many replicas see parts of one batch then.
-ROWS, _REPLICAS = 4, 4
+ROWS, REPLICAS = 4, 4
 # In place of lengths that are not known.
 _LENGTH = 64
 # Of an example, as a layer returns them.
@@ -30,20 +30,22 @@ class Trial:
 
     Args:
         rows: Of how many rows the batch is; `None` for any number.
-        count: How many replicas there are in an update.
+        replicas: How many the step is told that there are; `None` if it must not ask.
+        count: How many there are in an update.
         gathers: See `Found`.
 
     Attributes:
         seen: The values in question, in the order in which the step comes to them.
-        has_gathered: Whether it has asked for the whole batch.
+        has_gathered: Whether it has asked for the whole batch,
+        has_counted: or how many replicas there are.
         losses: Those of them that it learns from, or that Keras takes for losses.
         given: What the batch and layers have given.
         reduces: See `Found`.
     """
 
-    def __init__(self, rows: int | None, count: int, gathers: bool = False) -> None:
+    def __init__(self, rows: int | None, replicas: int | None, count: int, gathers: bool) -> None:
         self.gathers = gathers
-        self.has_gathered = False
+        self.has_gathered = self.has_counted = False
         self.graph = adapter.FuncGraph("trial")
         self._count = count
         self.seen: list[tf.Tensor] = []
@@ -51,16 +53,16 @@ class Trial:
         self.given: list[tf.Tensor] = []
         self.reduces: list[bool] = []
         self._gradients: list[tf.Tensor] = []
-        self._rows = rows
+        self._rows, self._replicas = rows, replicas
         self._is_in_layer = False
-        self._num_layers = 0
 
     @property
     def replicas(self) -> int:
         """How many replicas the step is told that there are."""
-        if self._rows is None:
+        if self._replicas is None:
             raise ValueError("it depends on the number of replicas")
-        return ROWS * _REPLICAS // self._rows
+        self.has_counted = True
+        return self._replicas
 
     def trace(self, step: Callable, batch: Any) -> None:
         """Traces a step into the current graph, which is this one's."""
@@ -68,7 +70,8 @@ class Trial:
             (keras.Operation, "__call__", self._call_layer),
             (keras.optimizers.Optimizer, "apply", lambda *_, **__: None),
             (keras.optimizers.LossScaleOptimizer, "apply", lambda *_, **__: None),
-            (adapter.FUNCTION, "__call__", self._call_function),
+            # A function would keep what is traced here for the real step.
+            (adapter.FUNCTION, "__call__", adapter.call_in_place),
             (adapter.CONDITIONS, "cond", self._call_both),
             # Steps without a graph may ask for it.
             (tf.Tensor, "__len__", lambda _, value: value.shape[0]),
@@ -76,7 +79,7 @@ class Trial:
         with contextlib.ExitStack() as stack:
             for seam in seams:
                 stack.enter_context(adapter.replaced_here(*seam))
-            stack.enter_context(counting(lambda: self.replicas, self._count))
+            stack.enter_context(counting(lambda: self.replicas, self._count, batch_sizes=True))
             made = step(*tf.nest.map_structure(self._rows_like, batch))
             tf.nest.map_structure(self.whole, made)
 
@@ -89,22 +92,16 @@ class Trial:
             if id(tensor) not in ends and tensor.op.name not in reached:
                 reached[tensor.op.name] = tensor.op.node_def
                 left += tensor.op.inputs
-        definition = tf.compat.v1.GraphDef(library=self.graph.as_graph_def().library)
-        for node in reached.values():
-            copied = definition.node.add()
-            copied.CopyFrom(node)
-            copied.input[:] = [name for name in node.input if not name.startswith("^")]
-            copied.attr.pop("_class", None)  # Where others are that are left out.
-        captures = [(o, i) for o, i in self.graph.captures if i.op.name in reached]
+        library = self.graph.as_graph_def().library
+        captured = {inner.op.name for _, inner in self.graph.captures}
+        nodes = [node for name, node in reached.items() if name not in captured]
 
         @tf.function(
             autograph=False, input_signature=[tf.TensorSpec(t.shape, t.dtype) for t in given]
         )
         def run(*values: tf.Tensor) -> list[tf.Tensor]:
-            graph = tf.compat.v1.get_default_graph()
             inputs = {t.name: v for t, v in zip(given, values, strict=True)}
-            inputs |= {inner.name: graph.capture(outer) for outer, inner in captures}
-            return tf.graph_util.import_graph_def(definition, inputs, [f.name for f in fetches])
+            return graph_parts.emit(self.graph, nodes, library, inputs, [f.name for f in fetches])
 
         return lambda values: [r.numpy() for r in run(*map(tf.constant, values))]
 
@@ -132,9 +129,9 @@ class Trial:
             self.seen.append(value)
         return value
 
-    def exchanged(self, reduce_op: Any, values: Any) -> Any:
+    def exchanged(self, reduce_op: Any, values: Any, reduce: Callable) -> Any:
         """Takes note of an exchange of the step's own; its results are the same for all parts."""
-        del reduce_op
+        del reduce_op, reduce
         made = {id(g) for g in self._gradients}
         left = [tf.convert_to_tensor(v) for v in tf.nest.flatten(values)]
         known: set[int] = set()
@@ -151,14 +148,13 @@ class Trial:
         if np.prod([d or _LENGTH for d in value.shape[1:]]) * value.dtype.size > _MOST_BYTES:
             raise ValueError("an example is too large to be sent to all workers")
         self.has_gathered = True
-        return self._give([ROWS * _REPLICAS, *value.shape[1:]], value.dtype)
+        return self._give([ROWS * REPLICAS, *value.shape[1:]], value.dtype)
 
     def _call_layer(self, original: Callable, layer: Any, /, *args: Any, **kwargs: Any) -> Any:
         given = [t for t in keras.tree.flatten((args, kwargs)) if tf.is_tensor(t) and t.shape.rank]
         if self._is_in_layer or not given or not _is_replaceable(layer):
             return original(layer, *args, **kwargs)
         self._is_in_layer = True
-        self._num_layers += 1
         try:
             args, kwargs = keras.tree.map_structure(_spec_of, (args, kwargs))
             made = keras.tree.flatten(specs := layer.compute_output_spec(*args, **kwargs))
@@ -171,16 +167,6 @@ class Trial:
             for number, spec in enumerate(made)
         ]
         return keras.tree.pack_sequence_as(specs, values)
-
-    def _call_function(self, original: Callable, function: Any, /, *args: Any, **how: Any) -> Any:
-        """Traces a function in place, if the step goes on in it."""
-        before = self._num_events
-        made = adapter.python_function(function)(*args, **how)
-        return original(function, *args, **how) if self._num_events == before else made
-
-    @property
-    def _num_events(self) -> int:
-        return len(self.seen) + len(self.given) + self._num_layers
 
     def _call_both(
         self, _: Callable, predicate: Any, true_fn: Callable, false_fn: Callable, **__: Any

@@ -5,8 +5,9 @@ where it is differentiated, and so is what a step shows of it. `loss_terms.py` f
 """
 
 import contextlib
+import functools
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
@@ -28,40 +29,63 @@ class LossScale:
         found: What is known of the step; `None` if all its losses are means.
 
     Attributes:
-        share: What this replica's part is of the whole batch, in examples.
+        shares: How much of the batch's examples each device of this worker has, if parts may
+            differ. 0 stands for a device whose example only stands in.
+        graph: That of a replica's step, once it has begun.
+        uses: How often the step has needed this scale.
     """
 
     def __init__(self, count: int, in_update: int, found: Found | None = None) -> None:
-        self.count = self.replicas = count
+        self.replicas = count
         self.in_update = in_update
-        self.share: Any = 1 / count
+        self.shares: Sequence[tf.Tensor] = ()
+        self.graph: tf.Graph | None = None
+        self.uses = 0
         self._found = found
         self.gathers = found is not None and found.gathers
         self._terms = iter(found.terms if found else ())
         self._reduces = iter(found.reduces if found else ())
 
-    def begun(self, share: tf.Tensor | None) -> "LossScale":
-        """Returns this scale for a replica that begins its step, with its share of the batch."""
-        scale = LossScale(self.count, self.in_update, self._found)
-        scale.share = self.share if share is None else share
+    def begun(self) -> "LossScale":
+        """Returns this scale for a replica that begins its step."""
+        scale = LossScale(self.replicas, self.in_update, self._found)
+        scale.shares, scale.graph = self.shares, tf.compat.v1.get_default_graph()
         return scale
 
-    def parts(self, gradients: Any, share: tf.Tensor | None = None) -> Any:
-        """Returns a replica's gradients as what they are of those of the whole batch.
+    @property
+    def share(self) -> Any:
+        """How much of the batch's examples the current replica has."""
+        self.uses += bool(self.shares)
+        if len(self.shares) < 2:
+            return self.shares[0] if self.shares else 1 / self.replicas
+        replica = tf.get_static_value(tf.distribute.get_replica_context().replica_id_in_sync_group)
+        return self.shares[replica % len(self.shares)]
 
-        `share` says how much of its examples the replica has, if not all have as many.
-        """
+    def parts(self, values: Any, share: Any = None) -> Any:
+        """Returns a replica's means, such as gradients, as what they are of the whole batch's."""
         if self.replicas < 2:
-            return gradients
-        factor = 1 / self.replicas if share is None else share
-        return tf.nest.map_structure(
-            lambda g: tf.math.scalar_mul(tf.cast(factor, g.dtype), g), gradients
-        )
+            return values
+        return _times(values, self.share if share is None else share)
 
-    def exchanged(self, reduce_op: Any, values: Any) -> Any:
-        """Returns what a replica adds to an exchange that the step makes itself."""
+    def exchanged(self, reduce_op: Any, values: Any, reduce: Callable[[Any], Any]) -> Any:
+        """Makes an exchange that the step has asked for itself."""
         is_sum = str(getattr(reduce_op, "value", reduce_op)).upper() == "SUM"
-        return self.parts(values, self.share) if next(self._reduces, False) and is_sum else values
+        self.uses += 1
+        if next(self._reduces, False) and is_sum:
+            return reduce(self.parts(values))
+        return self.summed(values, reduce) if is_sum else reduce(values)
+
+    def summed(self, values: Any, reduce: Callable[[Any], Any]) -> Any:
+        """Adds values up over the replicas, as a part of what they may differentiate.
+
+        What is learnt is the mean of the replicas' losses, weighted by their shares. So that is the
+        weight of each in the gradient of the sum; and the share by which a replica is going to
+        multiply its gradients is taken out.
+        """
+        if not self.shares:
+            return reduce(values)
+        own = _times(_with_gradient_times(values, self._num_parts()), self.share > 0)
+        return _with_gradient_times(reduce(own), self.share)
 
     def gradient(
         self,
@@ -76,8 +100,8 @@ class LossScale:
         if self._found is None or not loss_trial.is_update(tape, sources):
             return original(tape, target, sources, output_gradients, **how)
         targets = tf.nest.flatten(target)
-        found = [next(self._terms, []) for _ in targets]
-        if not any(term.degree for terms in found for term in terms):
+        found = [self._next_terms() for _ in targets]
+        if all(term.is_mean for terms in found for term in terms):
             return original(tape, target, sources, output_gradients, **how)
         given = tf.nest.flatten(output_gradients) if output_gradients is not None else None
         values, factors = [], []
@@ -92,37 +116,82 @@ class LossScale:
         """Returns a value that a step shows as it is for the whole batch, as far as it tells."""
         if self._found is None or not loss_trial.is_shown(value):
             return value
-        terms = next(self._terms, [])
-        if not any(term.degree for term in terms):
+        terms = self._next_terms()
+        if all(term.is_mean for term in terms):
             return value
         for term, weight, factor in self._weighed(value, terms, tf.ones_like(value)):
             more = tf.cast(factor - 1, weight.dtype)
             value += more * tf.reduce_sum(term * weight)
         return value
 
-    def _count(self) -> Any:
-        """Returns how many parts like this one the whole batch has; 0 if it is empty."""
-        return tf.math.divide_no_nan(1.0, self.share) if tf.is_tensor(self.share) else self.count
+    def returned(self, value: Any) -> Any:
+        """Returns the same for what a step returns, of which Keras takes the mean over devices."""
+        value = self.whole(value)
+        if len(self.shares) < 2 or not loss_trial.is_shown(value):
+            return value
+        weight = tf.math.divide_no_nan(self.share, tf.reduce_mean(self.shares))
+        return tf.math.multiply_no_nan(value, tf.cast(weight, value.dtype))
+
+    def weight(self, values: Any, given: Any) -> Any:
+        """Returns the weight of values in a mean over the batches of an epoch."""
+        if not self.shares:
+            return given
+        if given is None:
+            if not isinstance(values, tf.Tensor) or values.shape.rank is None:
+                return None
+            if not values.shape.rank:
+                return self.share
+            given = tf.ones(tf.shape(values)[:1])
+        return _times(tf.cast(given, tf.float32), self.share > 0)
+
+    def _next_terms(self) -> list[Term]:
+        self.uses += 1
+        return next(self._terms, [])
+
+    def _num_parts(self) -> Any:
+        """Returns how many parts like this one the whole batch has."""
+        if not self.shares:
+            return self.replicas
+        return 1 / tf.where(self.share > 0, self.share, 1.0)
+
+    def _factor(self, term: Term) -> Any:
+        return self._num_parts() ** term.degree * self.replicas**term.divided
 
     def _weighed(self, value: tf.Tensor, terms: list[Term], start: tf.Tensor) -> Iterator[tuple]:
         """Yields terms of a value, their gradients in it, and by what they are multiplied."""
         paths = [term.path for term in terms]
         if paths == [()] or tf.executing_eagerly():
-            yield value, start, self._count() ** terms[0].degree
+            yield value, start, self._factor(terms[0])
             return
         values = [loss_terms.follow(value, path) for path in paths]
-        degrees = {id(v): t.degree for v, t in zip(values, terms, strict=True)}
-        if any(degrees[id(v)] != t.degree for v, t in zip(values, terms, strict=True)):
+        by_value = {id(v): (v, term) for v, term in zip(values, terms, strict=True)}
+        if any(by_value[id(v)][1].kind != t.kind for v, t in zip(values, terms, strict=True)):
             tf.distribute.get_strategy()._say(
                 "a loss has parts that are means and parts that are sums over examples, which "
                 "cannot be told apart as they come out of one tf.function. Return them one by one"
             )
-        if len(degrees) < len(values):
-            values = list({id(v): v for v in values}.values())
-            terms = [terms[0]._replace(degree=degrees[id(v)]) for v in values]
+        values = [v for v, _ in by_value.values()]
         weights = tf.gradients(value, values, start, stop_gradients=values)
-        for term, part, weight in zip(terms, values, weights, strict=True):
-            yield part, weight, self._count() ** term.degree
+        for (part, term), weight in zip(by_value.values(), weights, strict=True):
+            yield part, weight, self._factor(term)
+
+
+def _times(values: Any, factor: Any) -> Any:
+    def times(value: Any) -> Any:
+        value = value if isinstance(value, tf.IndexedSlices) else tf.convert_to_tensor(value)
+        return tf.math.scalar_mul(tf.cast(factor, value.dtype), value)
+
+    return tf.nest.map_structure(times, values)
+
+
+def _with_gradient_times(values: Any, factor: tf.Tensor) -> Any:
+    @tf.custom_gradient
+    def same(value: tf.Tensor) -> tuple:
+        return tf.identity(value), lambda upstream: _times(upstream, factor)
+
+    return tf.nest.map_structure(
+        lambda v: same(v) if isinstance(v, tf.Tensor) and v.dtype.is_floating else v, values
+    )
 
 
 def install() -> None:
@@ -130,6 +199,7 @@ def install() -> None:
     for owner, name, instead in (
         (adapter.LOSSES, adapter.SCALE_LOSS, _as_it_is),
         (adapter.LOSSES, adapter.UNSCALE_LOSS, _shown_loss),
+        (adapter.LOSSES, adapter.REDUCE_LOSS, _reduced_loss),
         (adapter.COMPILED_LOSSES, "__call__", _of_whole_batch),
         (keras.metrics.Mean, "update_state", _update_mean),
         (tf.GradientTape, "gradient", _gradient),
@@ -150,7 +220,52 @@ def _of_whole_batch(original: Callable, loss: Any, /, *given: Any, **named: Any)
         whole = iter(gather_batch([v for v in flat if v is not None]))
         flat = [None if v is None else next(whole) for v in flat]
         given, named = tf.nest.pack_sequence_as((given, named), flat)
+        # Its masks are those of the whole batch already.
+        if isinstance(scale, LossScale):
+            with adapter.changed(scale, {"graph": None}):
+                return original(loss, *given, **named)
     return original(loss, *given, **named)
+
+
+@adapter.own_code
+def _reduced_loss(
+    original: Callable,
+    values: Any,
+    sample_weight: Any = None,
+    mask: Any = None,
+    reduction: str | None = "sum_over_batch_size",
+    **how: Any,
+) -> Any:
+    """Lets a mean over words that are not masked, or over weights, be that of the whole batch."""
+    scale = _scale()
+    by_weights = reduction == "mean_with_sample_weight" and sample_weight is not None
+    if scale is None or reduction not in _MEANS or (mask is None and not by_weights):
+        return original(values, sample_weight, mask, reduction, **how)
+    if isinstance(scale, Trial):
+        return original(values, None, None, "mean", **how)
+    loss = original(values, sample_weight, mask, reduction, **how)
+    if scale.replicas < 2 or scale.graph is None or not values.shape.rank:
+        return loss
+    strategy = tf.distribute.get_strategy()
+    runs, is_nested = strategy._runs, scale.graph is not tf.compat.v1.get_default_graph()
+    # With P3, the exchange would keep the update from waiting for the next step.
+    waits = runs.leaves_worker() and (runs.watches_variables or not runs.may_exchange)
+    if waits or is_nested or adapter.is_compiled():
+        strategy._say(
+            "a loss is a mean over what is not masked, or over sample weights, and each worker "
+            'counts these in its own part of a batch; see "Masking" in docs/keras.md'
+        )
+        return loss
+    weights = mask
+    if by_weights:
+        weights = adapter.apply_mask(sample_weight, mask, "float32", reduction)
+    own = tf.stop_gradient(tf.reduce_sum(tf.cast(weights, tf.float32)))
+    with runs.scaling(None):
+        context = tf.distribute.get_replica_context()
+        # Narrow values, as with `compression`, could not hold the count.
+        total = context.all_reduce("SUM", tf.cast(_times(own, scale.share > 0), tf.float64))
+    part = tf.math.divide_no_nan(own, tf.cast(total, tf.float32) * scale.share)
+    return loss * tf.cast(part, loss.dtype)
 
 
 def _as_it_is(original: Callable, value: Any) -> Any:
@@ -176,10 +291,14 @@ def _gradient(
 
 @adapter.own_code
 def _update_mean(
-    original: Callable, metric: keras.metrics.Mean, /, values: Any, *args: Any, **how: Any
+    original: Callable, metric: keras.metrics.Mean, /, values: Any, sample_weight: Any = None
 ) -> Any:
     scale = _scale()
-    return original(metric, values if scale is None else scale.whole(values), *args, **how)
+    if scale is not None:
+        values = scale.whole(values)
+    if isinstance(scale, LossScale):
+        sample_weight = scale.weight(values, sample_weight)
+    return original(metric, values, sample_weight=sample_weight)
 
 
 # Losses of Keras that compare examples, or add up over them before they divide.
@@ -205,7 +324,7 @@ def _is_own(model: keras.Model, name: str) -> bool:
 
 def _doubt_means(found: Found, say: Callable[[str], None]) -> None:
     """Says what is assumed of a loss that may be divided by the number of replicas already."""
-    if not any(term.degree for terms in found.terms for term in terms):
+    if all(term.is_mean for terms in found.terms for term in terms):
         say(
             "the loss of train_step is taken for a mean over the examples that it sees. If it is "
             "multiplied by a number such as 1.0 / num_replicas_in_sync, leave that out, or write 1 "
@@ -268,8 +387,8 @@ def _find(runs: Any, step: Callable, batch: Any, say: Callable[[str], None]) -> 
         return None
     if found.is_exact:
         return found
-    why = "with backup workers it cannot be computed from the whole batch"
-    if runs.needs_all:
+    why = "with backup workers or `partial` it cannot be computed from the whole batch"
+    if runs.may_exchange:
         try:
             whole = loss_terms.find(step, batch, in_update, True, runs.trying)
             if whole.is_exact:
@@ -284,6 +403,23 @@ def _find(runs: Any, step: Callable, batch: Any, say: Callable[[str], None]) -> 
     return found
 
 
+# Functions whose traces are good for one step's only.
+_of_one_step: weakref.WeakSet = weakref.WeakSet()
+
+
+def _call_function(
+    scale: LossScale, original: Callable, function: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Calls a tf.function in a step; one that has needed the scale of another is traced anew."""
+    if function in _of_one_step:
+        function = adapter.with_python_function(function, function.python_function)
+    before = scale.uses
+    made = original(function, *args, **kwargs)
+    if scale.uses > before:
+        _of_one_step.add(function)
+    return made
+
+
 def observed(runs: Any, step: Any) -> Callable:
     """Returns a step that a replica takes, with what it returns as it is for the whole batch."""
     if runs.loss_scale is None:
@@ -294,9 +430,14 @@ def observed(runs: Any, step: Any) -> Callable:
     def call(*args: Any, **kwargs: Any) -> Any:
         scale = runs.loss_scale
         with contextlib.ExitStack() as stack:
-            if scale.count != scale.in_update:
-                stack.enter_context(counting(lambda: scale.count, scale.in_update))
-            stack.enter_context(runs.scaling(scale.begun(runs.share)))
-            return tf.nest.map_structure(runs.loss_scale.whole, function(*args, **kwargs))
+            if scale.replicas != scale.in_update:
+                stack.enter_context(counting(lambda: scale.replicas, scale.in_update))
+            stack.enter_context(runs.scaling(own := scale.begun()))
+            if own.replicas > 1:
+                call_function = functools.partial(_call_function, own)
+                stack.enter_context(
+                    adapter.replaced_here(adapter.FUNCTION, "__call__", call_function)
+                )
+            return tf.nest.map_structure(runs.loss_scale.returned, function(*args, **kwargs))
 
     return call if function is step else adapter.with_python_function(step, call)

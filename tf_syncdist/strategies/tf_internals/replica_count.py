@@ -20,7 +20,7 @@ class _Counted:
 
 
 class ReplicaCount(_Counted, int):
-    """How many replicas there are, or the size of a batch for all of them."""
+    """How many replicas there are."""
 
     __slots__ = ()
     dtype = int
@@ -30,13 +30,19 @@ class ReplicaCount(_Counted, int):
 
     def __mul__(self, other: Any) -> Any:
         product = int.__mul__(self, other)
-        return ReplicaCount(product) if isinstance(product, int) else product
+        return _BatchSize(product) if isinstance(product, int) else product
 
     __rmul__ = __mul__
 
     def __rtruediv__(self, other: Any) -> Any:
         share = int.__rtruediv__(self, other)
         return _Share(share) if isinstance(share, float) else share
+
+
+class _BatchSize(ReplicaCount):
+    """The size of a batch for all replicas."""
+
+    __slots__ = ()
 
 
 class _Share(_Counted, float):
@@ -49,11 +55,16 @@ class _Share(_Counted, float):
         return float(self) * count / replicas
 
 
-def counting(replicas: Callable[[], int], count: int) -> contextlib.AbstractContextManager:
-    """Has tensors made as if there were so many replicas in place of `count`."""
+def counting(
+    replicas: Callable[[], int], count: int, batch_sizes: bool = False
+) -> contextlib.AbstractContextManager:
+    """Has tensors made as if there were so many replicas in place of `count`.
+
+    Multiples of that number stay as they are, unless `batch_sizes` are to change with it.
+    """
 
     def convert(original: Callable, value: Any, *args: Any, **how: Any) -> Any:
-        if isinstance(value, _Counted):
+        if isinstance(value, _Counted) and (batch_sizes or not isinstance(value, _BatchSize)):
             value = value.at(replicas(), count)
         return original(value, *args, **how)
 

@@ -1,5 +1,6 @@
 """TensorFlow's machinery of replicas, for the devices of one worker."""
 
+import functools
 import itertools
 import weakref
 from collections.abc import Callable, Sequence
@@ -40,6 +41,11 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
         super().__init__(strategy, replica_id)
         self._hooks = hooks
         self._inner = inner
+
+    @property
+    def replica_id_in_sync_group(self) -> Any:
+        piece = self._hooks.piece
+        return super().replica_id_in_sync_group if piece is None else piece
 
     @adapter.own_code
     def merge_call(self, merge_fn: Callable, args: tuple = (), kwargs: dict | None = None) -> Any:
@@ -88,7 +94,8 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
 
     @adapter.own_code
     def all_reduce(self, reduce_op: Any, value: Any, options: Any = None) -> Any:
-        return self._reduced(reduce_op, self._hooks.part_of_update(reduce_op, value), options)
+        reduce = functools.partial(self._reduced, reduce_op, options=options)
+        return self._hooks.reduce_in_step(reduce_op, value, reduce)
 
     @adapter.own_code
     def _reduced(self, reduce_op: Any, value: Any, options: Any = None) -> Any:

@@ -8,7 +8,7 @@ graph. So the way from a variable's old value to its new one is followed there.
 import enum
 import re
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import tensorflow as tf
 
@@ -61,6 +61,9 @@ _FORWARDS = set(
     "Cast CheckNumerics EnsureShape ExpandDims Identity IdentityN PreventGradient Reshape Snapshot "
     "Squeeze StopGradient".split()
 )
+_LOOKS_UP = ("LookupTableFind", "LookupTableSize", "LookupTableExport")
+# What somebody may notice although it writes no variable.
+_LASTS = re.compile("PyFunc|Print|Assert|CheckNumerics|Write.*(Summary|File)")
 _ASSIGNS_SUMS = {"AssignAddVariableOp", "AssignSubVariableOp"}
 _SCATTERS_SUMS = {"ResourceScatterAdd", "ResourceScatterSub", "ResourceScatterNdAdd"}
 
@@ -139,6 +142,42 @@ def of_kept(
     return find(function, [*metrics, *kept], metrics)
 
 
+class Effects(NamedTuple):
+    """What a node does besides computing its outputs from its inputs.
+
+    Args:
+        written: The numbers of its inputs that are variables which it writes.
+        lasts: Whether it does something else that somebody may notice.
+    """
+
+    written: list[int]
+    is_random: bool
+    lasts: bool
+
+
+def effects_of(node: Any, library: dict[str, Any], handles: Collection[int]) -> Effects:
+    """Returns what a stateful node does, of which the inputs with these numbers are resources."""
+    names = [name for name in node.input if not name.startswith("^")]
+    reader = _Reader(library, set(), follows=False)
+    if handles:
+        # A variable is known by the number of its input; 0 stands for something else.
+        reader.outputs(node, [{n + 1: _HANDLE} if n in handles else {} for n in range(len(names))])
+    kinds, left = set(), [node]
+    while left:
+        one = left.pop()
+        kinds.add(one.op)
+        for name in _called_by(one) if one.op in _CALLS else ():
+            left += library[name].node_def
+    is_random = any(_RANDOM.search(kind) and "Stateless" not in kind for kind in kinds)
+    return Effects([n - 1 for n in reader.writes], is_random, any(map(_LASTS.search, kinds)))
+
+
+def _called_by(node: Any) -> list[str]:
+    return [
+        f.name for value in node.attr.values() for f in (value.func, *value.list.func) if f.name
+    ]
+
+
 def joint(rules: set[UpdateRule]) -> UpdateRule:
     rules = rules - {_SAME} or rules
     if rules == {_ADDED, _AVERAGED}:
@@ -167,9 +206,9 @@ class _Reader:
             if self._follows and _RANDOM.search(node.op):
                 values[node.name] = [{_OWN: _OTHER}]
             elif any(inputs) and EXCHANGE_NAME not in node.name:
-                values[node.name] = self._outputs(node, inputs)
+                values[node.name] = self.outputs(node, inputs)
 
-    def _outputs(self, node: Any, inputs: list[Dependence]) -> list[Dependence]:
+    def outputs(self, node: Any, inputs: list[Dependence]) -> list[Dependence]:
         if node.op in _CALLS:
             return self._call(node, inputs)
         if node.op in _FORWARDS:
@@ -178,7 +217,7 @@ class _Reader:
         if not handles:
             return [_combined(node.op, inputs)]
         first = handles[0]
-        if node.op in _READS:
+        if node.op in _READS or node.op.startswith(_LOOKS_UP):
             rule = _SAME if node.op == "ReadVariableOp" else _OTHER
             return [{first: rule}] if self._follows else [{}]
         depends: Dependence = {}
@@ -209,10 +248,8 @@ class _Reader:
         if "PartitionedCall" in node.op:
             return self._function(node.attr["f"].func.name, inputs)
         chooses, *given = inputs
-        both = [node.attr[name].func for name in ("then_branch", "else_branch")]
         before, self._conditions = self._conditions, self._conditions | set(chooses)
-        called = node.attr["branches"].list.func or both
-        branches = [self._function(function.name, given) for function in called]
+        branches = [self._function(name, given) for name in _called_by(node)]
         self._conditions = before
         chosen = dict.fromkeys(chooses, _OTHER)
         return [_combined(_EITHER, values) | chosen for values in zip(*branches, strict=True)]

@@ -156,20 +156,23 @@ class VariableRegistry:
 
 
 def synchronized(
-    variables: Iterable[tf.Variable], owned: Sequence[object], written: Sequence[object] = ()
+    variables: Iterable[tf.Variable],
+    owned: Sequence[object],
+    written: Sequence[object] = (),
+    accumulators: bool = False,
 ) -> list[tf.Variable]:
     """Chooses the variables that every worker must hold alike.
 
     Those are floating-point variables that are written alike on all replicas, whatever an optimizer
-    owns but for gradients that it accumulates, and counters that training writes. Metrics are local
-    until they are read, and the states of random generators stay local.
+    owns, and counters that training writes. Metrics are local until they are read, and the states
+    of random generators stay local. So do gradients that are accumulated, but for `accumulators`.
     """
     counted = {id(v) for v in (*owned, *written)}
     return [
         v
         for v in variables
         if not adapter.is_sync_on_read(v)
-        and not is_accumulator(v)
+        and (accumulators or not is_accumulator(v))
         and not is_random_state(v)
         and (v.dtype.is_floating or id(v) in counted)
     ]

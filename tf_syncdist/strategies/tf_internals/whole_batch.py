@@ -1,5 +1,7 @@
 """Gives each replica the rows that all have of a batch, for losses that compare examples."""
 
+import functools
+from collections.abc import Callable
 from typing import Any
 
 import tensorflow as tf
@@ -41,30 +43,39 @@ def gather_batch(values: Any) -> Any:
     replicas = len(strategy.extended.worker_devices)
     index = context.replica_id_in_sync_group % replicas
     if runs.leaves_worker():
-        replicas, index = strategy.num_replicas_in_job, context.replica_id_in_sync_group
+        # Those of an elastic job are the pieces of a batch.
+        replicas = max(strategy.num_replicas_in_job, int(strategy._replicas_in_update))
+        index = context.replica_id_in_sync_group
     if replicas == 1:
         return values
-    share = getattr(runs.loss_scale, "share", None)
+    scale = runs.loss_scale
+    # Whether an exchange is one of the program's own is known by their order.
     with runs.scaling(None):
-        return _gathered(context, index, replicas, tf.is_tensor(share), values)
+        add = functools.partial(context.all_reduce, "SUM")
+        return _gathered(add, index, replicas, scale, values)
 
 
-def _gathered(context: Any, index: int, replicas: int, differ: bool, values: Any) -> Any:
-    """Returns the rows of all replicas, given those of one, and whether their numbers differ."""
+def _gathered(add: Callable, index: Any, replicas: int, scale: Any, values: Any) -> Any:
+    """Returns the rows of all replicas, given those of one and what adds values up over them."""
     flat = [tf.convert_to_tensor(v) for v in tf.nest.flatten(values)]
     rows = tf.shape(flat[0])[0]
     before, total = index * rows, replicas * rows
-    if differ:
-        counts = context.all_reduce("SUM", rows * tf.one_hot(index, replicas, dtype=tf.int32))
+    if scale is not None and scale.shares:
+        rows = tf.where(scale.share > 0, rows, 0)
+        counts = add(rows * tf.one_hot(index, replicas, dtype=tf.int32))
         before, total = tf.reduce_sum(counts[:index]), tf.reduce_sum(counts)
+        # Who is too far behind is given zeros, and another worker's state afterwards.
+        total = tf.maximum(total, before + rows)
     # Each adds its own to the zeros of the others.
     padded = [
         tf.pad(
-            v if v.dtype in _TRAVELS else tf.cast(v, tf.int32),
+            (v if v.dtype in _TRAVELS else tf.cast(v, tf.int32))[:rows],
             [[before, total - before - rows], *[[0, 0]] * (v.shape.rank - 1)],
         )
         for v in flat
     ]
-    sums = context.all_reduce("SUM", padded)
-    found = [tf.cast(s, v.dtype) for s, v in zip(sums, flat, strict=True)]
+    sums, found = add(padded) if scale is None else scale.summed(padded, add), []
+    for value, whole in zip(flat, sums, strict=True):
+        whole.set_shape([None, *value.shape[1:]])
+        found.append(tf.cast(whole, value.dtype))
     return tf.nest.pack_sequence_as(values, found)

@@ -97,9 +97,11 @@ class Session(Reconnecting):
 
     def wait_started(self) -> Started:
         """Waits until all workers have come; at once where the job is in progress already."""
+        # An elastic job begins without the others.
+        needed = self.config.workers[: 1 if self.config.elastic else None]
 
         def has_started() -> bool:
-            never = self.started is None and failed_tasks.who_will_never_join(self.config.workers)
+            never = self.started is None and failed_tasks.who_will_never_join(needed)
             if never:
                 raise WaitTimeoutError(
                     f"Expected all workers to come. Received: {never} before it joined the job. "

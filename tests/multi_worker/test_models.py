@@ -1,0 +1,54 @@
+"""Models of all kinds train as in plain Keras, in batches that workers cannot divide evenly."""
+
+import numpy as np
+import pytest
+
+from .harness import Jobs
+
+pytestmark = pytest.mark.timeout(400)
+
+# What goes another way in a fixed job than in `test_losses.py`.
+FIXED = (
+    "sum",
+    "by_weights",
+    "dice",
+    "dice_compiled",
+    "annealed",
+    "by_itself",
+    "adversaries",
+    "decorated",
+    "masked",
+)
+ELASTIC = (
+    *(case for case in FIXED if case != "dice_compiled"),
+    "clipped",
+    "accumulated",
+    "float16",
+    "compiled",
+    "eager",
+    "several_outputs",
+    "pipeline",
+    "unknown_length",
+    "mixed_rows",
+    "loop",
+    "eager_loop",
+)
+
+JOBS = {
+    "elastic": {"workers": 2, "arguments": {"how": "elastic", "cases": ELASTIC}},
+    "plain": {"workers": 0, "arguments": {"how": "plain", "cases": sorted({*FIXED, *ELASTIC})}},
+    "fixed": {"workers": 2, "arguments": {"how": "fixed", "cases": FIXED}},
+}
+
+
+@pytest.mark.parametrize(
+    ("job", "case"), [*(("elastic", c) for c in ELASTIC), *(("fixed", c) for c in FIXED)]
+)
+def test_weights_and_logs_are_those_of_plain_keras(job: str, case: str, jobs: Jobs) -> None:
+    expected, received = jobs["plain"].results[0][case], jobs[job].common(case)
+    close = {"rtol": 1e-4, "atol": 2e-3 if case == "float16" else 1e-5}
+    for ours, plain in zip(received["weights"], expected["weights"], strict=True):
+        np.testing.assert_allclose(ours, plain, **close)
+    assert received["history"].keys() == expected["history"].keys()
+    for name, values in expected["history"].items():
+        np.testing.assert_allclose(received["history"][name], values, err_msg=name, **close)
