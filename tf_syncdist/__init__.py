@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from tf_syncdist.strategies.async_parameter_server import AsyncStrategy
     from tf_syncdist.strategies.elastic_averaging import ElasticAveragingStrategy
     from tf_syncdist.strategies.gossip import GossipStrategy
+    from tf_syncdist.strategies.losses.whole_batch import gather_batch
     from tf_syncdist.strategies.model_averaging import ModelAveragingStrategy
     from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
     from tf_syncdist.strategies.tf_internals.variables import variables_sha256
-    from tf_syncdist.strategies.tf_internals.whole_batch import gather_batch
 
 __version__ = "0.1.0"
 
@@ -41,7 +41,7 @@ _HOMES = {
     "GossipStrategy": "tf_syncdist.strategies.gossip",
     "ModelAveragingStrategy": "tf_syncdist.strategies.model_averaging",
     "SyncReplicasStrategy": "tf_syncdist.strategies.sync_replicas",
-    "gather_batch": "tf_syncdist.strategies.tf_internals.whole_batch",
+    "gather_batch": "tf_syncdist.strategies.losses.whole_batch",
     "variables_sha256": "tf_syncdist.strategies.tf_internals.variables",
 }
 

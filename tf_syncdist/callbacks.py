@@ -10,7 +10,7 @@ from tf_syncdist.errors import BackupError, SyncDistError
 from tf_syncdist.observability.reports import Report, epoch_numbers
 from tf_syncdist.strategies.job.membership import say
 from tf_syncdist.strategies.keras_hooks.backups import BackupDirectory
-from tf_syncdist.strategies.tf_internals import adapter
+from tf_syncdist.strategies.tf_internals import epoch_iterators
 
 __all__ = ["BackupAndRestore", "JobReport"]
 
@@ -123,7 +123,7 @@ class BackupAndRestore(keras.callbacks.Callback):
                 "worker, which cannot read it, keeps its initial variables"
             )
         # Keras reads it after this. It keeps it from an earlier fit, too.
-        adapter.set_initial_epoch(model, epoch or None)
+        epoch_iterators.set_initial_epoch(model, epoch or None)
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
         """Is called by Keras."""
@@ -146,7 +146,7 @@ class BackupAndRestore(keras.callbacks.Callback):
 
     def on_train_end(self, logs: dict | None = None) -> None:
         """Deletes the backups; is called by Keras."""
-        adapter.set_initial_epoch(self.model, None)
+        epoch_iterators.set_initial_epoch(self.model, None)
         if self._is_chief and self._delete:
             self._backups.clear()
 

@@ -36,6 +36,7 @@ _KINDS = flags.DEFINE_list("kinds", ["pictures", "cnn", "mlp"], "What is trained
 _TURNS = flags.DEFINE_integer("turns", 3, "How often each job has its turn.", lower_bound=1)
 _EPOCHS = flags.DEFINE_integer("epochs", 3, "Timed epochs of a turn.", lower_bound=1)
 _PICTURES = flags.DEFINE_integer("pictures", 640, "How many pictures there are.", lower_bound=32)
+_ELASTIC = flags.DEFINE_bool("elastic", False, "Whether the jobs are elastic.")
 _TIMEOUT_SECONDS = flags.DEFINE_float("timeout_seconds", 300, "Deadline of one turn.")
 _JSON_OUT = flags.DEFINE_string("json_out", None, "File for the rows, if given.")
 
@@ -60,6 +61,7 @@ def _turn(kind: str, workers: int, pictures: pathlib.Path) -> dict[str, float]:
     """Runs a job and returns how many examples it has trained on in a second, for each training."""
     command = ["tf_syncdist.launch", f"--num_workers={workers}", "-m", "benchmarks.speedup.worker"]
     command += [f"--kind={kind}", f"--pictures={pictures}", f"--epochs={_EPOCHS.value}"]
+    command += [f"--elastic={_ELASTIC.value}"]
     job = subprocess.run(
         [sys.executable, "-m", *command],
         cwd=_ROOT,

@@ -14,6 +14,7 @@ _KIND = flags.DEFINE_enum(
 )
 _PICTURES = flags.DEFINE_string("pictures", None, "Folder with pictures of two classes.")
 _EPOCHS = flags.DEFINE_integer("epochs", 3, "Timed epochs.", lower_bound=1)
+_ELASTIC = flags.DEFINE_bool("elastic", False, "Whether the job is elastic.")
 
 _BATCH_SIZE = 64
 
@@ -68,7 +69,7 @@ def main(argv: list[str]) -> None:
     import tf_syncdist
 
     keras.utils.set_random_seed(1)
-    strategy = tf_syncdist.SyncReplicasStrategy(print_report=False)
+    strategy = tf_syncdist.SyncReplicasStrategy(elastic=_ELASTIC.value, print_report=False)
     if _KIND.value == "minilm":
         _fine_tune(strategy)
         return

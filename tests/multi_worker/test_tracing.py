@@ -14,8 +14,8 @@ CASES = {
     "epoch_in_function": 1,
     "around_function_ragged": STEPS + 1,
 }
-# Before the first step, fit calls a loss function for five small batches; see strategies/losses/.
-LOSS_TRIALS = 5
+# Before the first step, fit traces a program's own train_step once more; see strategies/losses/.
+TRIALS = 1
 
 
 JOBS = {
@@ -41,7 +41,7 @@ def test_it_is_traced_as_often_as_under_mirrored_strategy(
     for received in all_needed.each(case):
         assert received["seen"][-1].keys() == expected.keys()
         for name, count in received["seen"][-1].items():
-            trials = LOSS_TRIALS if name == "loss" and case in FITS else 0
+            trials = TRIALS if case in FITS else 0
             assert 0 < count <= expected[name] + trials, name
 
 

@@ -24,6 +24,7 @@ from tf_syncdist.strategies.job.options import ConnectionOptions
 from tf_syncdist.strategies.keras_hooks import legacy_keras, method_hooks
 from tf_syncdist.strategies.keras_hooks.keras_strategy import KerasStrategy
 from tf_syncdist.strategies.keras_hooks.method_hooks import KerasCall
+from tf_syncdist.strategies.losses import loss_scale
 from tf_syncdist.strategies.step.common_variables import CommonState
 from tf_syncdist.strategies.step.controller import RunController
 from tf_syncdist.strategies.step.eager_runs import EagerRuns
@@ -31,7 +32,7 @@ from tf_syncdist.strategies.step.partial_runs import PartialController, PartialR
 from tf_syncdist.strategies.step.step_exchanges import POLICIES
 from tf_syncdist.strategies.step.step_graph import run_in_graph
 from tf_syncdist.strategies.step.step_tracing import Runs
-from tf_syncdist.strategies.tf_internals import adapter, losses
+from tf_syncdist.strategies.tf_internals import adapter
 from tf_syncdist.strategies.tf_internals.dataset_operations import begin_fit, draws_again
 from tf_syncdist.strategies.tf_internals.devices import local_devices
 from tf_syncdist.strategies.tf_internals.variables import is_batch_statistic
@@ -259,7 +260,7 @@ class SyncReplicasStrategy(KerasStrategy):
         defers = is_prioritized and self._member is not None
         wire_dtype = options.COMPRESSIONS[compression]
         super().__init__(kinds[0](self, self._waits_for_all, wire_dtype, defers), devices)
-        losses.install()
+        loss_scale.install()
         if self._member is not None:
             self._take_part(
                 CommonState(self._registry, accumulates_sums=bool(pieces)),
@@ -308,7 +309,7 @@ class SyncReplicasStrategy(KerasStrategy):
             scale.shares = self._shares(args[0], share)
         with self._runs.scaling(scale):
             if self._member is None or self._is_local():
-                step = losses.observed(self._runs, adapter.convert(fn))
+                step = loss_scale.observed(self._runs, adapter.convert(fn))
                 return super().run(step, args, kwargs, options)
             legacy_keras.check(fn)
             if adapter.is_tf_function(fn):
@@ -450,7 +451,10 @@ class SyncReplicasStrategy(KerasStrategy):
 
         def missed() -> tuple[int, int]:
             length = data.all_batches if isinstance(data, CommonOrder) else batches
-            passes, more = iterators.position(self._missed_epochs, steps_per_epoch, length)
+            # Keras ends no epoch within an execution.
+            at_once = int(call.model.steps_per_execution) if has_shares else 1
+            steps = steps_per_epoch and -(-steps_per_epoch // at_once) * at_once
+            passes, more = iterators.position(self._missed_epochs, steps, length)
             first.miss(0 if continued else passes)
             return passes, more
 

@@ -70,11 +70,16 @@ def main() -> None:
         elastic=True, connect_timeout_seconds=100, timeout_seconds=150, **options
     )
     notes = Notes(strategy)
+    data: Any = (x, y + int(os.environ.get("TEST_SHIFT", "0")))
+    if os.environ["TEST_INPUT"] != "arrays":
+        rows = tf.data.Dataset.range(EXAMPLES).shuffle(EXAMPLES)
+        data = (rows.map(lambda n: (tf.gather(x, n), tf.gather(y, n))).batch(BATCH_SIZE),)
+    given = {} if len(data) == 1 else {"batch_size": BATCH_SIZE}
     with strategy.scope():
-        # Workers that come later know nothing of it.
+        # Workers that come later know nothing of it, and have not read what it was trained on.
         other = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
-        other.compile("sgd", "mse", metrics=["mae"])
-    other.fit(x / EXAMPLES, y, BATCH_SIZE, epochs=1, verbose=0)
+        other.compile(keras.optimizers.SGD(1e-5), "mse", metrics=["mae"])
+    other.fit(*data, **given, epochs=1, verbose=0)
     with strategy.scope():
         dense = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")
         model = keras.Sequential([keras.Input((4,)), notes, dense])
@@ -82,10 +87,6 @@ def main() -> None:
         model.compile(
             keras.optimizers.SGD(rate), "mse", metrics=["mae"], **HOW[os.environ["TEST_INPUT"]]
         )
-    data: Any = (x, y + int(os.environ.get("TEST_SHIFT", "0")))
-    if os.environ["TEST_INPUT"] != "arrays":
-        data = (tf.data.Dataset.from_tensor_slices(data).shuffle(EXAMPLES).batch(BATCH_SIZE),)
-    given = {} if len(data) == 1 else {"batch_size": BATCH_SIZE}
     history = None
     try:
         callbacks = [UntilTheEnd()]

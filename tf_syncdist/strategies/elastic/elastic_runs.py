@@ -22,11 +22,12 @@ from tf_syncdist.strategies.data.pieces import PiecesOfBatch
 from tf_syncdist.strategies.elastic import staged_step
 from tf_syncdist.strategies.elastic.elastic_controller import ElasticController
 from tf_syncdist.strategies.elastic.staged_step import Known, PieceStage, StagedStep, Summand
+from tf_syncdist.strategies.losses.loss_scale import LossScale
 from tf_syncdist.strategies.step.common_variables import optimizer_variables
 from tf_syncdist.strategies.step.step_tracing import Runs
 from tf_syncdist.strategies.step.traced_step import TracedStep
 from tf_syncdist.strategies.tf_internals import adapter, graph_effects, variables
-from tf_syncdist.strategies.tf_internals.losses import LossScale
+from tf_syncdist.strategies.tf_internals.replacing import replaced_here
 
 
 class _Trace(NamedTuple):
@@ -142,7 +143,7 @@ class ElasticRuns(Runs):
                 if self.loss_scale is not None:
                     stack.enter_context(adapter.changed(self.loss_scale, {"shares": [share]}))
                 for seam in seams:
-                    stack.enter_context(adapter.replaced_here(*seam))
+                    stack.enter_context(replaced_here(*seam))
                 return fn(*args, **kwargs)
 
         for _ in range(2):

@@ -14,8 +14,8 @@ from tf_syncdist.strategies.elastic.stages import (
     Stage,
     stages_of,
 )
+from tf_syncdist.strategies.losses.loss_trial import is_shown
 from tf_syncdist.strategies.tf_internals import adapter, graph_parts, update_rules, variables
-from tf_syncdist.strategies.tf_internals.loss_trial import is_shown
 
 # Their second input is all that they do to a variable.
 _ASSIGNS = ("AssignVariableOp", "AssignAddVariableOp", "AssignSubVariableOp")

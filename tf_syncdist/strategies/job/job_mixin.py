@@ -17,12 +17,12 @@ from tf_syncdist.strategies.job.joining import join_or_serve
 from tf_syncdist.strategies.job.membership import Membership, say
 from tf_syncdist.strategies.job.options import ConnectionOptions
 from tf_syncdist.strategies.job.seeds import Seeds
+from tf_syncdist.strategies.losses.replica_count import ReplicaCount
 from tf_syncdist.strategies.step.common_variables import CommonState, optimizer_variables
 from tf_syncdist.strategies.step.controller import RunController
 from tf_syncdist.strategies.step.step_tracing import Runs
 from tf_syncdist.strategies.step.traced_step import TracedStep
 from tf_syncdist.strategies.tf_internals import adapter
-from tf_syncdist.strategies.tf_internals.replica_count import ReplicaCount
 from tf_syncdist.strategies.tf_internals.replicas import WorkerExtended
 from tf_syncdist.strategies.tf_internals.variables import VariableRegistry
 from tf_syncdist.transport.session.session import SessionConfig

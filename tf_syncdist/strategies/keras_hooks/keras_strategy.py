@@ -31,10 +31,11 @@ from tf_syncdist.strategies.keras_hooks import (
 from tf_syncdist.strategies.keras_hooks.method_hooks import KerasCall
 from tf_syncdist.strategies.keras_hooks.shared_files import SharedFiles
 from tf_syncdist.strategies.keras_hooks.validation import Validation
+from tf_syncdist.strategies.losses import known_steps, loss_scale
+from tf_syncdist.strategies.losses.loss_scale import LossScale
 from tf_syncdist.strategies.step.step_tracing import Runs
 from tf_syncdist.strategies.step.traced_step import TracedStep
-from tf_syncdist.strategies.tf_internals import adapter, losses
-from tf_syncdist.strategies.tf_internals.losses import LossScale
+from tf_syncdist.strategies.tf_internals import adapter, epoch_iterators
 from tf_syncdist.strategies.tf_internals.number_variables import outside_of_run
 from tf_syncdist.strategies.tf_internals.replicas import Lifted
 from tf_syncdist.strategies.tf_internals.variables import variables_in_training
@@ -195,7 +196,7 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
             count = len(self.extended.worker_devices)
         if count == 1 or call.method.startswith("predict"):
             return LossScale(count, in_update)
-        found = losses.found_of(
+        found = known_steps.found_of(
             self._runs,
             call.model,
             "train" if call.trains else "test",
@@ -266,7 +267,7 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
 
     def _prepare_test(self, call: KerasCall) -> contextlib.AbstractContextManager:
         self._controller.settle()
-        is_validation = adapter.is_validation(call.arguments)
+        is_validation = epoch_iterators.is_validation(call.arguments)
         if is_validation:
             # All workers come to it. Most training functions have metrics, and reading these has
             # exchanged all that there is already.
@@ -351,7 +352,7 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
 
     def _converted(self, fn: Callable, args: tuple) -> Callable:
         """Returns a replica function as it is traced; XLA compiles what it can, if asked to."""
-        converted = losses.observed(self._runs, adapter.convert(fn))
+        converted = loss_scale.observed(self._runs, adapter.convert(fn))
         call = method_hooks.current()
         if call is None or not call.trains or fn != call.model.train_step:
             return self._divided(converted, compiles=False)
@@ -434,7 +435,7 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
         # All workers compile, or none: the slowest would set the pace. One says why not.
         why_not = self._why_not_compiled(model, call.batch_spec)
         place = self.num_workers - self.worker_index if why_not else 0
-        chosen = [np.array(adapter.initial_epoch(model))]
+        chosen = [np.array(epoch_iterators.initial_epoch(model))]
         chosen += [v.numpy() for v in training_settings.statistics(model)]
         first, epoch, *statistics = self._epochs.begin_fit(fit, place, chosen, difference)
         training_settings.normalize_by(model, statistics)

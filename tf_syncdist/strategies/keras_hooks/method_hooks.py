@@ -22,7 +22,7 @@ from tf_syncdist.strategies.data.iterators import WorkerDataset
 from tf_syncdist.strategies.data.sharding import read_first
 from tf_syncdist.strategies.job.agreements import Stopping
 from tf_syncdist.strategies.keras_hooks.shared_files import written_whole
-from tf_syncdist.strategies.tf_internals import adapter
+from tf_syncdist.strategies.tf_internals import adapter, epoch_iterators
 from tf_syncdist.strategies.tf_internals.adapter import wrap_once
 
 _METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
@@ -131,8 +131,8 @@ def install(strategy: tf.distribute.Strategy) -> None:
     wrap_for_ours(keras.Model, adapter.METRICS_OR_LOGS, _common_logs)
     wrap_for_ours(keras.callbacks.SwapEMAWeights, adapter.SWAP, adapter.swap_exactly)
     wrap_once(keras.optimizers.Optimizer, "apply", _apply)
-    adapter.shuffle_arrays_anew(lambda: current() is not None)
-    adapter.count_batches_of_shares()
+    epoch_iterators.shuffle_arrays_anew(lambda: current() is not None)
+    epoch_iterators.count_batches_of_shares()
 
 
 def wrap_for_ours(owner: type, name: str, instead: Callable) -> None:
@@ -231,7 +231,7 @@ def _build(
         call = current()
         is_read = call.first_batch is not None
         data_batch = call.batch_spec = (
-            call.first_batch if is_read else adapter.replica_spec(iterator)
+            call.first_batch if is_read else epoch_iterators.replica_spec(iterator)
         )
     try:
         original(model, data_batch=data_batch)
@@ -353,11 +353,11 @@ class FitCallback(keras.callbacks.Callback):
             epoch = max(0, epochs - 1)
         if epoch is not None:
             # Keras reads it when all callbacks have been called.
-            adapter.set_initial_epoch(self.model, min(epoch, epochs))
+            epoch_iterators.set_initial_epoch(self.model, min(epoch, epochs))
 
     def on_train_end(self, logs: dict | None = None) -> None:
         # The next fit is to begin with its own.
-        adapter.set_initial_epoch(self.model, None)
+        epoch_iterators.set_initial_epoch(self.model, None)
         if self._only_looks:
             # Nothing has stopped the fit of the others, as far as the program is told.
             self.model.stop_training = False

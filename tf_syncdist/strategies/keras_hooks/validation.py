@@ -18,7 +18,7 @@ from tf_syncdist.strategies.job import combining
 from tf_syncdist.strategies.job.agreements import EpochExchange
 from tf_syncdist.strategies.job.combining import Combination
 from tf_syncdist.strategies.keras_hooks import own_logs
-from tf_syncdist.strategies.tf_internals import adapter, update_rules
+from tf_syncdist.strategies.tf_internals import adapter, epoch_iterators, update_rules
 from tf_syncdist.strategies.tf_internals import variables as vars_lib
 
 # States that parts of the data can be put together from, whatever their order.
@@ -78,7 +78,7 @@ class Validation:
         self._computed = {i for i, member in enumerate(members) if member == worker}
         model.reset_metrics()
         self._before = self._values()
-        self._members, self._count = members, adapter.validation_batches(model)
+        self._members, self._count = members, epoch_iterators.validation_batches(model)
         try:
             with self._reading(model, len(members), *self._computed or (None,)):
                 yield
@@ -186,7 +186,7 @@ class Validation:
                 mine = sharding.dealt(sharding.in_order(data), deal, see=self, any_order=True)
                 found = mine.prefetch(1)
             self._parts[count, part] = self._strategy._read_alone(found)
-        return adapter.validating(model, self._parts[count, part])
+        return epoch_iterators.validating(model, self._parts[count, part])
 
     def wants(self, index: tf.Tensor) -> tf.Tensor:
         """Emits whether a batch is to be looked at: the first one is."""

@@ -16,6 +16,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.propagation.slices import Plan
+from tf_syncdist.strategies.losses.loss_scale import LossScale
 from tf_syncdist.strategies.step.controller import RunController
 from tf_syncdist.strategies.step.deferred_update_graph import parts, specs_of
 from tf_syncdist.strategies.step.traced_step import TracedStep, TrainingFound, apply_updates
@@ -25,7 +26,6 @@ from tf_syncdist.strategies.tf_internals import (
     number_variables,
     table_rows,
 )
-from tf_syncdist.strategies.tf_internals.losses import LossScale
 from tf_syncdist.strategies.tf_internals.replicas import WorkerReplicaContext
 from tf_syncdist.strategies.tf_internals.variables import VariableRegistry
 

@@ -4,13 +4,9 @@ Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.2
 3.16; with another version that has moved one of them, the error names what has moved.
 """
 
-import collections
 import contextlib
 import functools
 import importlib
-import threading
-import types
-import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -19,17 +15,6 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.errors import UnsupportedVersionError
-
-
-class CountedBatches:
-    """Keras' data adapter, with another number of batches in an epoch."""
-
-    def __init__(self, data_adapter: Any, num_batches: int | None) -> None:
-        self._adapter = data_adapter
-        self.num_batches = num_batches
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._adapter, name)
 
 
 def wrap_once(owner: Any, name: str, instead: Callable[..., Any]) -> None:
@@ -57,57 +42,6 @@ def changed(owner: object, attributes: Mapping[str, Any]) -> Iterator[None]:
         for name in attributes:
             own.pop(name, None)
         own.update(before)
-
-
-class _Here(threading.local):
-    """What is called in place of methods on this thread."""
-
-    def __init__(self) -> None:
-        self.instead: dict[tuple[Any, str], Callable[..., Any]] = {}
-
-
-_here, _replacing = _Here(), threading.Lock()
-# How many threads have replaced a method.
-_replaced: collections.Counter[tuple[Any, str]] = collections.Counter()
-
-
-@contextlib.contextmanager
-def replaced_here(owner: Any, name: str, instead: Callable[..., Any]) -> Iterator[None]:
-    """Has `instead` called in place of a method for a while, on this thread only.
-
-    It is given that method before its arguments.
-    """
-    key = (owner, name)
-    with _replacing:
-        if not _replaced[key]:
-            setattr(owner, name, _for_each_thread(key, vars(owner)[name]))
-        _replaced[key] += 1
-    before = _here.instead.get(key)
-    _here.instead[key] = instead if before is None else functools.partial(_around, instead, before)
-    try:
-        yield
-    finally:
-        _here.instead.pop(key)
-        if before is not None:
-            _here.instead[key] = before
-        with _replacing:
-            _replaced[key] -= 1
-            if not _replaced[key]:
-                setattr(owner, name, vars(owner)[name].original)
-
-
-def _around(inner: Callable, outer: Callable, original: Callable, /, *args: Any, **how: Any) -> Any:
-    return inner(functools.partial(outer, original), *args, **how)
-
-
-def _for_each_thread(key: tuple[Any, str], original: Callable[..., Any]) -> Callable[..., Any]:
-    @own_code
-    def call(*args: Any, **kwargs: Any) -> Any:
-        found = _here.instead.get(key)
-        return original(*args, **kwargs) if found is None else found(original, *args, **kwargs)
-
-    call.original = original
-    return call
 
 
 if keras.config.backend() != "tensorflow":
@@ -182,7 +116,7 @@ MirroredExtended = _private("tensorflow.python.distribute.mirrored_strategy", "M
 # PerReplica values cannot be made in a public way, nor can nests of them be taken apart.
 _regroup = _private("tensorflow.python.distribute.distribute_utils", "regroup")
 select_replica = _private("tensorflow.python.distribute.distribute_utils", "select_replica")
-_PerReplicaSpec = _private("tensorflow.python.distribute.values", "PerReplicaSpec")
+PerReplicaSpec = _private("tensorflow.python.distribute.values", "PerReplicaSpec")
 
 # The Python functions that graphs call. `tf.numpy_function` makes each result an array anew, for
 # which it parses NumPy's version number: 40 us for each gradient of each step. Only functions of
@@ -211,7 +145,7 @@ _ConcreteFunction = _private(
 _CALL_FLAT = _seam(_ConcreteFunction, "_call_flat")
 
 # Keras takes the number of batches of an epoch from the user's dataset, and asks no strategy.
-_EpochIterator = _private("keras.src.backend.tensorflow.trainer", "TFEpochIterator")
+EpochIterator = _private("keras.src.backend.tensorflow.trainer", "TFEpochIterator")
 
 # What Keras takes for arrays, and how it takes rows of them: data frames and sparse matrices have
 # other ways than NumPy's.
@@ -220,7 +154,7 @@ can_convert_arrays = _private(f"{_DATA_ADAPTERS}.array_data_adapter", "can_conve
 _convert_to_sliceable = _private(f"{_DATA_ADAPTERS}.array_slicing", "convert_to_sliceable")
 
 # Keras 3.16.0 shuffles arrays with the same seed in every epoch; others have no such method.
-_ArrayDataAdapter = _private(f"{_DATA_ADAPTERS}.array_data_adapter", "ArrayDataAdapter")
+ArrayDataAdapter = _private(f"{_DATA_ADAPTERS}.array_data_adapter", "ArrayDataAdapter")
 
 # Keras builds models of a strategy from a first batch, which it reads and throws away.
 BUILD = _seam(keras.Model, "_maybe_symbolic_build")
@@ -405,35 +339,6 @@ def is_compiled() -> bool:
     return not tf.executing_eagerly() and _in_xla(tf.compat.v1.get_default_graph())
 
 
-def is_validation(arguments: dict[str, Any]) -> bool:
-    """Returns whether `evaluate` is called by `fit`; only this says so (Keras 3.10 to 3.16)."""
-    return bool(arguments.get("kwargs", {}).get("_use_cached_eval_dataset"))
-
-
-def validation_batches(model: keras.Model) -> int | None:
-    """Returns how many batches the validation of a fit has, if that is known."""
-    return model._eval_epoch_iterator.num_batches
-
-
-@contextlib.contextmanager
-def validating(model: keras.Model, dataset: Any) -> Iterator[Any]:
-    """Lets `evaluate`, called by `fit`, read another dataset to its end; yields Keras' iterator.
-
-    `fit` makes that iterator once, and there is no public way to give `evaluate` another one.
-    """
-    batches = model._eval_epoch_iterator
-    as_unknown = {
-        "_distributed_dataset": dataset,
-        "data_adapter": CountedBatches(batches.data_adapter, None),
-        "steps_per_epoch": None,
-        "_num_batches": None,
-        # Keras 3.10 would say at the end that there is too little data.
-        "_interrupted_warning": lambda: None,
-    }
-    with changed(batches, as_unknown):
-        yield batches
-
-
 def set_components(variable: tf.Variable, components: tuple[tf.Variable, ...]) -> None:
     variable._values = components
 
@@ -448,21 +353,7 @@ def per_replica(values: Sequence[Any]) -> Any:
 
 
 def per_replica_spec(spec: Any, count: int) -> Any:
-    return tf.nest.map_structure(lambda s: _PerReplicaSpec(*[s] * count), spec)
-
-
-def replica_spec(iterator: Any) -> Any:
-    """Returns what batches of Keras' iterator are like for one replica.
-
-    `None` stands for values that are left out.
-    """
-
-    def single(leaf: Any) -> Any:
-        if isinstance(leaf, _PerReplicaSpec):
-            leaf = leaf._value_specs[0]
-        return leaf if hasattr(leaf, "shape") else None
-
-    return tf.nest.map_structure(single, iterator._distributed_dataset.element_spec)
+    return tf.nest.map_structure(lambda s: PerReplicaSpec(*[s] * count), spec)
 
 
 def shard_by_files(dataset: tf.data.Dataset, num_workers: int, worker: int) -> tf.data.Dataset:
@@ -522,10 +413,6 @@ def decide_without_saving(
         getattr(checkpoint, _DECIDE)(epoch, batch, logs, path)
 
 
-def initial_epoch(model: keras.Model) -> int:
-    return getattr(model, "_initial_epoch", None) or 0
-
-
 def make_anew(variable: keras.Variable) -> None:
     """Lets a Keras variable, made once by Keras, stand for a new one of the current strategy."""
     _private(variable, "_initialize")(variable.numpy())
@@ -550,22 +437,6 @@ def all_layers(model: keras.Model) -> list[keras.Layer]:
     return list(_private(model, "_flatten_layers")())
 
 
-def set_initial_epoch(model: Any, epoch: int | None) -> None:
-    """Lets a fit that is about to begin start with an epoch, `None` for the one it was given.
-
-    Keras keeps it for later fits. `fit` reads the private attribute after `on_train_begin`, as
-    Keras' own BackupAndRestore relies on; there is no public way from a callback.
-    """
-    if isinstance(model, keras.Model):
-        model._initial_epoch = epoch
-    else:
-        # Legacy Keras asks what its own BackupAndRestore has left there: for the epoch and a step.
-        begin = types.SimpleNamespace(
-            maybe_load_initial_counters_from_ckpt=lambda *_, **__: (epoch, 0)
-        )
-        model._training_state = None if epoch is None else begin
-
-
 def build(model: keras.Model, batch: Any) -> None:
     getattr(model, BUILD)(data_batch=batch)
 
@@ -578,37 +449,3 @@ def swap_exactly(original: Callable, callback: Any, optimizer: Any) -> None:
     """
     del original
     getattr(callback, _SWAP_EXACTLY)(optimizer)
-
-
-def shuffle_arrays_anew(is_ours: Callable[[], bool]) -> None:
-    def shuffle(original: Callable, data_adapter: Any, tensor: tf.Tensor) -> tf.Tensor:
-        return tf.random.shuffle(tensor) if is_ours() else original(data_adapter, tensor)
-
-    if hasattr(_ArrayDataAdapter, "_tf_shuffle"):
-        wrap_once(_ArrayDataAdapter, "_tf_shuffle", shuffle)
-
-
-def count_batches_of_shares() -> None:
-    """Lets Keras ask a distributed dataset how many batches an epoch has.
-
-    Where a run takes several of the user's batches, an epoch has fewer runs than batches. A dataset
-    tells by an attribute `batches_per_epoch`; or, if that is `None` because only Keras knows how
-    many batches there are, by how many of them a run takes, `batches_per_run`. One that begins in
-    the middle of a pass calls `shorten_pass`.
-    """
-
-    def initialize(original: Callable, iterator: Any, /, *args: Any, **kwargs: Any) -> None:
-        original(iterator, *args, **kwargs)
-        count = getattr(iterator._distributed_dataset, "batches_per_epoch", None)
-        each = getattr(iterator._distributed_dataset, "batches_per_run", 1)
-        if count is None and each > 1 and iterator._num_batches is not None:
-            count = iterator._num_batches // each
-        if count is not None:
-            iterator.data_adapter = CountedBatches(iterator.data_adapter, count)
-            iterator._num_batches = count
-        length, batches = iterator._num_batches, weakref.proxy(iterator)
-        dataset = iterator._distributed_dataset
-        if length and iterator.steps_per_epoch and hasattr(dataset, "shorten_pass"):
-            dataset.shorten_pass = lambda missed: setattr(batches, "_num_batches", length - missed)
-
-    wrap_once(_EpochIterator, "__init__", initialize)

@@ -13,11 +13,16 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.strategies.tf_internals import adapter, loss_terms, loss_trial
-from tf_syncdist.strategies.tf_internals.loss_terms import Found, Term
-from tf_syncdist.strategies.tf_internals.loss_trial import Trial
-from tf_syncdist.strategies.tf_internals.replica_count import counting
-from tf_syncdist.strategies.tf_internals.whole_batch import gather_batch
+from tf_syncdist.strategies.losses import loss_terms, loss_trial
+from tf_syncdist.strategies.losses.loss_terms import Found, Term
+from tf_syncdist.strategies.losses.loss_trial import Trial
+from tf_syncdist.strategies.losses.replica_count import counting
+from tf_syncdist.strategies.losses.whole_batch import gather_batch
+from tf_syncdist.strategies.tf_internals import adapter
+from tf_syncdist.strategies.tf_internals.replacing import replaced_here
+
+# The reductions of Keras that are means.
+MEANS = {"mean", "mean_with_sample_weight", "sum_over_batch_size"}
 
 
 class LossScale:
@@ -41,7 +46,7 @@ class LossScale:
         self.shares: Sequence[tf.Tensor] = ()
         self.graph: tf.Graph | None = None
         self.uses = 0
-        self._found = found
+        self._found, self.is_tried = found, found is not None
         self.gathers = found is not None and found.gathers
         self._terms = iter(found.terms if found else ())
         self._reduces = iter(found.reduces if found else ())
@@ -202,6 +207,7 @@ def install() -> None:
         (adapter.LOSSES, adapter.REDUCE_LOSS, _reduced_loss),
         (adapter.COMPILED_LOSSES, "__call__", _of_whole_batch),
         (keras.metrics.Mean, "update_state", _update_mean),
+        (keras.Layer, "add_loss", _add_loss),
         (tf.GradientTape, "gradient", _gradient),
     ):
         adapter.wrap_once(owner, name, instead)
@@ -239,7 +245,7 @@ def _reduced_loss(
     """Lets a mean over words that are not masked, or over weights, be that of the whole batch."""
     scale = _scale()
     by_weights = reduction == "mean_with_sample_weight" and sample_weight is not None
-    if scale is None or reduction not in _MEANS or (mask is None and not by_weights):
+    if scale is None or reduction not in MEANS or (mask is None and not by_weights):
         return original(values, sample_weight, mask, reduction, **how)
     if isinstance(scale, Trial):
         return original(values, None, None, "mean", **how)
@@ -266,6 +272,18 @@ def _reduced_loss(
         total = context.all_reduce("SUM", tf.cast(_times(own, scale.share > 0), tf.float64))
     part = tf.math.divide_no_nan(own, tf.cast(total, tf.float32) * scale.share)
     return loss * tf.cast(part, loss.dtype)
+
+
+@adapter.own_code
+def _add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
+    scale = _scale()
+    is_untried = isinstance(scale, LossScale) and scale.replicas > 1 and not scale.is_tried
+    if is_untried and not (loss_trial.is_of_keras(layer) or layer.activity_regularizer):
+        tf.distribute.get_strategy()._say(
+            f"the loss that is added to the layer {layer.name!r} is taken for a mean. "
+            "If it is a sum, call `add_loss` in a method of the layer's class"
+        )
+    original(layer, loss)
 
 
 def _as_it_is(original: Callable, value: Any) -> Any:
@@ -301,108 +319,6 @@ def _update_mean(
     return original(metric, values, sample_weight=sample_weight)
 
 
-# Losses of Keras that compare examples, or add up over them before they divide.
-_OF_WHOLE_BATCH = {"circle", "dice", "tversky"}
-_MEANS = {"mean", "mean_with_sample_weight", "sum_over_batch_size"}
-
-
-def _are_means(model: keras.Model, step: str) -> bool:
-    """Returns whether all that a model learns from is known to be means over examples.
-
-    It is if Keras computes it: by its own methods, losses and layers.
-    """
-    if _is_own(model, step) or _is_own(model, "compute_loss"):
-        return False
-    if not all(map(loss_trial.is_of_keras, adapter.all_layers(model))):
-        return False
-    return all(_is_mean(loss) for loss in keras.tree.flatten(model.loss) if loss is not None)
-
-
-def _is_own(model: keras.Model, name: str) -> bool:
-    return name in vars(model) or getattr(type(model), name) is not getattr(keras.Model, name)
-
-
-def _doubt_means(found: Found, say: Callable[[str], None]) -> None:
-    """Says what is assumed of a loss that may be divided by the number of replicas already."""
-    if all(term.is_mean for terms in found.terms for term in terms):
-        say(
-            "the loss of train_step is taken for a mean over the examples that it sees. If it is "
-            "multiplied by a number such as 1.0 / num_replicas_in_sync, leave that out, or write 1 "
-            "in place of 1.0"
-        )
-
-
-def _is_mean(loss: Any) -> bool:
-    if isinstance(loss, str):
-        return loss.lower() not in _OF_WHOLE_BATCH
-    function = getattr(loss, "fn", loss)
-    name = getattr(function, "__name__", type(function).__name__)
-    module = getattr(function, "__module__", None) or ""
-    reduction = getattr(loss, "reduction", "mean")
-    return module.startswith("keras.") and name not in _OF_WHOLE_BATCH and reduction in _MEANS
-
-
-# What was found of functions that Keras has made of steps, by what is known of a batch.
-_found: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
-
-
-def found_of(
-    runs: Any,
-    model: keras.Model,
-    kind: str,
-    step: Callable,
-    batch: Any,
-    say: Callable[[str], None],
-) -> Found | None:
-    """Returns what is known of a model's step of a kind, "train" or "test", for a batch."""
-    known = _found.setdefault(getattr(model, f"{kind}_function"), {})
-    key = str([(v.shape[1:], v.dtype) for v in tf.nest.flatten(batch) if hasattr(v, "shape")])
-    if key not in known:
-        known[key] = None
-        if not _are_means(model, f"{kind}_step"):
-            with tf.init_scope(), runs.strategy.scope():
-                known[key] = _find(runs, step, batch, say)
-            if known[key] and runs.strategy._program_counts and _is_own(model, f"{kind}_step"):
-                _doubt_means(known[key], say)
-        found = known[key]
-        if tf.executing_eagerly() and found and any(len(terms) > 1 for terms in found.terms):
-            say(
-                "a loss has parts that are means and parts that are sums over examples, which only "
-                "a graph can tell apart, so all are taken for means or all for sums. Leave "
-                "run_eagerly out"
-            )
-    return known[key]
-
-
-def _find(runs: Any, step: Callable, batch: Any, say: Callable[[str], None]) -> Found | None:
-    in_update = runs.strategy._replicas_in_update
-    try:
-        found = loss_terms.find(step, batch, in_update, False, runs.trying)
-    except Exception as e:  # noqa: BLE001 - a step may want what no other batch has
-        why = (str(e) or repr(e)).splitlines()[0]
-        say(
-            "it is not known how the losses of the parts of a batch add up, so their mean is taken "
-            f'({why}); see "Losses" in docs/keras.md'
-        )
-        return None
-    if found.is_exact:
-        return found
-    why = "with backup workers or `partial` it cannot be computed from the whole batch"
-    if runs.may_exchange:
-        try:
-            whole = loss_terms.find(step, batch, in_update, True, runs.trying)
-            if whole.is_exact:
-                return whole
-            why = "it is not one that was given to `compile`"
-        except Exception as e:  # noqa: BLE001 - as above
-            why = str(e)
-    say(
-        "a loss of the whole batch does not follow from those of its parts, so each worker takes "
-        f'it of its own part, because {why}; see "Losses" in docs/keras.md'
-    )
-    return found
-
-
 # Functions whose traces are good for one step's only.
 _of_one_step: weakref.WeakSet = weakref.WeakSet()
 
@@ -435,9 +351,7 @@ def observed(runs: Any, step: Any) -> Callable:
             stack.enter_context(runs.scaling(own := scale.begun()))
             if own.replicas > 1:
                 call_function = functools.partial(_call_function, own)
-                stack.enter_context(
-                    adapter.replaced_here(adapter.FUNCTION, "__call__", call_function)
-                )
+                stack.enter_context(replaced_here(adapter.FUNCTION, "__call__", call_function))
             return tf.nest.map_structure(runs.loss_scale.returned, function(*args, **kwargs))
 
     return call if function is step else adapter.with_python_function(step, call)

@@ -12,8 +12,9 @@ import keras
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.strategies.losses.replica_count import counting
 from tf_syncdist.strategies.tf_internals import adapter, graph_parts
-from tf_syncdist.strategies.tf_internals.replica_count import counting
+from tf_syncdist.strategies.tf_internals.replacing import replaced_here
 
 # Rows of a part; the whole has two parts. How many replicas see parts of one batch then.
 ROWS, REPLICAS = 4, 4
@@ -33,6 +34,7 @@ class Trial:
         replicas: How many the step is told that there are; `None` if it must not ask.
         count: How many there are in an update.
         gathers: See `Found`.
+        outputs: What some models return, by their identity; they are not called.
 
     Attributes:
         seen: The values in question, in the order in which the step comes to them.
@@ -43,11 +45,18 @@ class Trial:
         reduces: See `Found`.
     """
 
-    def __init__(self, rows: int | None, replicas: int | None, count: int, gathers: bool) -> None:
+    def __init__(
+        self,
+        rows: int | None,
+        replicas: int | None,
+        count: int,
+        gathers: bool,
+        outputs: dict[int, Any],
+    ) -> None:
         self.gathers = gathers
         self.has_gathered = self.has_counted = False
         self.graph = adapter.FuncGraph("trial")
-        self._count = count
+        self._count, self._outputs = count, outputs
         self.seen: list[tf.Tensor] = []
         self.losses: set[int] = set()
         self.given: list[tf.Tensor] = []
@@ -78,7 +87,7 @@ class Trial:
         )
         with contextlib.ExitStack() as stack:
             for seam in seams:
-                stack.enter_context(adapter.replaced_here(*seam))
+                stack.enter_context(replaced_here(*seam))
             stack.enter_context(counting(lambda: self.replicas, self._count, batch_sizes=True))
             made = step(*tf.nest.map_structure(self._rows_like, batch))
             tf.nest.map_structure(self.whole, made)
@@ -152,6 +161,9 @@ class Trial:
 
     def _call_layer(self, original: Callable, layer: Any, /, *args: Any, **kwargs: Any) -> Any:
         given = [t for t in keras.tree.flatten((args, kwargs)) if tf.is_tensor(t) and t.shape.rank]
+        if given and (specs := self._outputs.get(id(layer))) is not None:
+            made = [_of_each_row(given, s, n) for n, s in enumerate(keras.tree.flatten(specs))]
+            return keras.tree.pack_sequence_as(specs, made)
         if self._is_in_layer or not given or not _is_replaceable(layer):
             return original(layer, *args, **kwargs)
         self._is_in_layer = True
@@ -206,7 +218,7 @@ def is_update(tape: tf.GradientTape, sources: Any) -> bool:
 
 def is_shown(value: Any) -> bool:
     """Returns whether a value is a number with a fraction, which may be that of a part."""
-    return tf.is_tensor(value) and value.shape.rank == 0 and value.dtype.is_floating
+    return isinstance(value, tf.Tensor) and value.shape.rank == 0 and value.dtype.is_floating
 
 
 def is_of_keras(layer: keras.Layer) -> bool:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tf_syncdist.strategies.tf_internals import adapter
+from tf_syncdist.strategies.tf_internals.replacing import replaced_here
 
 
 class _Counted:
@@ -68,4 +69,4 @@ def counting(
             value = value.at(replicas(), count)
         return original(value, *args, **how)
 
-    return adapter.replaced_here(adapter.CONVERSIONS, "convert", convert)
+    return replaced_here(adapter.CONVERSIONS, "convert", convert)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.strategies.tf_internals.loss_trial import REPLICAS, ROWS, Trial
+from tf_syncdist.strategies.losses.loss_trial import REPLICAS, ROWS, Trial
 
 # How often other values are tried.
 _DRAWS = 3
@@ -69,18 +69,20 @@ def find(
     batch: Any,
     count: int,
     gathers: bool,
+    outputs: dict[int, Any],
     within: Callable[[Trial], contextlib.AbstractContextManager],
 ) -> Found:
     """Returns what is known of a step.
 
-    `within` lets a trace see that it is a replica's. In an update there are `count` of them.
+    `within` lets a trace see that it is a replica's. In an update there are `count` of them. For
+    `outputs`, see `Trial`.
 
     Raises:
         Exception: Whatever the step objects to, or if it depends on the number of rows.
     """
 
     def traced(rows: int | None, replicas: int | None) -> Trial:
-        trial = Trial(rows, replicas, count, gathers)
+        trial = Trial(rows, replicas, count, gathers, outputs)
         with trial.graph.as_default(), within(trial):
             trial.trace(step, batch)
         return trial

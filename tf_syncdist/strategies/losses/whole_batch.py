@@ -6,8 +6,8 @@ from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.strategies.losses.loss_trial import Trial
 from tf_syncdist.strategies.tf_internals import adapter
-from tf_syncdist.strategies.tf_internals.loss_trial import Trial
 
 # What can be added up travels as it is, all else as one of these.
 _TRAVELS = (tf.float16, tf.bfloat16, tf.float32, tf.float64, tf.int32, tf.int64)
