@@ -22,7 +22,6 @@ BOOT_CODE = f"import sys;sys.path=[p for p in sys.path if p];{boot.WORDS}{len(_B
 _WITHOUT_INTERRUPTS = ("sh", "-c", 'trap "" INT HUP; exec "$@"', "sh")
 
 _END_SECONDS = 5.0
-_TERMINATE_SECONDS = 1.0
 
 # What ssh adds when a jump host has failed, which has said why before.
 _AFTER_THE_CAUSE = ("kex_exchange_identification", "UNKNOWN port 65535", "stdio forwarding failed")
@@ -102,10 +101,6 @@ class Channel:
     def drop(self, why: str) -> None:
         """Gives up a connection over which nothing comes any more."""
         self._dropped = why
-        # If ssh is killed while it asks for a password, the terminal shows nothing that is typed.
-        self._process.terminate()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(_TERMINATE_SECONDS)
         self._process.kill()
 
     def end(self) -> None:

@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import os
+import termios
 from collections.abc import Iterator, Sequence
 from concurrent import futures
 
@@ -52,16 +53,26 @@ def _each(machines: Sequence[Machine], wanted: Wanted) -> Iterator[list[Obstacle
         why = _why_not(machine, 0.0)
         if readiness.would_ask(why) and _can_ask():
             # One after the other, or their questions would come at once.
-            machine.close()
-            machine.open(has_terminal=True)
-            why = _why_not(machine, _QUESTION_SECONDS)
-            if why:
-                # A question that is still open would stand in the way of the next one.
-                machine.channel.drop(why)
+            why = _ask(machine)
         if why:
             yield [readiness.without_connection(machine.host, why, machine.channel.status, wanted)]
         else:
             yield readiness.on_machine(machine.host, machine.channel.found.result(0), wanted)
+
+
+def _ask(machine: Machine) -> str:
+    """Connects anew while ssh may ask the user; returns why there is no connection, or nothing."""
+    machine.close()
+    with open("/dev/tty", "rb", buffering=0) as terminal:
+        settings = termios.tcgetattr(terminal)
+        machine.open(has_terminal=True)
+        try:
+            return _why_not(machine, _QUESTION_SECONDS)
+        finally:
+            if not machine.channel.found.done():
+                # An ssh that is ended while it asks for a password leaves the echo off.
+                machine.close()
+                termios.tcsetattr(terminal, termios.TCSANOW, settings)
 
 
 def _why_not(machine: Machine, seconds: float) -> str:
