@@ -125,6 +125,11 @@ def _find(
             f'({why}); see "Losses" in docs/keras.md'
         )
         return None
+    if found.divides_sum:
+        say(
+            "a loss is a sum over examples that is divided by a multiple of num_replicas_in_sync, "
+            "which is taken for the size of the whole batch. If it is not, leave that out"
+        )
     if found.is_exact:
         return found
     why = "with backup workers or `partial` it cannot be computed from the whole batch"

@@ -7,6 +7,7 @@ mean gives the mean of the two, and a sum their sum. Nothing else that the step 
 """
 
 import contextlib
+import itertools
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -56,12 +57,14 @@ class Found(NamedTuple):
         reduces: Of each of its own exchanges, whether gradients are reduced there.
         gathers: Whether the losses of `compile` are given the whole batch.
         is_exact: Whether all losses follow from the parts.
+        divides_sum: Whether it divides a sum over examples by the number of replicas.
     """
 
     terms: list[list[Term]]
     reduces: list[bool]
     gathers: bool
     is_exact: bool
+    divides_sum: bool
 
 
 def find(
@@ -94,16 +97,19 @@ def find(
     except Exception:  # noqa: BLE001 - whatever a program says where it finds no number
         part, whole = traced(ROWS, REPLICAS), traced(2 * ROWS, REPLICAS // 2)
         terms = _Experiment(part, whole).found()
+    divides_sum = False
     if part.has_counted:
         more_rows = _Experiment(part, traced(2 * ROWS, REPLICAS))
         by_rows = more_rows.terms([[term.path for term in each] for each in terms])
+        pairs = zip(itertools.chain(*terms), itertools.chain(*by_rows), strict=True)
+        divides_sum = not part.has_batch_size and any(a.degree > b.degree > 0 for a, b in pairs)
         terms = [list(map(_apart, *pair)) for pair in zip(terms, by_rows, strict=True)]
     terms = [t if len({k[1:] for k in t}) > 1 else [t[0]._replace(path=())] for t in terms]
     learnt = (t for v, t in zip(part.seen, terms, strict=True) if id(v) in part.losses)
     is_exact = all(term.is_exact for each in learnt for term in each)
     # A step that asks for the whole batch itself knows which rows are its own; a trial does not.
     is_exact |= part.has_gathered and not gathers
-    return Found(terms, part.reduces, gathers, is_exact)
+    return Found(terms, part.reduces, gathers, is_exact, divides_sum)
 
 
 def _apart(term: Term, by_rows: Term) -> Term:

@@ -39,7 +39,8 @@ class Trial:
     Attributes:
         seen: The values in question, in the order in which the step comes to them.
         has_gathered: Whether it has asked for the whole batch,
-        has_counted: or how many replicas there are.
+        has_counted: or how many replicas there are,
+        has_batch_size: or has used a multiple of that which was computed before.
         losses: Those of them that it learns from, or that Keras takes for losses.
         given: What the batch and layers have given.
         reduces: See `Found`.
@@ -54,7 +55,7 @@ class Trial:
         outputs: dict[int, Any],
     ) -> None:
         self.gathers = gathers
-        self.has_gathered = self.has_counted = False
+        self.has_gathered = self.has_counted = self.has_batch_size = False
         self.graph = adapter.FuncGraph("trial")
         self._count, self._outputs = count, outputs
         self.seen: list[tf.Tensor] = []
@@ -88,7 +89,7 @@ class Trial:
         with contextlib.ExitStack() as stack:
             for seam in seams:
                 stack.enter_context(replaced_here(*seam))
-            stack.enter_context(counting(lambda: self.replicas, self._count, batch_sizes=True))
+            stack.enter_context(counting(lambda: self.replicas, self._count, self._on_batch_size))
             made = step(*tf.nest.map_structure(self._rows_like, batch))
             tf.nest.map_structure(self.whole, made)
 
@@ -158,6 +159,9 @@ class Trial:
             raise ValueError("an example is too large to be sent to all workers")
         self.has_gathered = True
         return self._give([ROWS * REPLICAS, *value.shape[1:]], value.dtype)
+
+    def _on_batch_size(self) -> None:
+        self.has_batch_size = True
 
     def _call_layer(self, original: Callable, layer: Any, /, *args: Any, **kwargs: Any) -> Any:
         given = [t for t in keras.tree.flatten((args, kwargs)) if tf.is_tensor(t) and t.shape.rank]

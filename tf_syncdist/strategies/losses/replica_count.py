@@ -57,15 +57,19 @@ class _Share(_Counted, float):
 
 
 def counting(
-    replicas: Callable[[], int], count: int, batch_sizes: bool = False
+    replicas: Callable[[], int], count: int, on_batch_size: Callable[[], None] | None = None
 ) -> contextlib.AbstractContextManager:
     """Has tensors made as if there were so many replicas in place of `count`.
 
-    Multiples of that number stay as they are, unless `batch_sizes` are to change with it.
+    Multiples of that number stay as they are, unless somebody is told of them.
     """
 
     def convert(original: Callable, value: Any, *args: Any, **how: Any) -> Any:
-        if isinstance(value, _Counted) and (batch_sizes or not isinstance(value, _BatchSize)):
+        if isinstance(value, _BatchSize):
+            if on_batch_size is None:
+                return original(value, *args, **how)
+            on_batch_size()
+        if isinstance(value, _Counted):
             value = value.at(replicas(), count)
         return original(value, *args, **how)
 
