@@ -116,6 +116,9 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (24004947, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(827756)),
         # Of two members, the lower one closed a slice alone where the other had left that shard.
         (24008316, Settings(("cut_in_turn",), 2, 3.0, 3, compute_seconds=0.4)),
+        # A worker alone had done a round, and gave its state to a new process. Then the others did
+        # that round anew at a shard that had moved, and only the giver was told so.
+        (24008573, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(827881)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:
@@ -125,16 +128,6 @@ def test_jobs_end_well(seed: int, settings: Settings) -> None:
 _TWO = Settings(("cut_host", "suspend_service"), 4, 4.0, 2, b=1, compute_seconds=0.4, harsh=True)
 
 
-@pytest.mark.xfail(strict=True, reason="not mended yet")
-@pytest.mark.parametrize(
-    ("seed", "settings"),
-    [
-        # A worker alone has done a round, and gives its state to a new process. Then the others do
-        # that round anew at a shard that has moved, and only the giver is told so.
-        (24008573, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(827881)),
-        # Two workers, of which one is enough, differ about who has a part of a validation.
-        (24008517, _TWO),
-    ],
-)
-def test_jobs_that_still_end_badly(seed: int, settings: Settings) -> None:
-    assert not Job(seed, settings).run().wrong
+@pytest.mark.xfail(strict=True, reason="not mended yet; docs/guarantees.md names it")
+def test_two_workers_that_each_went_on_alone_agree_on_a_validation() -> None:
+    assert not Job(24008517, _TWO).run().wrong
