@@ -1,4 +1,4 @@
-"""The kinds of jobs of which each run of the tests draws new ones. The seed says which it is."""
+"""The kinds of jobs that the tests draw. The seed says which it is."""
 
 from .faults import ALL_KINDS, KINDS, STRANGE_KINDS
 from .job import Settings

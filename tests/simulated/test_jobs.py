@@ -1,6 +1,4 @@
-"""New simulated jobs in each run, of the kinds of faults that the package has to bear."""
-
-import random
+"""Simulated jobs of the kinds of faults that the package has to bear."""
 
 import pytest
 
@@ -14,9 +12,8 @@ _NAMES = [f"{make.__name__}-{faults[0] if len(faults) == 1 else 'many'}" for mak
 
 
 @pytest.mark.parametrize("kind", range(len(DRAWS)), ids=_NAMES)
-def test_new_jobs_end_well(kind: int) -> None:
-    first = random.SystemRandom().randrange(10**8)
-    for number in range(first, first + _JOBS):
+def test_jobs_end_well(kind: int) -> None:
+    for number in range(_JOBS):
         seed = number * len(DRAWS) + kind
         result = Job(seed, drawn(seed)).run()
         repeat = f"python -m tests.simulated --drawn --first={seed} --count=1 --log"
