@@ -32,13 +32,13 @@ def test_a_step_takes_as_long_as_its_computing_and_the_exchange_that_is_not_hidd
     of_layer = 0.032
     # Without priorities, small gradients leave together, when backpropagation has taken 0.6 s. With
     # them, the last layer's has travelled by then.
-    fifo = propagation.step_seconds(layers, 0.9, gbps=1.0, machines=2, way="fifo")
+    fifo = propagation.step_seconds(layers, 0.9, gbps=1.0, machines=2, order="fifo")
     assert fifo == pytest.approx(0.9 + 2 * of_layer, abs=0.002)
-    fast = propagation.step_seconds(layers, 0.9, gbps=1.0, machines=2, way="priority")
+    fast = propagation.step_seconds(layers, 0.9, gbps=1.0, machines=2, order="priority")
     assert fast == pytest.approx(0.9 + of_layer, abs=0.002)
     # On a thin link the first layer's values overtake the last one's.
-    fifo = propagation.step_seconds(layers, 0.9, gbps=0.05, machines=2, way="fifo")
-    fast = propagation.step_seconds(layers, 0.9, gbps=0.05, machines=2, way="priority")
+    fifo = propagation.step_seconds(layers, 0.9, gbps=0.05, machines=2, order="fifo")
+    fast = propagation.step_seconds(layers, 0.9, gbps=0.05, machines=2, order="priority")
     assert fifo == pytest.approx(0.6 + 40 * of_layer + 0.3, abs=0.01)
     assert fast == pytest.approx(0.3 + 40 * of_layer + 0.15, abs=0.02)
 

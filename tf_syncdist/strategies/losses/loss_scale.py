@@ -283,6 +283,8 @@ def _add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
             f"the loss that is added to the layer {layer.name!r} is taken for a mean. "
             "If it is a sum, call `add_loss` in a method of the layer's class"
         )
+    if scale is not None:
+        adapter.with_losses.add(layer)
     original(layer, loss)
 
 
@@ -292,6 +294,9 @@ def _as_it_is(original: Callable, value: Any) -> Any:
 
 def _shown_loss(original: Callable, value: Any) -> Any:
     scale = _scale()
+    if scale is not None and isinstance(value, tf.Tensor) and value.shape.rank:
+        # That is what Keras shows of it, and sums may be in each element.
+        value = tf.reduce_mean(value)
     if isinstance(scale, Trial):
         scale.losses.add(id(value))
     return original(value) if scale is None else value

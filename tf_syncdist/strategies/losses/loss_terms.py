@@ -17,8 +17,10 @@ import tensorflow as tf
 
 from tf_syncdist.strategies.losses.loss_trial import REPLICAS, ROWS, Trial
 
-# How often other values are tried.
-_DRAWS = 3
+# What is drawn for examples, in turn: values that every loss takes; others of both signs; and those
+# by which labels are left out, which a loss may refuse.
+_POSITIVE, _SIGNED, _MARKS = range(3)
+_DRAWS = (_POSITIVE, _POSITIVE, _SIGNED, _SIGNED, _MARKS, _MARKS)
 
 
 class Term(NamedTuple):
@@ -185,16 +187,24 @@ class _Experiment:
         of_whole = of_part
         if self._whole is not self._part:
             of_whole = self._compute(self._whole, 1, paths)
-        kinds: list[set] = [set() for ways in paths for _ in ways]
-        for seed in range(_DRAWS):
+        kinds: list[list] = [[] for ways in paths for _ in ways]
+        for seed, draw in enumerate(_DRAWS):
             random = np.random.default_rng(seed)
-            drawn = [_drawn(random, *pair) for pair in self._given]
-            one, other = (of_part([d[n] for d in drawn]) for n in range(2))
-            twice, both = (of_whole([_joined(d[0], d[n], d[2]) for d in drawn]) for n in range(2))
+            drawn = [_drawn(random, draw, *pair) for pair in self._given]
+            try:
+                one, other = (of_part([d[n] for d in drawn]) for n in range(2))
+                twice, both = (
+                    of_whole([_joined(d[0], d[n], d[2]) for d in drawn]) for n in range(2)
+                )
+            except tf.errors.InvalidArgumentError:
+                if draw == _POSITIVE:
+                    raise
+                continue
             for n, kind in enumerate(kinds):
                 values = [result[2 * n] for result in (one, other, twice, both)]
-                kind.add(_kind(values, _close(one[2 * n + 1], other[2 * n + 1])))
-        found = iter([min(k - {None}, key=lambda k: k[1], default=(0, True)) for k in kinds])
+                kind.append(_kind(values, _close(one[2 * n + 1], other[2 * n + 1])))
+        # The first draw that finds a term not to be exact counts, or else the first that tells.
+        found = iter([min(filter(None, k), key=lambda k: k[1], default=(0, True)) for k in kinds])
         return [[Term(way, *next(found)) for way in ways] for ways in paths]
 
     def _compute(self, trial: Trial, which: int, paths: list[list[Path]]) -> Callable:
@@ -257,8 +267,9 @@ def _kind(numbers: list[np.ndarray], has_same_weight: bool) -> tuple[int, bool] 
     if not np.any(numbers) or not np.all(np.isfinite(numbers)):
         return None
     for degree in (0, 1, 2, -1, -2):
-        if has_same_weight and _close(both, (one + other) / 2 * 2.0**degree):
-            return degree, True
+        if has_same_weight and _close(both, (one + other) / 2 * 2.0**degree, one, other):
+            # Parts that cancel each other out fit any degree.
+            return None if _close(one, -other) else (degree, True)
     growth = float(twice) / float(one) if one else 0.0
     return (round(np.log2(growth)) if 0 < growth < np.inf else 0), False
 
@@ -271,7 +282,7 @@ def _row_axis(part: tf.Tensor, whole: tf.Tensor) -> int | None:
     return next((n for n, (p, w) in enumerate(sizes) if p is None or p != w), None)
 
 
-def _drawn(random: np.random.Generator, part: tf.Tensor, whole: tf.Tensor) -> tuple:
+def _drawn(random: np.random.Generator, draw: int, part: tf.Tensor, whole: tf.Tensor) -> tuple:
     """Returns values of a part, those of another, and the axis on which their rows are."""
     axis, dtype = _row_axis(part, whole), part.dtype
     shape = [ROWS if d is None else d for d in part.shape]
@@ -285,8 +296,10 @@ def _drawn(random: np.random.Generator, part: tf.Tensor, whole: tf.Tensor) -> tu
         size = [1 if n == axis and not is_given else d for n, d in enumerate(shape)]
         if dtype == tf.string:
             value = random.integers(97, 123, size).astype(np.uint8).view("S1").astype(object)
+        elif draw == _MARKS and is_given and not (dtype.is_unsigned or dtype.is_bool):
+            value = random.integers(-1, 2, size)
         elif dtype.is_floating:
-            value = random.uniform(0.1, 0.9, size)
+            value = random.uniform(-0.9 if draw == _SIGNED and is_given else 0.1, 0.9, size)
         else:
             value = random.integers(0, 2, size)
         found = np.broadcast_to(value, shape)
@@ -298,10 +311,12 @@ def _joined(one: np.ndarray, other: np.ndarray, axis: int | None) -> np.ndarray:
     return one if axis is None else np.concatenate([one, other], axis)
 
 
-def _close(one: np.ndarray, other: np.ndarray) -> bool:
+def _close(one: np.ndarray, other: np.ndarray, *parts: np.ndarray) -> bool:
+    """Returns whether two values are equal, but for the rounding of them and of their parts."""
     if np.shape(one) != np.shape(other):
         return False
     # Half precision rounds at 1e-3 and adds up with less.
     tolerance = 1e-4 if np.asarray(one).dtype.itemsize > 2 else 2e-2
     one, other = (np.asarray(v, "float64") for v in (one, other))
-    return bool(np.abs(one - other).max(initial=0) <= tolerance * np.abs(one).max(initial=0))
+    size = max(np.abs(v).max(initial=0) for v in (one, *parts))
+    return bool(np.abs(one - other).max(initial=0) <= tolerance * size)

@@ -7,6 +7,7 @@ Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.2
 import contextlib
 import functools
 import importlib
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -430,6 +431,23 @@ def mark_as_used(variable: tf.Variable) -> None:
     """Lets a graph list a variable of which it takes the handle only; reading it would do so."""
     for copy in components(variable):
         _private("tensorflow.python.ops.resource_variable_ops", "variable_accessed")(copy)
+
+
+# Layers to which losses have been added.
+with_losses: weakref.WeakSet[keras.Layer] = weakref.WeakSet()
+
+
+@contextlib.contextmanager
+def keeping_losses() -> Iterator[None]:
+    """Gives layers back the losses of this replica after others have had their turn.
+
+    Keras keeps them in the layer, for all threads together, and has no public way to set them.
+    """
+    lists = [_private(layer, "_losses") for layer in with_losses]
+    before = [list(losses) for losses in lists]
+    yield
+    for losses, own in zip(lists, before, strict=True):
+        losses[:] = own
 
 
 def all_layers(model: keras.Model) -> list[keras.Layer]:

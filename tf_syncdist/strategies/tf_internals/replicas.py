@@ -80,7 +80,8 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
         if self._inner is None:
             return adapter.select_replica(0, super().merge_call(merge_fn, args, kwargs))
         try:
-            return self._inner._merge_call(merge_fn, args, kwargs or {})
+            with adapter.keeping_losses():
+                return self._inner._merge_call(merge_fn, args, kwargs or {})
         except RuntimeError as e:
             if "`merge_call` called while defining a new graph" not in str(e):
                 raise
