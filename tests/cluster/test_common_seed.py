@@ -52,7 +52,7 @@ def test_the_seed_is_that_of_the_start_or_else_of_the_cluster() -> None:
     [
         {},
         {SEED_VARIABLE: "1"},
-        variables(0, {"worker": WORKERS[:1]}, **{SEED_VARIABLE: "1"}),
+        variables(0, {"worker": WORKERS[:1]}),
         variables(0, job="ps"),
         variables(7),
         {"TF_CONFIG": "{"},
@@ -62,6 +62,13 @@ def test_the_seed_is_that_of_the_start_or_else_of_the_cluster() -> None:
 )
 def test_only_a_worker_of_several_has_one(environment: dict) -> None:
     assert seed_of(environment) is None
+
+
+def test_who_joins_an_elastic_job_has_the_seed_that_its_workers_were_given() -> None:
+    given = {SEED_VARIABLE: "1"}
+    joins = seed_of({"TF_SYNCDIST_JOIN": WORKERS[0], **given})
+    assert joins == seed_of(variables(0, **given)) is not None
+    assert joins == seed_of(variables(0, {"worker": WORKERS[:1]}, **given))
 
 
 @pytest.mark.parametrize(

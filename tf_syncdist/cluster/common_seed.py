@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-from tf_syncdist.cluster.roles import role_of
+from tf_syncdist.cluster.roles import JOIN_VARIABLE, role_of
 from tf_syncdist.errors import ClusterConfigError
 
 SEED_VARIABLE = "TF_SYNCDIST_SEED"
@@ -109,7 +109,8 @@ def seed_of(environment: Mapping[str, str]) -> int | None:
         # The strategy says what is wrong with it.
         return None
     # Workers may join one that is alone in its cluster, and those that join are in none.
-    if role.is_aggregator or (role.num_workers < 2 and not environment.get(SEED_VARIABLE)):
+    may_meet = environment.get(SEED_VARIABLE) and (role.workers or environment.get(JOIN_VARIABLE))
+    if role.is_aggregator or (role.num_workers < 2 and not may_meet):
         return None
     text = environment.get(SEED_VARIABLE) or " ".join(role.service_addresses)
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "little") % LIMIT

@@ -86,6 +86,9 @@ def _places(environment: Mapping[str, str]) -> list[tuple[int, int]]:
     return sorted(places, key=lambda place: (place[1] // turn, place))
 
 
+JOIN_VARIABLE = "TF_SYNCDIST_JOIN"
+
+
 class Standby(NamedTuple):
     """A service that can take the job over; the workers of its machine are lost with it."""
 

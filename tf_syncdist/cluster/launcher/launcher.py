@@ -205,7 +205,8 @@ def launch(command: Sequence[str], options: flags.FlagValues) -> int:
     page_port = free_page_port(options.status_port)
     gpus = assign(os.environ, num_workers, options.gpus_per_worker)
     env, warning = shared_environment(os.environ)
-    env[SEED_VARIABLE] = env.get(SEED_VARIABLE) or secrets.token_hex(8)
+    if num_workers > 1:
+        env[SEED_VARIABLE] = env.get(SEED_VARIABLE) or secrets.token_hex(8)
     with (
         reserve_ports(num_workers + options.num_ps, page_port) as ports,
         failed_tasks.shared_list() as variables,

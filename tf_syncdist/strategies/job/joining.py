@@ -14,7 +14,7 @@ from tf_syncdist.cluster import machine_gpus, roles
 from tf_syncdist.cluster.interrupts import exit_status
 from tf_syncdist.cluster.own_place import check_index
 from tf_syncdist.cluster.ports import ANY_HOST, STATUS_PORT_VARIABLE, check_free, machine_of
-from tf_syncdist.cluster.roles import ClusterRole
+from tf_syncdist.cluster.roles import JOIN_VARIABLE, ClusterRole
 from tf_syncdist.cluster.service_process import ChildAggregator, become_aggregator, command
 from tf_syncdist.errors import ClusterConfigError
 from tf_syncdist.strategies.job.membership import Membership, say
@@ -22,8 +22,6 @@ from tf_syncdist.strategies.job.options import ConnectionOptions
 from tf_syncdist.strategies.tf_internals import adapter, devices
 from tf_syncdist.transport.connection.place_request import ask_for_place
 from tf_syncdist.transport.wire.credentials import Credentials
-
-JOIN_VARIABLE = "TF_SYNCDIST_JOIN"
 
 
 def resolve(

@@ -235,9 +235,12 @@ def _build(
         )
     try:
         original(model, data_batch=data_batch)
-    except TypeError:
+    except (TypeError, ValueError) as error:
         # A loss may count on the number of rows, which a step knows and this description does not.
-        original(model, data_batch=tf.nest.map_structure(_with_rows, data_batch))
+        try:
+            original(model, data_batch=tf.nest.map_structure(_with_rows, data_batch))
+        except (TypeError, ValueError):
+            raise error from None
     if iterator is not None and call.method == "fit":
         # Keras has accepted the input, and is about to tell callbacks of the model.
         model.distribute_strategy._share_files(call)
