@@ -106,8 +106,7 @@ def found_of(
         if tf.executing_eagerly() and found and any(len(terms) > 1 for terms in found.terms):
             say(
                 "a loss has parts that are means and parts that are sums over examples, which only "
-                "a graph can tell apart, so all are taken for means or all for sums. Leave "
-                "run_eagerly out"
+                "a graph can tell apart, so all are taken for sums. Leave run_eagerly out"
             )
     return known[key]
 

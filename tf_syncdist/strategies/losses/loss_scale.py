@@ -166,7 +166,7 @@ class LossScale:
         """Yields terms of a value, their gradients in it, and by what they are multiplied."""
         paths = [term.path for term in terms]
         if paths == [()] or tf.executing_eagerly():
-            yield value, start, self._factor(terms[0])
+            yield value, start, self._factor(max(terms, key=lambda term: term.kind))
             return
         values = [loss_terms.follow(value, path) for path in paths]
         by_value = {id(v): (v, term) for v, term in zip(values, terms, strict=True)}

@@ -233,8 +233,9 @@ class _Experiment:
         ]
         if kind in _ADDS:
             for n, paths in inputs:
-                # A number that is added once is the same for all parts.
-                if value.op.inputs[n].op.type != "Const" or id(value) not in self._numbers:
+                # Python's `sum` begins with a zero.
+                added = value.op.inputs[n]
+                if added.op.type != "Const" or np.any(tf.get_static_value(added)):
                     yield from (((kind, n), *path) for path in paths or [()])
         elif sum(bool(paths) for _, paths in inputs) == 1:
             yield from (((kind, n), *path) for n, paths in inputs for path in paths)
