@@ -10,7 +10,7 @@ import tensorflow as tf
 
 import tf_syncdist
 
-BATCH_SIZE, STEPS, PAUSE_SECONDS = 8, 30, 0.03
+BATCH_SIZE, STEPS, PAUSE_SECONDS = 8, 30, 0.12
 strategy = task.sync_replicas()
 
 

@@ -95,9 +95,9 @@ class Batches(keras.utils.PyDataset):
 
 
 def generator() -> Iterator[tuple]:
+    # Which batches Keras takes in an epoch depends on how far it has read ahead in the one before.
     while True:
-        for index in range(5):
-            yield Batches()[index]
+        yield Batches()[0]
 
 
 def dice(true: tf.Tensor, made: tf.Tensor) -> tf.Tensor:

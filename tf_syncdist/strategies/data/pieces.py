@@ -38,15 +38,14 @@ _numbers = itertools.count()
 class Unprepared(NamedTuple):
     """A batch of which only some rows are prepared.
 
-    Keras would trace its step again for tensors of another length, so they are wrapped.
-
     Args:
         source: What all rows are made of.
-        prepared: The rows from `first` to before `last`, if there are any.
+        prepared: The rows from `first` to before `last`, if there are any. They are wrapped, or
+            Keras would trace its step again whenever there are more or fewer.
         dataset: Its only key stands for the dataset, since a trace is good for that one only.
     """
 
-    source: tf.Tensor
+    source: Any
     prepared: tf.Tensor
     first: tf.Tensor
     last: tf.Tensor
@@ -93,7 +92,7 @@ class Preparer(NamedTuple):
                 tf.raw_ops.OptionalNone,
             )
             with tf.control_dependencies([self._look(see, number, source)]):
-                return Unprepared(_wrapped(source), prepared, first, last, {self.name: first})
+                return Unprepared(source, prepared, first, last, {self.name: first})
 
         source = self.waiting.source.repeat() if repeats else self.waiting.source
         return source.enumerate().map(begin).prefetch(1)
@@ -177,6 +176,10 @@ def _wrapped(batch: Any) -> tf.Tensor:
     return tf.raw_ops.OptionalFromValue(components=tf.nest.flatten(batch))
 
 
+def _has_value(wrapped: tf.Tensor) -> tf.Tensor:
+    return tf.raw_ops.OptionalHasValue(optional=wrapped)
+
+
 def _unwrapped(wrapped: tf.Tensor, spec: Any) -> Any:
     specs = tf.nest.flatten(spec)
     shapes = [[None, *s.shape[1:]] if s.shape.rank else s.shape for s in specs]
@@ -230,8 +233,7 @@ class PiecesOfBatch:
             self._whole = [tf.nest.flatten(self._arguments)[n] for n in self._places]
             size = self._whole[0].shape[:1].num_elements() if self._whole else most
             if self._preparer is not None and self._unprepared is not None:
-                spec = self._preparer.waiting.source.element_spec
-                self._whole, size = _unwrapped(self._unprepared.source, spec), self._preparer.size
+                self._whole, size = self._unprepared.source, self._preparer.size
             self._size = tf.cast(size or rows.batch_size(self._whole), tf.int64)
             self.count = tf.cast(tf.clip_by_value(self._size // least_rows, 1, most), tf.int32)
         # Programs may count on a size that is known.
@@ -261,7 +263,7 @@ class PiecesOfBatch:
         given, preparer = self._unprepared, self._preparer
         if given is not None and preparer is not None and not preparer.by_rows:
             with tf.device(_HOST):
-                is_missing = tf.logical_and(tf.size(numbers) > 0, given.first >= given.last)
+                is_missing = tf.logical_and(tf.size(numbers) > 0, ~_has_value(given.prepared))
                 prepare = functools.partial(preparer.waiting.prepare, self._whole)
                 before = given.prepared
                 prepared = tf.cond(is_missing, lambda: _wrapped(prepare()), lambda: before)
@@ -292,7 +294,7 @@ class PiecesOfBatch:
 
         if not preparer.by_rows:
             return there()
-        is_there = tf.logical_and(given.first <= first, last <= given.last)
+        is_there = _has_value(given.prepared) & (given.first <= first) & (last <= given.last)
         return tf.cond(
             is_there,
             there,
