@@ -49,12 +49,16 @@ class BatchChooser:
         self._is_in_step = self._is_behind = False
         # Whether all was read in this pass, and in the one before.
         self._is_read, self._was_read = True, False
+        # The run of the first batch. The first pass may be named after an earlier one, if other
+        # input was read since.
+        self._first_run: int | None = None
 
     def begin_pass(self) -> int:
         """Begins to read the input anew; returns the name of the pass."""
         passes = self.controller.input
         passes.may_end = passes.may_end or self.ends
         self._was_read, self._is_read, self._is_behind = self._is_read, False, False
+        self._first_run = self.controller.run if self._first_run is None else 0
         return passes.begin_pass(self.controller.run)
 
     def choose(self, begin: int, index: int, has_read: bool = True) -> Choice:
@@ -64,7 +68,7 @@ class BatchChooser:
             has_read: Whether there is a batch that can be repeated.
         """
         # A custom loop may do several runs with a batch, but no run that is over opens again.
-        run = max(begin + index, self.controller.run)
+        run = max(max(begin, self._first_run or 0) + index, self.controller.run)
         self._place, self._is_in_step = (begin, run), run == begin + index
         if self.ends and not self.session.enter_run(begin, run):
             return Choice.END
