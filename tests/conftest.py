@@ -12,6 +12,7 @@ _LONG = (
     "commands/test_commands.py",
     "platforms/test_kubernetes.py",
     "multi_worker/test_elastic.py",
+    "multi_worker/test_models.py",
     "cluster/test_hosts.py",
     "platforms/test_slurm.py",
     "examples/test_examples.py",

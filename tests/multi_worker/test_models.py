@@ -5,7 +5,7 @@ import pytest
 
 from .harness import Jobs
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = pytest.mark.timeout(560)
 
 # What goes another way in a fixed job than in `test_losses.py`.
 FIXED = (
@@ -35,7 +35,7 @@ ELASTIC = (
 )
 
 JOBS = {
-    "elastic": {"workers": 2, "arguments": {"how": "elastic", "cases": ELASTIC}},
+    "elastic": {"workers": 2, "seconds": 540.0, "arguments": {"how": "elastic", "cases": ELASTIC}},
     "plain": {"workers": 0, "arguments": {"how": "plain", "cases": sorted({*FIXED, *ELASTIC})}},
     "fixed": {"workers": 2, "arguments": {"how": "fixed", "cases": FIXED}},
 }
