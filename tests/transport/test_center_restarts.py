@@ -97,7 +97,7 @@ def test_another_one_gives_the_center_where_its_holder_comes_back_as_a_new_proce
         service.restart(shard)
     assert asked.wait(20)
     holder.close()
-    service.until(lambda: all(1 not in s.job._streams for s in service.servers))  # noqa: SLF001
+    service.until(lambda: all(s.job and 1 not in s.job._streams for s in service.servers))
     again = service.session(1)
 
     def begin() -> list[np.ndarray]:
