@@ -45,6 +45,11 @@ def three(faults: tuple[str, ...], seed: int) -> Settings:
     return Settings(faults, 2, 3.0, 3, compute_seconds=0.4, alike=seed % 2 > 0)
 
 
+def spare(faults: tuple[str, ...], seed: int) -> Settings:
+    """Returns a job of three workers, of which one or two are enough for a round."""
+    return Settings(faults, 2, 2.5, 3, b=1 + seed % 2, compute_seconds=0.3)
+
+
 DRAWS = (
     *((fixed, faults) for faults in (*zip(_ALL), _ALL)),
     *((elastic, faults) for faults in (("kill_worker",), tuple(ALL_KINDS), ("leave",))),
@@ -53,6 +58,9 @@ DRAWS = (
     (few, ("cut_host", "cut_link", "suspend_service")),
     (three, ("cut_and_kill",)),
     (three, ("cut_in_turn",)),
+    (three, ("break_while_waiting",)),
+    (spare, ("kill_while_telling",)),
+    (spare, ("cut_all_shards",)),
 )
 
 

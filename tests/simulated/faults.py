@@ -7,7 +7,7 @@ from tf_syncdist.aggregation.rounds.quorum import may_take_over
 from tf_syncdist.transport.wire.job_state import newest as newest_of
 
 from .hosts import Host
-from .strange_faults import STRANGE_KINDS, FaultyJob, cut_and_kill, cut_in_turn
+from .strange_faults import COMBINED_KINDS, STRANGE_KINDS, FaultyJob
 from .world import Process
 
 
@@ -113,9 +113,6 @@ KINDS: dict[str, Callable[[Any, Host], None]] = {
 # What is no fault where workers come and go, and happens in elastic jobs only.
 ALL_KINDS = KINDS | STRANGE_KINDS | {"leave": leave}
 
-# Several at once, which is too much on top of others.
-_COMBINED_KINDS = {"cut_and_kill": cut_and_kill, "cut_in_turn": cut_in_turn}
-
 # After these a machine does not come back.
 _FOR_GOOD = ("lose_host", "leave")
 
@@ -145,7 +142,7 @@ class Faults:
             if host.has_come and self._is_bearable(host, kind):
                 self.done.append(kind)
                 job.world.say("FAULT", f"{kind}({host.index})")
-                (ALL_KINDS | _COMBINED_KINDS)[kind](job, host)
+                (ALL_KINDS | COMBINED_KINDS)[kind](job, host)
         while not job.network.is_whole:
             job.world.sleep(0.1)
 

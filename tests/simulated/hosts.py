@@ -6,6 +6,7 @@ from typing import Any, Protocol
 import greenlet
 
 from tf_syncdist.errors import ServiceError
+from tf_syncdist.observability.lines import unfailing
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection import place_request
 from tf_syncdist.transport.session.session import Session
@@ -200,7 +201,11 @@ class Host:
         self.session = session
         kind = SharingProgram if session.config.elastic else Program
         program = kind(
-            session, say, self._world.monotonic, job.settings.period, job.has_common_input
+            session,
+            unfailing(say),
+            self._world.monotonic,
+            job.settings.period,
+            job.has_common_input,
         )
         program.weights += 0 if job.settings.alike else self.index
         controller = program.controller
@@ -214,7 +219,8 @@ class Host:
             self.run = controller.run
             job.ran(self, program)
             if controller.run % _EPOCH_RUNS == 0 and not controller.is_ahead:
-                job.validated(self, program.validate(job.compute))
+                if members := program.validate(job.compute):
+                    job.validated(self, members)
         program.finish()
         job.ended(self, program)
         session.goodbye(pb.FINISHED, controller.run)

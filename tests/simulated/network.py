@@ -195,9 +195,13 @@ class Channel:
         if not host.service.is_alive:
             raise RpcError(grpc.StatusCode.UNAVAILABLE)
         world.process = host.service
-        reply = host.server.beat(request)
-        world.process = caller
-        return reply
+        try:
+            return host.server.beat(request)
+        except MemoryError as e:
+            # As gRPC does with an error in a handler.
+            raise RpcError(grpc.StatusCode.UNKNOWN) from e
+        finally:
+            world.process = caller
 
 
 class Pipe:

@@ -127,21 +127,27 @@ class Program:
             self.weights = self.weights + self.result
         controller.finish(self, [np.array(controller.run)] if mode is Mode.COMPUTE else None)
 
-    def validate(self, compute: Callable[[], float]) -> tuple[int, ...]:
+    def validate(self, compute: Callable[[], float]) -> tuple[int, ...] | None:
         """Shares out a validation, as `fit` does after an epoch; returns who had a part of it.
 
-        What has come of it must be the parts of those that are said to be in it.
+        What has come of it must be the parts of those that are said to be in it. `None` says that
+        they have thought of other parts, so that this worker computes all of it.
         """
         run, me = self.controller.run, self._session.config.worker
         members = sorted(self._session.gather(pb.METRICS, run, run).contributors)
-        parts = np.zeros(self._workers)
+        parts, named = np.zeros(self._workers), float(sum(2**member for member in members))
         if me in members:
             compute()
             parts[me] = 1
-        found = self._session.gather(pb.VALIDATION, run, run, parts, empty=me not in members)
-        there = {*members} & {*found.contributors}
-        assert {*np.flatnonzero(found.values == 1)} == there and found.values.sum() == len(there), (
-            f"of {members}, {there} are in the validation after run {run}: {found.values}"
+        said = np.append(parts, [named, -named] if me in members else [-np.inf] * 2)
+        found = self._session.gather(
+            pb.VALIDATION, run, run, said, empty=me not in members, largest=2
+        )
+        parts, there = found.values[:-2], {*members} & {*found.contributors}
+        if parts.any() and {*abs(found.values[-2:])} != {named}:
+            return None
+        assert {*np.flatnonzero(parts == 1)} == there and parts.sum() == len(there), (
+            f"of {members}, {there} are in the validation after run {run}: {parts}"
         )
         return tuple(members)
 

@@ -172,6 +172,53 @@ def cut_in_turn(job: FaultyJob, host: Host) -> None:
     world.at(world.random.uniform(1.0, 10.0), heal)
 
 
+def break_while_waiting(job: FaultyJob, host: Host) -> None:
+    """A worker's connections break while it waits for another one, which is slow."""
+    other = job.world.random.choice([one for one in job.hosts if one is not host])
+    other.worker.suspended_until = job.world.now + 0.9
+    job.world.sleep(job.world.random.uniform(0.3, 0.6))
+    job.network.break_connections(host.worker)
+
+
+def kill_while_telling(job: FaultyJob, host: Host) -> None:
+    """All services are killed just when a worker has a part of a result, which others lack."""
+    world, others = job.world, [one.index for one in job.hosts if one is not host]
+    before, end = host.session.exchanges.finished, world.now + 1.0
+    while host.session.exchanges.finished == before and world.now < end:
+        world.sleep(0.001)
+    job.network.slow.update(dict.fromkeys(others, 0.3))
+    first = host.session.first.last
+    while host.session.exchanges.finished not in first.results and world.now < end + 2.0:
+        world.sleep(0.0002)
+    for one in job.hosts:
+        one.kill_service()
+        job.network.break_connections(one.worker)
+        job.network.slow.pop(one.index, None)
+
+
+def cut_all_shards(job: FaultyJob, host: Host) -> None:
+    """All shards move to one machine, as the other services stand still. Then that is cut off."""
+    others = [one for one in job.hosts if one is not host]
+    for one in others:
+        one.service.suspended_until = job.world.now + 7.0
+    job.world.sleep(job.world.random.uniform(9.0, 11.0))
+    heal = job.network.cut([host.index], [one.index for one in others])
+    job.world.sleep(job.world.random.uniform(4.0, 10.0))
+    heal()
+
+
+# Each is timed for one kind of job, and is too much on top of others.
+COMBINED_KINDS: dict[str, Callable[[Any, Host], None]] = {
+    fault.__name__: fault
+    for fault in (
+        cut_and_kill,
+        cut_in_turn,
+        break_while_waiting,
+        kill_while_telling,
+        cut_all_shards,
+    )
+}
+
 STRANGE_KINDS: dict[str, Callable[[Any, Host], None]] = {
     fault.__name__: fault
     for fault in (

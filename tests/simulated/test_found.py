@@ -11,6 +11,7 @@ _SUDDEN = (
     *("cut_link", "cut_host", "split", "suspend_host", "suspend_service", "suspend_worker"),
     *("lose_host", "kill_service", "kill_worker", "break_connections"),
 )
+_TWO = Settings(("cut_host", "suspend_service"), 4, 4.0, 2, b=1, compute_seconds=0.4, harsh=True)
 _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4, newcomers=2)
 
 
@@ -119,15 +120,11 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         # A worker alone had done a round, and gave its state to a new process. Then the others did
         # that round anew at a shard that had moved, and only the giver was told so.
         (24008573, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(827881)),
+        # Two workers had each ended an epoch alone, and thought of other parts of its validation.
+        (24008517, _TWO),
+        # Who came back was given a state while it was still at a place that a shard had left.
+        (26000284, Settings(("cut_in_turn",), 2, 3.0, 3, compute_seconds=0.4)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:
     assert not Job(seed, settings).run().wrong
-
-
-_TWO = Settings(("cut_host", "suspend_service"), 4, 4.0, 2, b=1, compute_seconds=0.4, harsh=True)
-
-
-@pytest.mark.xfail(strict=True, reason="not mended yet; docs/guarantees.md names it")
-def test_two_workers_that_each_went_on_alone_agree_on_a_validation() -> None:
-    assert not Job(24008517, _TWO).run().wrong
