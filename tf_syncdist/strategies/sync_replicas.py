@@ -301,7 +301,8 @@ class SyncReplicasStrategy(KerasStrategy):
         kwargs = kwargs or {}
         if self._runs.site is not None:
             return super().run(fn, args, kwargs, options)
-        given, share = args, None
+        given = args = self._as_part(args) if args else args
+        share = None
         if args and isinstance(args[0], Part):
             args, share = (args[0].batch, *args[1:]), args[0].share
         scale = self._scale_of_losses(fn, args)
@@ -320,20 +321,28 @@ class SyncReplicasStrategy(KerasStrategy):
             call = method_hooks.current()
             return self._eager_runs.run(fn, once, call is not None and call.is_standard)
 
-    def _shares(self, batch: Any, share: Any) -> Sequence[tf.Tensor]:
-        """Returns how much of the batch of one of Keras' steps each device has, if that varies."""
-        if self._member is None or self._is_local():
-            # TensorFlow has cut the batch.
-            return rows.shares_of(self.experimental_local_results(batch))
-        if self._pieces:
-            return ()
-        if share is None and method_hooks.current().method == "train_on_batch":
+    def _as_part(self, args: tuple) -> tuple:
+        """Lets what `train_on_batch` or `test_on_batch` has left be a `Part` for each device."""
+        call, devices = method_hooks.current(), len(self.extended.worker_devices)
+        if call is None or call.is_legacy or not call.method.endswith("_on_batch") or self._pieces:
+            return args
+        is_shared = self._member is not None and call.trains
+        if isinstance(args[0], Part) or not (is_shared or devices > 1):
+            return args
+        share = 1.0
+        if is_shared:
             # Another one for each batch, but there is one trace for all.
             like = tf.TensorSpec((), tf.float32)
             (share,) = adapter.call_python(lambda: [np.float32(self._share)], [], [like])
-            devices = len(self.extended.worker_devices)
-            return [share / devices] * devices
-        return () if share is None else self.experimental_local_results(share)
+        part = Part(args[0], share, 0)
+        return (part if devices == 1 else rows.for_devices(part, devices), *args[1:])
+
+    def _shares(self, batch: Any, share: Any) -> Sequence[tf.Tensor]:
+        """Returns how much of the batch of one of Keras' steps each device has, if that varies."""
+        if share is None and (self._member is None or self._is_local()):
+            # TensorFlow has cut the batch.
+            return rows.shares_of(self.experimental_local_results(batch))
+        return () if share is None or self._pieces else self.experimental_local_results(share)
 
     def _divided(self, step: Callable, compiles: bool) -> Callable:
         if not self._pieces:

@@ -122,12 +122,15 @@ REGULARIZERS: dict[str, Callable[[keras.Model], Any] | None] = {
         tf.nn.l2_loss(model.trainable_variables[0])
     ),
 }
-TOGETHER: dict[str, Callable[[Any, Any], Any]] = {
-    "a + b": lambda a, b: a + b,
-    "(a + b) / 3": lambda a, b: (a + b) / 3,
-    "0.5 * a - (-b) + 1": lambda a, b: 0.5 * a - (-b) + 1,
-    "sum(stack)": lambda a, b: tf.reduce_sum(tf.stack([tf.reduce_sum(a), tf.reduce_sum(b)])),
-    "where(finite)": lambda a, b: tf.where(tf.math.is_finite(a + b), a + b, tf.zeros_like(a)),
+# Of a loss, a regularizer, and a number that is learnt.
+TOGETHER: dict[str, Callable[[Any, Any, Any], Any]] = {
+    "a + b": lambda a, b, _: a + b,
+    "(a + b) / 3": lambda a, b, _: (a + b) / 3,
+    "0.5 * a - (-b) + 1": lambda a, b, _: 0.5 * a - (-b) + 1,
+    "sum(stack)": lambda a, b, _: tf.reduce_sum(tf.stack([tf.reduce_sum(a), tf.reduce_sum(b)])),
+    "where(finite)": lambda a, b, _: tf.where(tf.math.is_finite(a + b), a + b, tf.zeros_like(a)),
+    "learnt * (a + b)": lambda a, b, w: tf.exp(-w) * (a + b) + w,
+    "a / learnt + b": lambda a, b, w: a / (1 + tf.exp(w)) + b,
 }
 ADDED: dict[str, Callable[[Any], Any] | None] = {
     "none": None,
@@ -148,6 +151,8 @@ class Form(NamedTuple):
     kernel: str | None
     optimizers: int
     tapes: int
+    method: str
+    eagerly: bool
 
 
 def form_of(seed: int) -> Form:
@@ -168,6 +173,8 @@ def form_of(seed: int) -> Form:
         one_of((None, "l2")),
         one_of((1, 1, 2)) if place == "train_step" else 1,
         one_of((1, 2)),
+        one_of(("fit", "train_on_batch")),
+        draw.random() < 0.15,
     )
 
 
@@ -192,9 +199,10 @@ class Own(keras.Sequential):
     def loss_of(self, number: int, y: Any, p: Any) -> Any:
         loss = (FOLLOWS | OTHERS)[self.form.losses[number]](y, p)
         regularizer = REGULARIZERS[self.form.regularizer]
-        return (
-            loss if regularizer is None else TOGETHER[self.form.together](loss, regularizer(self))
-        )
+        if regularizer is None:
+            return loss
+        learnt = self.trainable_variables[-1][0]
+        return TOGETHER[self.form.together](loss, regularizer(self), learnt)
 
 
 class OwnStep(Own):
@@ -236,7 +244,7 @@ class OwnLoss(Own):
         return self.loss_of(0, y, y_pred)
 
 
-def train(form: Form, eagerly: bool = False) -> tuple[np.ndarray, np.ndarray, float]:
+def train(form: Form) -> tuple[np.ndarray, np.ndarray, float]:
     """Returns the weights before and after one step, and what it has shown."""
     keras.utils.set_random_seed(1)
     kind = {"train_step": OwnStep, "compute_loss": OwnLoss, "compile": keras.Sequential}
@@ -246,10 +254,9 @@ def train(form: Form, eagerly: bool = False) -> tuple[np.ndarray, np.ndarray, fl
     model = kind[form.place]([*layers, keras.layers.Dense(OUTPUTS)])
     model.form, model.second = form, keras.optimizers.SGD(0.05)
     loss = (FOLLOWS | OTHERS)[form.losses[0]] if form.place == "compile" else None
-    model.compile(keras.optimizers.SGD(0.05), loss, run_eagerly=eagerly)
+    model.compile(keras.optimizers.SGD(0.05), loss, run_eagerly=form.eagerly)
     before = weights_of(model)
-    if eagerly:
-        # It takes a tenth of the time.
+    if form.method == "train_on_batch":
         shown = [*model.train_on_batch(X, Y, return_dict=True).values()]
     else:
         (shown, *_) = model.fit(BATCH, shuffle=False, verbose=0).history.values()
@@ -266,7 +273,8 @@ SAID = "is taken for a mean over the examples"
 
 def verdict(form: Form) -> str:
     try:
-        before, plain, shown = train(form, eagerly=True)
+        # So it takes a tenth of the time.
+        before, plain, shown = train(form._replace(method="train_on_batch", eagerly=True))
     except Exception:  # noqa: BLE001 - such as a gradient of None
         return "no step"
     said = io.StringIO()

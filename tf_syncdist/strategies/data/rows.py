@@ -108,18 +108,19 @@ def split(dataset: tf.data.Dataset, devices: int) -> tf.data.Dataset:
     """Cuts each batch into one for each device of a worker."""
     if devices == 1:
         return dataset
+    spec = dataset.element_spec
+    return dataset.map(as_it_is(lambda *batch: for_devices(unstar(batch, spec), devices)))
 
-    @as_it_is
-    def cut(*batch: Any) -> Any:
-        whole = unstar(batch, dataset.element_spec)
-        if not isinstance(whole, Part):
-            return adapter.per_replica([piece(whole, i, devices) for i in range(devices)])
-        parts = [piece(whole.batch, i, devices, has_share=True) for i in range(devices)]
-        return adapter.per_replica(
-            [Part(p.batch, p.share * whole.share, whole.number) for p in parts]
-        )
 
-    return dataset.map(cut)
+def for_devices(whole: Any, devices: int) -> Any:
+    """Cuts a batch, or a `Part`, into one for each device."""
+    if not isinstance(whole, Part):
+        return adapter.per_replica([piece(whole, i, devices) for i in range(devices)])
+    batch = tf.nest.map_structure(
+        lambda v: tf.constant(v) if isinstance(v, np.ndarray) else v, whole.batch
+    )
+    parts = [piece(batch, i, devices, has_share=True) for i in range(devices)]
+    return adapter.per_replica([Part(p.batch, p.share * whole.share, whole.number) for p in parts])
 
 
 def piece_of_arrays(data: Any, index: int, pieces: int) -> Any:
@@ -175,10 +176,15 @@ def with_equal_rows(batch: Any, parts: list[tf.data.Dataset]) -> Any:
     return batch
 
 
-def seen(batch: Any, see: Callable[[list[tf.Tensor]], tf.Tensor]) -> Any:
-    """Returns a batch as it is, once there is what `see` emits for its tensors."""
+def tensors_of(batch: Any) -> list[tf.Tensor]:
+    """Returns those of a batch that Python can be given."""
     leaves = tf.nest.flatten(batch, expand_composites=True)
-    tensors = [t for t in leaves if tf.is_tensor(t) and t.dtype is not tf.variant]
-    with tf.control_dependencies([see(tensors)]):
+    return [t for t in leaves if tf.is_tensor(t) and t.dtype is not tf.variant]
+
+
+def seen(batch: Any, see: Callable[[Callable[[], Any]], tf.Tensor]) -> Any:
+    """Returns a batch as it is, once there is what `see` emits for it."""
+    leaves = tf.nest.flatten(batch, expand_composites=True)
+    with tf.control_dependencies([see(lambda: batch)]):
         same = [tf.identity(t) if tf.is_tensor(t) else t for t in leaves]
     return tf.nest.pack_sequence_as(batch, same, expand_composites=True)

@@ -109,13 +109,14 @@ class LossScale:
         if all(term.is_mean for terms in found for term in terms):
             return original(tape, target, sources, output_gradients, **how)
         given = tf.nest.flatten(output_gradients) if output_gradients is not None else None
-        values, factors = [], []
-        for n, (value, terms) in enumerate(zip(targets, found, strict=True)):
-            start = tf.ones_like(value) if given is None else given[n]
-            for term, weight, factor in self._weighed(value, terms, start):
-                values.append(term)
-                factors.append(weight * tf.cast(factor, weight.dtype))
-        return original(tape, values, sources, factors, **how)
+        starts = given or [tf.ones_like(value) for value in targets]
+        with contextlib.ExitStack() as stack:
+            # What a term is multiplied by may be learnt, too. The tape may still be recording.
+            with contextlib.suppress(ValueError):
+                stack.enter_context(tape)
+            more = list(map(self._rest, targets, found, starts))
+        starts = [*starts, *map(tf.ones_like, more)]
+        return original(tape, [*targets, *more], sources, starts, **how)
 
     def whole(self, value: Any) -> Any:
         """Returns a value that a step shows as it is for the whole batch, as far as it tells."""
@@ -124,10 +125,7 @@ class LossScale:
         terms = self._next_terms()
         if all(term.is_mean for term in terms):
             return value
-        for term, weight, factor in self._weighed(value, terms, tf.ones_like(value)):
-            more = tf.cast(factor - 1, weight.dtype)
-            value += more * tf.reduce_sum(term * weight)
-        return value
+        return value + self._rest(value, terms, tf.ones_like(value))
 
     def returned(self, value: Any) -> Any:
         """Returns the same for what a step returns, of which Keras takes the mean over devices."""
@@ -162,23 +160,30 @@ class LossScale:
     def _factor(self, term: Term) -> Any:
         return self._num_parts() ** term.degree * self.replicas**term.divided
 
+    def _rest(self, value: tf.Tensor, terms: list[Term], start: tf.Tensor) -> tf.Tensor:
+        """Returns what the sum of `value * start` lacks of that of a whole batch of such parts."""
+        rest = tf.zeros((), value.dtype)
+        for part, weight, term in self._weighed(value, terms, start) if terms else ():
+            if not term.is_mean:
+                more = tf.cast(self._factor(term) - 1, weight.dtype) * tf.reduce_sum(part * weight)
+                rest += tf.cast(more, value.dtype)
+        return rest
+
     def _weighed(self, value: tf.Tensor, terms: list[Term], start: tf.Tensor) -> Iterator[tuple]:
-        """Yields terms of a value, their gradients in it, and by what they are multiplied."""
+        """Yields terms of a value, their gradients in it, and what is known of them."""
         paths = [term.path for term in terms]
         if paths == [()] or tf.executing_eagerly():
-            yield value, start, self._factor(max(terms, key=lambda term: term.kind))
+            yield value, start, max(terms, key=lambda term: term.kind)
             return
-        values = [loss_terms.follow(value, path) for path in paths]
-        by_value = {id(v): (v, term) for v, term in zip(values, terms, strict=True)}
-        if any(by_value[id(v)][1].kind != t.kind for v, t in zip(values, terms, strict=True)):
-            tf.distribute.get_strategy()._say(
-                "a loss has parts that are means and parts that are sums over examples, which "
-                "cannot be told apart as they come out of one tf.function. Return them one by one"
-            )
-        values = [v for v, _ in by_value.values()]
-        weights = tf.gradients(value, values, start, stop_gradients=values)
-        for (part, term), weight in zip(by_value.values(), weights, strict=True):
-            yield part, weight, self._factor(term)
+        found: dict[loss_terms.Path, tuple] = {}
+        for (gone, *part), term in zip(loss_terms.follow(value, paths, start), terms, strict=True):
+            if found.setdefault(gone, (*part, term))[-1].kind != term.kind:
+                tf.distribute.get_strategy()._say(
+                    "a loss has parts that are means and parts that are sums over examples, which "
+                    "cannot be told apart as they come out of one tf.function. Return them one by "
+                    "one"
+                )
+        yield from found.values()
 
 
 def _times(values: Any, factor: Any) -> Any:

@@ -6,7 +6,9 @@ reductions and arithmetic. They are computed from some rows, from others, and fr
 mean gives the mean of the two, and a sum their sum. Nothing else that the step does is executed.
 """
 
+import collections
 import contextlib
+import functools
 import itertools
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -212,13 +214,9 @@ class _Experiment:
         fetches: list[tf.Tensor] = []
         with trial.graph.as_default():
             for value, ways in zip(trial.seen, paths, strict=True):
-                terms = [follow(value, way) for way in ways]
-                weights = [tf.constant(1.0)]
-                if ways != [()]:
-                    weights = tf.gradients(value, terms, stop_gradients=terms)
-                    terms = [t * w for t, w in zip(terms, weights, strict=True)]
-                for term, weight in zip(terms, weights, strict=True):
-                    fetches += [tf.reduce_sum(term), weight]
+                start = tf.constant(1, value.dtype) if ways == [()] else tf.ones_like(value)
+                for _, term, weight in follow(value, ways, start):
+                    fetches += [tf.reduce_sum(term * weight), weight]
         return trial.compute([pair[which] for pair in self._given], fetches)
 
     def _paths(self, value: tf.Tensor, within: set[int]) -> Iterator[Path]:
@@ -250,13 +248,33 @@ _LINEAR |= dict.fromkeys(
 )
 
 
-def follow(value: tf.Tensor, path: Path) -> tf.Tensor:
-    """Returns what a path leads to, or the last value on it that is computed like in the trial."""
-    for kind, number in path:
-        if value.op.type != kind:
-            break
-        value = value.op.inputs[number]
-    return value
+def follow(
+    value: tf.Tensor, paths: Sequence[Path], start: tf.Tensor
+) -> list[tuple[Path, tf.Tensor, tf.Tensor]]:
+    """Returns how far each path goes as in the trial, to which term, and the weight of that.
+
+    A weight is the gradient along its path alone. A term may be in the value in other ways, too:
+    w is in `exp(-w) * loss + w` once as a term, and once in the weight of another one.
+    """
+
+    @functools.cache
+    def below(path: Path) -> dict[int, tuple[tf.Tensor, tf.Tensor]]:
+        term, weight = below(path[:-1])[path[-1][1]] if path else (value, start)
+        inputs = list(term.op.inputs)
+        floats = {n: v for n, v in enumerate(inputs) if v.dtype.is_floating}
+        weights = tf.gradients(term, [*floats.values()], weight, stop_gradients=inputs)
+        counts = collections.Counter(map(id, inputs))
+        pairs = zip(floats.items(), weights, strict=True)
+        return {n: (v, w / counts[id(v)] if counts[id(v)] > 1 else w) for (n, v), w in pairs}
+
+    found = []
+    for path in paths:
+        gone, term, weight = 0, value, start
+        while gone < len(path) and term.op.type == path[gone][0]:
+            term, weight = below(path[:gone])[path[gone][1]]
+            gone += 1
+        found.append((path[:gone], term, weight))
+    return found
 
 
 def _kind(numbers: list[np.ndarray], has_same_weight: bool) -> tuple[int, bool] | None:
