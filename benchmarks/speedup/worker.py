@@ -15,6 +15,7 @@ _KIND = flags.DEFINE_enum(
 _PICTURES = flags.DEFINE_string("pictures", None, "Folder with pictures of two classes.")
 _EPOCHS = flags.DEFINE_integer("epochs", 3, "Timed epochs.", lower_bound=1)
 _ELASTIC = flags.DEFINE_bool("elastic", False, "Whether the job is elastic.")
+_GATE = flags.DEFINE_string("gate", os.devnull, "A pipe with a byte for each turn.")
 
 _BATCH_SIZE = 64
 
@@ -30,12 +31,21 @@ def _time(name: str, model: Any, examples: int, **data: Any) -> None:
     """Trains for one epoch, in which TensorFlow traces, then for some that are timed."""
     import keras
 
-    ends: list[float] = []
-    note = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: ends.append(time.monotonic()))
-    model.fit(**data, epochs=1 + _EPOCHS.value, verbose=0, callbacks=[note])
-    if model.distribute_strategy.is_chief:
-        rate = examples * _EPOCHS.value / (ends[-1] - ends[0])
-        print(f"{name}: examples_per_second={rate:.2f}", flush=True)
+    began = 0.0
+
+    def begin(epoch: int, logs: Any) -> None:
+        nonlocal began
+        with open(_GATE.value, "rb", buffering=0) as gate:
+            gate.read(1)
+        began = time.monotonic()
+
+    def end(epoch: int, logs: Any) -> None:
+        if model.distribute_strategy.is_chief:
+            rate = examples / (time.monotonic() - began) if epoch else 0
+            print(f"{name}: examples_per_second={rate:.2f}", flush=True)
+
+    turns = keras.callbacks.LambdaCallback(on_epoch_begin=begin, on_epoch_end=end)
+    model.fit(**data, epochs=1 + _EPOCHS.value, verbose=0, callbacks=[turns])
 
 
 def _fine_tune(strategy: Any) -> None:

@@ -1,6 +1,7 @@
 """Sees to it that all workers read the same data, in the same order."""
 
 import collections
+import functools
 import hashlib
 import math
 import random
@@ -12,6 +13,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.strategies.data.rows import tensors_of
 
 _MOST_TENSORS = 32
 _HASHED_BYTES = 2**20
@@ -43,21 +45,29 @@ class FirstBatch:
         """Takes note that the others have read some passes before this worker came."""
         self._pass += passes
 
-    def wants(self, index: tf.Tensor) -> tf.Tensor:
-        """Emits whether a batch is to be looked at."""
+    def __call__(
+        self, index: tf.Tensor, read: Callable[[], Any], prepared: Callable[[], Any] | None = None
+    ) -> tf.Tensor:
+        """Emits a look at a batch, if that is wanted; at the very first one as it is `prepared`."""
+
+        def see(rows: Callable[[], Any]) -> tf.Tensor:
+            tensors = tensors_of(rows())[:_MOST_TENSORS]
+            return tf.numpy_function(self._see, [index, *tensors], tf.int64)
+
+        def nothing() -> tf.Tensor:
+            return tf.constant(0, tf.int64)
+
+        looks = [functools.partial(see, rows) for rows in (read, prepared) if rows is not None]
+        # A number that is too high chooses the last one.
         return tf.cond(
             tf.equal(tf.bitwise.bitwise_and(index, index - 1), 0),
-            lambda: tf.numpy_function(self._wants, [index], tf.bool),
-            lambda: tf.constant(False),
+            lambda: tf.switch_case(
+                tf.reshape(tf.numpy_function(self._wants, [index], tf.int32), ()), [nothing, *looks]
+            ),
+            nothing,
         )
 
-    def see(self, index: tf.Tensor, batch: Any) -> tf.Tensor:
-        """Emits a look at a batch, or at some rows of it."""
-        leaves = tf.nest.flatten(batch, expand_composites=True)
-        tensors = [t for t in leaves if tf.is_tensor(t) and t.dtype is not tf.variant]
-        return tf.numpy_function(self._see, [index, *tensors[:_MOST_TENSORS]], tf.int64)
-
-    def _wants(self, index: np.int64) -> np.bool_:
+    def _wants(self, index: np.int64) -> np.int32:
         if index == 0:
             # One that was begun and never read has no batch 0. A further pass of the same iterator
             # is read ahead, on each worker at another time.
@@ -66,7 +76,7 @@ class FirstBatch:
             self._looks = is_new and self._pass >= self._due
             if self._looks:
                 self._due = 2 * self._pass
-        return np.bool_(self._looks)
+        return np.int32(self._looks and 1 + (self._pass == 1 and index == 0))
 
     def _see(self, index: np.int64, *tensors: np.ndarray) -> np.int64:
         place = {"input": self._number, "input_pass": self._pass, "batch": int(index)}

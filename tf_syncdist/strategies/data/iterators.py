@@ -1,6 +1,8 @@
 """Reads a worker's input: for each run a batch for every learner, and so many runs an epoch."""
 
 import dataclasses
+import functools
+import itertools
 import threading
 import time
 import weakref
@@ -13,6 +15,7 @@ from tf_syncdist.strategies.data.pipelines import Preparation
 from tf_syncdist.strategies.data.rows import Part, as_it_is, split
 from tf_syncdist.strategies.data.sharding import group
 from tf_syncdist.strategies.tf_internals import adapter
+from tf_syncdist.strategies.tf_internals.dataset_operations import draw_orders
 
 # What is left of an iterator that is dropped most often ends within a millisecond.
 _END_SECONDS = 0.2
@@ -88,6 +91,7 @@ class WorkerIterator(Iterator):
     parts: on a small model, a tenth of a step. The error at its end is what ends an epoch.
 
     Args:
+        begin: Returns tf.data's iterator, when the first batch is needed.
         parts: How many batches a run takes, as PerReplica values.
         size: Their size, if an element has all of them, one behind the other.
         on_wait: Is told how many seconds each read takes.
@@ -96,17 +100,21 @@ class WorkerIterator(Iterator):
 
     def __init__(
         self,
-        elements: tf.data.Iterator,
+        begin: Callable[[], tf.data.Iterator],
         parts: int,
         size: int | None,
         on_wait: Callable[[float], None],
         place: Place | None = None,
     ) -> None:
         self._place = place
-        self._elements = elements
+        self._begin = begin
         self._on_wait = on_wait
         self._parts = parts
         self._is_stacked = size is not None
+
+    @functools.cached_property
+    def _elements(self) -> tf.data.Iterator:
+        return self._begin()
 
     def __next__(self) -> Any:
         began = time.monotonic()
@@ -196,6 +204,7 @@ class WorkerDataset(_KnownToKeras):
             self.dataset = self._runs
         # The iterator that goes on from one iteration to the next, and how many to leave out.
         self._now: tf.data.Iterator | None = None
+        self._made = itertools.count()
         self._ahead = self.missed or (lambda: (0, 0))
         # Tells Keras how many batches of a pass it is not going to see.
         self.shorten_pass: Callable[[int], None] = lambda batches: None
@@ -205,10 +214,14 @@ class WorkerDataset(_KnownToKeras):
         (passes, batches), self._ahead = self._ahead(), lambda: (0, 0)
         self.shorten_pass(batches)
         if self.each is None:
-            for _ in range(passes * (self.iterators_per_pass or 1)):
-                # Each iterator draws an order of its own.
-                begin(self.dataset)
+            per_pass = self.iterators_per_pass or 1
+            # Keras reads the first iterator of a pass only, but each draws an order of its own.
+            is_spare = self.is_for_fit and next(self._made) % per_pass > 0
+            for _ in range(passes * per_pass + is_spare):
+                draw_orders(self.dataset)
             rest = self._behind(batches)
+            if is_spare:
+                return self._for_fit(functools.partial(begin, rest))
             is_late = self.missed is not None and self.iterators_per_pass is None
             elements = begin(_late(rest) if is_late else rest)
         else:
@@ -218,9 +231,10 @@ class WorkerDataset(_KnownToKeras):
             if self.counts:
                 numbers = tf.data.Dataset.range(self.each - batches)
                 elements = begin(numbers.map(as_it_is(lambda _: now.get_next())))
-        if self.is_for_fit:
-            return WorkerIterator(elements, self.parts, self.size, self.on_wait, self.place)
-        return elements
+        return self._for_fit(lambda: elements) if self.is_for_fit else elements
+
+    def _for_fit(self, elements: Callable[[], tf.data.Iterator]) -> WorkerIterator:
+        return WorkerIterator(elements, self.parts, self.size, self.on_wait, self.place)
 
     def _behind(self, batches: int) -> tf.data.Dataset:
         """Returns what a new iterator reads that is to leave out some batches."""

@@ -16,7 +16,7 @@ import tensorflow as tf
 
 from tf_syncdist.strategies.data import rows
 from tf_syncdist.strategies.data.deals import bounds
-from tf_syncdist.strategies.data.pipelines import SEEN_ROWS, See, Step, Waiting, put_off, see_some
+from tf_syncdist.strategies.data.pipelines import SEEN_ROWS, See, Step, Waiting, is_fixed, put_off
 from tf_syncdist.strategies.data.rows import as_it_is
 from tf_syncdist.strategies.data.sharding import in_order
 from tf_syncdist.strategies.data.trials import treats_rows_alone
@@ -99,17 +99,13 @@ class Preparer(NamedTuple):
 
     def _looked_at(self, see: See, number: tf.Tensor, source: Any) -> Any:
         batch = self.waiting.prepare(source)
-        return batch if self.by_rows else rows.seen(batch, functools.partial(see_some, see, number))
+        return batch if self.by_rows else rows.seen(batch, functools.partial(see, number))
 
     def _look(self, see: See, number: tf.Tensor, source: Any) -> tf.Tensor:
-        """Emits a look at some rows; at those of the first batch as they are prepared."""
-        nothing, some = tf.constant(0, tf.int64), rows.between(source, 0, SEEN_ROWS)
-
-        def look() -> tf.Tensor:
-            first = functools.partial(see.see, number, some)
-            return tf.cond(number > 0, first, lambda: see.see(number, self.waiting.prepare(some)))
-
-        return tf.cond(see.wants(number), look, lambda: nothing) if self.by_rows else nothing
+        if not self.by_rows:
+            return number
+        some = rows.between(source, 0, SEEN_ROWS)
+        return see(number, lambda: some, lambda: self.waiting.until_random().prepare(some))
 
 
 def preparer_of(dataset: tf.data.Dataset, worker: int) -> Preparer | None:
@@ -136,7 +132,7 @@ def _put_off(dataset: tf.data.Dataset, worker: int) -> Preparer | None:
     mapped = operations.Mapped(dataset)
     if not mapped.can_wait:
         return None
-    waiting = Waiting(source, (*steps, Step(mapped.for_worker(worker))))
+    waiting = Waiting(source, (*steps, Step(mapped.for_worker(worker), None, mapped.is_random)))
     return below._replace(waiting=waiting, by_rows=below.by_rows and treats_rows_alone(dataset))
 
 
@@ -146,9 +142,7 @@ def _of_rows(batching: operations.Batching, worker: int) -> Preparer | None:
     whole = put_off(batching.source, worker, keeps_rows=False, any_order=True, anew=True)
     by_rows = bool(waiting.steps) or not whole.steps
     waiting = waiting if by_rows else whole
-    specs = tf.nest.flatten(waiting.source.element_spec)
-    stacks = all(isinstance(s, tf.TensorSpec) and s.shape.is_fully_defined() for s in specs)
-    if not (batching.is_plain and stacks):
+    if not (batching.is_plain and is_fixed(waiting.source.element_spec)):
         return None
     # As many at a time as the program has allowed.
     calls = waiting.parallel_calls
@@ -167,7 +161,8 @@ def _of_rows(batching: operations.Batching, worker: int) -> Preparer | None:
     count, size = int(waiting.source.cardinality()), batching.size
     is_full = count == tf.data.INFINITE_CARDINALITY or (count >= 0 and count % size == 0)
     source = waiting.source.batch(size, batching.drops_remainder)
-    steps = (Step(prepare),) if waiting.steps else ()
+    is_random = waiting.until_random() != waiting
+    steps = (Step(prepare, None, is_random),) if waiting.steps else ()
     sized = size if is_full or batching.drops_remainder else None
     return Preparer(Waiting(source, steps), by_rows, None, sized)
 

@@ -10,6 +10,7 @@ the program's own.
 """
 
 import functools
+import itertools
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
@@ -33,13 +34,11 @@ from tf_syncdist.strategies.tf_internals.dataset_operations import Batching, kin
 
 
 class See(Protocol):
-    """Looks at some batches."""
+    """Emits a look at some rows of a batch, if that is wanted; see `FirstBatch`."""
 
-    def wants(self, index: tf.Tensor) -> tf.Tensor:
-        """Emits whether a batch is to be looked at."""
-
-    def see(self, index: tf.Tensor, batch: Any) -> tf.Tensor:
-        """Emits a look at a batch, or at some rows of it."""
+    def __call__(
+        self, index: tf.Tensor, read: Callable[[], Any], prepared: Callable[[], Any] | None = None
+    ) -> tf.Tensor: ...
 
 
 # By how many rows of a batch workers find out that they read, or prepare, something else.
@@ -51,6 +50,7 @@ class Step(NamedTuple):
 
     function: Callable[[Any], Any] | None
     parallel_calls: tf.Tensor | None = None
+    is_random: bool = False
 
 
 class Waiting(NamedTuple):
@@ -63,6 +63,11 @@ class Waiting(NamedTuple):
         for step in self.steps:
             element = element if step.function is None else step.function(element)
         return element
+
+    def until_random(self) -> "Waiting":
+        """Returns what all workers make alike: the steps before the first that draws numbers."""
+        steps = itertools.takewhile(lambda step: not step.is_random, self.steps)
+        return Waiting(self.source, tuple(steps))
 
     @property
     def parallel_calls(self) -> tf.Tensor | None:
@@ -89,7 +94,8 @@ def put_off(
     if name in operations.MAPS:
         mapped = operations.Mapped(dataset)
         if mapped.can_wait and (any_order or not mapped.calls_in_order):
-            step = Step(mapped.for_worker(worker), operations.parallel_calls(dataset))
+            calls = operations.parallel_calls(dataset)
+            step = Step(mapped.for_worker(worker), calls, mapped.is_random)
             return Waiting(below[0].source, (*below[0].steps, step))
     is_remade = anew and operations.is_by_place(dataset) and name != "Cache"
     if not is_remade and not any(each.steps for each in below):
@@ -112,8 +118,7 @@ def _put_off_zip(dataset: tf.data.Dataset, below: list[Waiting]) -> Waiting:
         done = [each.prepare(part) for each, part in zip(below, parts, strict=True)]
         return tf.nest.pack_sequence_as(nest, done)
 
-    calls = next((w.parallel_calls for w in below if w.parallel_calls is not None), None)
-    return Waiting(tf.data.Dataset.zip(tuple(w.source for w in below)), (Step(prepare, calls),))
+    return _joined(tf.data.Dataset.zip(tuple(w.source for w in below)), prepare, below)
 
 
 def _put_off_concatenation(below: list[Waiting]) -> Waiting:
@@ -138,8 +143,14 @@ def _put_off_concatenation(below: list[Waiting]) -> Waiting:
     # `enumerate` lets the function be given a tuple as one value.
     source = first.source.enumerate().map(of_first)
     source = source.concatenate(second.source.enumerate().map(of_second))
+    return _joined(source, prepare, below)
+
+
+def _joined(source: tf.data.Dataset, prepare: Callable, below: list[Waiting]) -> Waiting:
+    """Returns a source with one step, which does those of several others."""
     calls = next((w.parallel_calls for w in below if w.parallel_calls is not None), None)
-    return Waiting(source, (Step(prepare, calls),))
+    is_random = any(step.is_random for each in below for step in each.steps)
+    return Waiting(source, (Step(prepare, calls, is_random),))
 
 
 class Preparation:
@@ -274,7 +285,7 @@ class Division:
             if deal.pieces > 1:
                 batch = with_equal_rows(batch, parts)
             if see is not None:
-                batch = seen(batch, lambda tensors: see_some(see, number, tensors))
+                batch = seen(batch, functools.partial(see, number))
             return number, batch
 
         @as_it_is
@@ -368,33 +379,23 @@ def _done(rows: tf.data.Dataset, step: Step) -> tf.data.Dataset:
 def _look(
     see: See, number: tf.Tensor, rows: tf.data.Dataset, waiting: Waiting, batching: Batching
 ) -> tf.Tensor:
-    """Emits a look at some rows of a batch, if that is wanted; of the first as it is prepared."""
+    def some(dataset: tf.data.Dataset, count: int) -> Any:
+        return dataset.take(count).batch(count).get_single_element()
 
-    def look(dataset: tf.data.Dataset, count: int) -> tf.Tensor:
-        return see.see(number, dataset.take(count).batch(count).get_single_element())
+    alike = waiting.until_random()
 
-    @as_it_is
-    def prepare(_: tf.Tensor, row: Any) -> Any:
-        return waiting.prepare(row)
+    def prepared() -> Any:
+        prepare = as_it_is(lambda _, row: alike.prepare(row))
+        found = rows.enumerate().map(prepare)
+        return some(found, SEEN_ROWS if alike == waiting or is_fixed(found.element_spec) else 1)
 
-    def first() -> tf.Tensor:
-        if batching.is_plain and all(step.function is not None for step in waiting.steps):
-            return look(rows.enumerate().map(prepare), SEEN_ROWS)
-        return look(rows, 1)
-
-    fixed = all(
-        isinstance(spec, tf.TensorSpec) and spec.shape.is_fully_defined()
-        for spec in tf.nest.flatten(rows.element_spec)
-    )
-    later = functools.partial(look, rows, SEEN_ROWS if fixed else 1)
-    return tf.cond(
-        see.wants(number),
-        lambda: tf.cond(tf.equal(number, 0), first, later),
-        lambda: tf.constant(0, tf.int64),
-    )
+    is_cached = any(step.function is None for step in alike.steps)
+    prepares = alike.steps and batching.is_plain and not is_cached
+    read = functools.partial(some, rows, SEEN_ROWS if is_fixed(rows.element_spec) else 1)
+    return see(number, read, prepared if prepares else None)
 
 
-def see_some(see: See, number: tf.Tensor, tensors: list[tf.Tensor]) -> tf.Tensor:
-    return tf.cond(
-        see.wants(number), lambda: see.see(number, tensors), lambda: tf.constant(0, tf.int64)
-    )
+def is_fixed(spec: Any) -> bool:
+    """Returns whether all elements of a dataset are tensors of the same shapes."""
+    specs = tf.nest.flatten(spec)
+    return all(isinstance(s, tf.TensorSpec) and s.shape.is_fully_defined() for s in specs)

@@ -11,7 +11,7 @@ import tensorflow as tf
 
 from tf_syncdist.errors import WaitTimeoutError
 from tf_syncdist.propagation.slices import layout_of
-from tf_syncdist.strategies.data import sharding
+from tf_syncdist.strategies.data import rows, sharding
 from tf_syncdist.strategies.data.common_input import describe
 from tf_syncdist.strategies.data.deals import Deal
 from tf_syncdist.strategies.job import combining
@@ -183,20 +183,18 @@ class Validation:
             if part is not None:
                 deal = Deal(1, part, count)
                 # What depends on how often it was called would change from epoch to epoch.
-                mine = sharding.dealt(sharding.in_order(data), deal, see=self, any_order=True)
+                mine = sharding.dealt(sharding.in_order(data), deal, see=self._look, any_order=True)
                 found = mine.prefetch(1)
             self._parts[count, part] = self._strategy._read_alone(found)
         return epoch_iterators.validating(model, self._parts[count, part])
 
-    def wants(self, index: tf.Tensor) -> tf.Tensor:
-        """Emits whether a batch is to be looked at: the first one is."""
-        return tf.equal(index, 0)
+    def _look(self, index: tf.Tensor, read: Callable, prepared: Callable | None = None) -> Any:
+        """Emits a look at a batch, if it is the first one."""
 
-    def see(self, index: tf.Tensor, batch: Any) -> tf.Tensor:
-        """Emits a look at a batch, or at some rows of it."""
-        leaves = tf.nest.flatten(batch, expand_composites=True)
-        tensors = [t for t in leaves if tf.is_tensor(t) and t.dtype is not tf.variant]
-        return tf.numpy_function(self._see, tensors, tf.int64)
+        def look() -> tf.Tensor:
+            return tf.numpy_function(self._see, rows.tensors_of((prepared or read)()), tf.int64)
+
+        return tf.cond(tf.equal(index, 0), look, lambda: index)
 
     def _see(self, *tensors: np.ndarray) -> np.int64:
         self._first_batch = sum(describe(t).hash for t in tensors)

@@ -34,6 +34,11 @@ _IN_TURN = ("GetNext", "Insert", "Enqueue", "Dequeue")
 # How far apart the seeds of two workers are.
 _SEED_DISTANCE = 1_000_003
 
+# For an iterator that is never read.
+_AS_IT_IS = tf.data.Options()
+_AS_IT_IS.autotune.enabled = False
+_AS_IT_IS.experimental_optimization.apply_default_optimizations = False
+
 
 def kind(dataset: tf.data.Dataset) -> str:
     """Returns "Map" for what `map` has made, and so on.
@@ -102,7 +107,20 @@ def again(dataset: tf.data.Dataset, source: tf.data.Dataset) -> tf.data.Dataset:
         ),
         source.element_spec,
     )
+    made._reshuffle_each_iteration = dataset._reshuffle_each_iteration
     return keep_alive(made, source)
+
+
+def draw_orders(dataset: tf.data.Dataset) -> None:
+    """Has the shuffles of a dataset go on to their next orders, as a new iterator does.
+
+    But that would make all functions ready to be called, which takes a tenth of a second.
+    """
+    if reshuffles(dataset):
+        iter(dataset.with_options(_AS_IT_IS))
+        return
+    for source in inputs(dataset):
+        draw_orders(source)
 
 
 def keep_alive(dataset: tf.data.Dataset, *sources: tf.data.Dataset) -> tf.data.Dataset:
