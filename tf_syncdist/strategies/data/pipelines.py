@@ -290,8 +290,8 @@ class Division:
 
         @as_it_is
         def own(number: tf.Tensor, batch: Any) -> Any:
-            if deal.pieces == 1 and not has_share:
-                return batch
+            if deal.pieces == 1:
+                return Part(batch, 1.0, number) if has_share else batch
             found = piece(batch, deal.piece_of(number), deal.pieces, 1, has_share)
             return found._replace(number=number) if has_share else found
 

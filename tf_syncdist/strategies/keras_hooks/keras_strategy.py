@@ -10,6 +10,7 @@ from typing import Any
 import keras
 import numpy as np
 import tensorflow as tf
+from keras.optimizers import LossScaleOptimizer
 
 from tf_syncdist.cluster.interrupts import exit_status
 from tf_syncdist.errors import ModelMismatchError, SyncDistError
@@ -204,7 +205,9 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
             (self._batch_like(batch[0]),),
             self._say,
         )
-        return LossScale(count, in_update, found)
+        scale, used = LossScale(count, in_update, found), method_hooks.optimizers_of(call.model)
+        scale.is_narrow = any(isinstance(o, LossScaleOptimizer) for o in used.values())
+        return scale
 
     def _say(self, text: str) -> None:
         if self._member is not None:

@@ -36,6 +36,7 @@ class LossScale:
     Attributes:
         shares: How much of the batch's examples each device of this worker has, if parts may
             differ. 0 stands for a device whose example only stands in.
+        is_narrow: Whether gradients are computed in float16, with a loss that is scaled for it.
         graph: That of a replica's step, once it has begun.
         uses: How often the step has needed this scale.
     """
@@ -45,7 +46,7 @@ class LossScale:
         self.in_update = in_update
         self.shares: Sequence[tf.Tensor] = ()
         self.graph: tf.Graph | None = None
-        self.uses = 0
+        self.uses, self.is_narrow = 0, False
         self._found, self.is_tried = found, found is not None
         self.gathers = found is not None and found.gathers
         self._terms = iter(found.terms if found else ())
@@ -55,6 +56,7 @@ class LossScale:
         """Returns this scale for a replica that begins its step."""
         scale = LossScale(self.replicas, self.in_update, self._found)
         scale.shares, scale.graph = self.shares, tf.compat.v1.get_default_graph()
+        scale.is_narrow = self.is_narrow
         return scale
 
     @property
@@ -102,6 +104,8 @@ class LossScale:
         **how: Any,
     ) -> Any:
         """Differentiates so that the mean over the replicas is the whole batch's gradient."""
+        if self.is_narrow and self.replicas > 1 and loss_trial.is_update(tape, sources):
+            original = functools.partial(self._in_range, original)
         if self._found is None or not loss_trial.is_update(tape, sources):
             return original(tape, target, sources, output_gradients, **how)
         targets = tf.nest.flatten(target)
@@ -146,6 +150,18 @@ class LossScale:
                 return self.share
             given = tf.ones(tf.shape(values)[:1])
         return _times(tf.cast(given, tf.float32), self.share > 0)
+
+    def _in_range(
+        self, original: Callable, tape: Any, target: Any, sources: Any, starts: Any, **how: Any
+    ) -> Any:
+        """Lets each example's gradient be as small as in the whole batch while it is in float16.
+
+        Else it would overflow where plain Keras' does not, and the update would be left out.
+        """
+        count = self._num_parts()
+        starts = tf.nest.map_structure(tf.ones_like, target) if starts is None else starts
+        found = original(tape, target, sources, _times(starts, 1 / count), **how)
+        return tf.nest.map_structure(lambda g: None if g is None else _times(g, count), found)
 
     def _next_terms(self) -> list[Term]:
         self.uses += 1
