@@ -5,7 +5,7 @@ import collections
 import numpy as np
 
 from tf_syncdist.cutoff.planning import RoundTimes
-from tf_syncdist.cutoff.predictors.predictor import Logs, mean_score
+from tf_syncdist.cutoff.predictors.predictor import logs_of, mean_score
 
 # Into so many parts, equally likely, the times of the last rounds are divided to score the next.
 _MOST_PARTS = 16
@@ -44,7 +44,7 @@ class LastRounds:
         return np.array([_resized(row, size) for row in self._rows])
 
     def log_score(self, times: RoundTimes) -> float:
-        logs = Logs(times)
+        logs = logs_of(times)
         pool = np.sort(np.concatenate(self._logs))
         parts = int(min(_MOST_PARTS, max(2, len(pool) ** 0.5)))
         ends = pool[np.linspace(0, len(pool) - 1, parts + 1).astype(int)]

@@ -5,7 +5,7 @@ from typing import NamedTuple
 import numpy as np
 
 from tf_syncdist.cutoff.planning import RoundTimes
-from tf_syncdist.cutoff.predictors.predictor import Logs, log_score, log_tail, num_draws
+from tf_syncdist.cutoff.predictors.predictor import log_score, log_tail, logs_of, num_draws
 
 # No worker says more than this for or against a state, whatever strange time it takes.
 _MOST_EVIDENCE = 8.0
@@ -53,7 +53,7 @@ class Markov:
         self._next = chains.occupancy
 
     def observe(self, times: RoundTimes) -> None:
-        logs = Logs(times)
+        logs = logs_of(times)
         z = (logs.values[:, None] - self._chains.means) / self._chains.deviations
         evidence = np.where(logs.seen[:, None], -0.5 * z * z - self._log_deviations, 0.0)
         evidence[logs.late] = log_tail(z[logs.late])

@@ -9,6 +9,7 @@ from tf_syncdist.cutoff.predictors.predictor import (
     LastDeviations,
     Logs,
     log_score,
+    logs_of,
     num_draws,
     seconds,
 )
@@ -151,7 +152,7 @@ class Network:
         self._spreads = self._means
 
     def observe(self, times: RoundTimes) -> None:
-        logs = Logs(times)
+        logs = logs_of(times)
         values = ((logs.values - self._mean) / self._deviation).astype(np.float32)
         if self._means.size:
             self._impute(values, logs)

@@ -1,5 +1,6 @@
 """What predicts the next round's run-times, and how well it has predicted the last one."""
 
+import functools
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
@@ -58,6 +59,19 @@ class Logs:
         self.present = int(self.seen.sum()) + len(self.late)
 
 
+class _Observed(RoundTimes):
+    """A round that several predictors look at. Each would take its logarithms twice."""
+
+    @functools.cached_property
+    def logs(self) -> Logs:
+        return Logs(self)
+
+
+def logs_of(times: RoundTimes) -> Logs:
+    """Returns a round in logarithms, which nobody may change."""
+    return times.logs if isinstance(times, _Observed) else Logs(times)
+
+
 # Abramowitz, Stegun: Handbook of Mathematical Functions, 7.1.26; its error is below 1.5e-7.
 _P = 0.3275911
 _COEFFICIENTS = (0.254829592, -0.284496736, 1.421413741, -1.453152027, 1.061405429)
@@ -84,7 +98,7 @@ def log_score(times: RoundTimes, means: Any, deviations: Any, weights: Any = 1.0
 
     All are arrays of [laws, num_workers], or can be made such; a worker's weights add up to 1.
     """
-    logs = Logs(times)
+    logs = logs_of(times)
     z = (logs.values.astype(means.dtype) - means) / deviations
     # Far out, all is outliers; smaller numbers would be denormal, and slow.
     bell = np.exp(-0.5 * np.minimum(z * z, 100))
@@ -180,6 +194,7 @@ class Experts:
         self._recent |= dict.fromkeys(predictors, max(self._recent.values()))
 
     def observe(self, times: RoundTimes) -> None:
+        times = _Observed(*times)
         if self._observed:
             scores = {name: p.log_score(times) for name, p in self._predictors.items()}
             least = max(scores.values()) - _MOST_BEHIND

@@ -5,9 +5,9 @@ import numpy as np
 from tf_syncdist.cutoff.planning import RoundTimes
 from tf_syncdist.cutoff.predictors.predictor import (
     LastDeviations,
-    Logs,
     log_score,
     log_tail,
+    logs_of,
     num_draws,
     seconds,
 )
@@ -54,8 +54,8 @@ class Smoother:
         self.imputed = np.zeros(num_workers)
 
     def observe(self, times: RoundTimes) -> None:
-        logs = Logs(times)
-        values = logs.values
+        logs = logs_of(times)
+        values = logs.values.copy()
         known = self._age > 0
         level = np.where(known, self._level, values)
         noise = self._random.standard_normal(len(values)) * np.sqrt(self._variance)
