@@ -4,7 +4,8 @@
 
 Each worker has one core of this machine, as if it were a machine of its own, and the batch is the
 same however many there are. The jobs take turns epoch by epoch, so that a change of the machine's
-speed hits all of them.
+speed hits all of them. Cores slow each other down where machines would not, so a further job has
+as many processes that train side by side, each alone. No job can be faster than these together.
 
 In `pictures`, decoding and augmenting JPEG files takes most of the time; in `cnn` and `mlp`,
 computing does. `--kinds=minilm` fine-tunes all 23 million weights of a pretrained transformer by
@@ -67,16 +68,19 @@ def _make_pictures(folder: pathlib.Path, count: int) -> None:
         path.write_bytes(contents[number % len(contents)])
 
 
-def _epochs(kind: str, workers: int, folder: pathlib.Path) -> Generator[tuple[str, float]]:
+def _epochs(
+    kind: str, workers: int, is_apart: bool, folder: pathlib.Path
+) -> Generator[tuple[str, float]]:
     """Runs a job, an epoch at a time; yields what it has trained, and how many examples a second.
 
     That is 0 for an epoch in which TensorFlow traces.
     """
-    gate = folder / f"{kind}-{workers}"
-    os.mkfifo(gate)
+    gate = folder / f"{kind}-{workers}-{is_apart}-"
+    for worker in range(workers):
+        os.mkfifo(f"{gate}{worker}")
     command = ["tf_syncdist.launch", f"--num_workers={workers}", "-m", "benchmarks.speedup.worker"]
     command += [f"--kind={kind}", f"--pictures={folder}", f"--epochs={_TURNS.value}"]
-    command += [f"--elastic={_ELASTIC.value}", f"--gate={gate}"]
+    command += [f"--elastic={_ELASTIC.value}", f"--gate={gate}", f"--apart={is_apart}"]
     job = subprocess.Popen(
         [sys.executable, "-m", *command],
         cwd=_ROOT,
@@ -89,19 +93,25 @@ def _epochs(kind: str, workers: int, folder: pathlib.Path) -> Generator[tuple[st
     )
     deadline, log = threading.Timer(_TIMEOUT_SECONDS.value, job.terminate), ""
     deadline.start()
-    with job, gate.open("r+b", buffering=0) as turns:
-        try:
-            turns.write(bytes(workers))
-            for line in job.stdout or ():
-                log += line
-                if found := re.search(r"(\S+): examples_per_second=([0-9.]+)", line):
-                    yield found[1], float(found[2])
-                    turns.write(bytes(workers))
-            if job.wait(30):
-                sys.exit(f"failed with status {job.returncode}:\n{log[-4000:]}")
-        finally:
-            deadline.cancel()
-            job.terminate()
+    with job, contextlib.ExitStack() as stack:
+        stack.callback(job.terminate)
+        stack.callback(deadline.cancel)
+        gates = [stack.enter_context(open(f"{gate}{w}", "r+b", 0)) for w in range(workers)]
+        rates: list[float] = []
+        for one in gates:
+            one.write(b"0")
+        for line in job.stdout or ():
+            log += line
+            if found := re.search(r"(\S+): examples_per_second=([0-9.]+)", line):
+                rates.append(float(found[2]))
+                if len(rates) == workers:
+                    # The slowest one sets the pace of a job.
+                    yield found[1], min(rates) * (workers if is_apart else 1)
+                    rates.clear()
+                    for one in gates:
+                        one.write(b"0")
+        if job.wait(30):
+            sys.exit(f"failed with status {job.returncode}:\n{log[-4000:]}")
 
 
 def main(argv: list[str]) -> None:
@@ -110,32 +120,33 @@ def main(argv: list[str]) -> None:
         raise app.UsageError(f"Expected only flags, received {argv[1:]}; remove them.")
     quick.shrink(turns=1, pictures=64, kinds=["pictures"])
     numbers = sorted({1, *map(int, _WORKERS.value)})
-    rates: dict[tuple[str, int], list[float]] = {}
+    systems = [(1, False), *((n, is_apart) for n in numbers[1:] for is_apart in (False, True))]
+    rates: dict[tuple[str, int, bool], list[float]] = {}
     with tempfile.TemporaryDirectory(prefix="tf_syncdist-pictures-") as folder:
         if "pictures" in _KINDS.value:
             _make_pictures(pathlib.Path(folder), _PICTURES.value)
         for kind in _KINDS.value:
             with contextlib.ExitStack() as stack:
-                jobs = [_epochs(kind, workers, pathlib.Path(folder)) for workers in numbers]
+                jobs = [_epochs(kind, *system, pathlib.Path(folder)) for system in systems]
                 for job in jobs:
                     stack.callback(job.close)
                 for turn in zip(*jobs, strict=True):
                     print(*turn, file=sys.stderr, flush=True)
-                    for workers, (name, rate) in zip(numbers, turn, strict=True):
+                    for system, (name, rate) in zip(systems, turn, strict=True):
                         if rate:
-                            rates.setdefault((name, workers), []).append(rate)
+                            rates.setdefault((name, *system), []).append(rate)
     rows: list[dict[str, Any]] = []
-    print("trained       workers  examples/s  times as fast")
-    for (kind, workers), found in rates.items():
-        alone = rates[kind, 1]
-        times = [many / one for many, one in zip(found, alone, strict=True)]
+    print("trained       workers  examples/s  times as fast        side by side")
+    for kind, workers in dict.fromkeys(key[:2] for key in rates):
+        alone, found = rates[kind, 1, False], rates[kind, workers, False]
+        times = np.divide(found, alone)
+        most = np.divide(rates.get((kind, workers, True), alone), alone)
         row = {"kind": kind, "workers": workers, "examples_per_second": statistics.median(found)}
-        rows.append(
-            row | {"times": statistics.median(times), "least": min(times), "most": max(times)}
-        )
+        row |= {"times": np.median(times), "least": times.min(), "most": times.max()}
+        rows.append(row | {"side_by_side": np.median(most)})
         print(
-            f"{kind:12}  {workers:7}  {row['examples_per_second']:10.1f}  "
-            f"{rows[-1]['times']:.2f} ({min(times):.2f} to {max(times):.2f})"
+            f"{kind:12}  {workers:7}  {row['examples_per_second']:10.1f}  {row['times']:.2f} "
+            f"({times.min():.2f} to {times.max():.2f})  {np.median(most):.2f}"
         )
     if _JSON_OUT.value:
         pathlib.Path(_JSON_OUT.value).write_text(json.dumps(rows, indent=2) + "\n")

@@ -15,16 +15,17 @@ _KIND = flags.DEFINE_enum(
 _PICTURES = flags.DEFINE_string("pictures", None, "Folder with pictures of two classes.")
 _EPOCHS = flags.DEFINE_integer("epochs", 3, "Timed epochs.", lower_bound=1)
 _ELASTIC = flags.DEFINE_bool("elastic", False, "Whether the job is elastic.")
-_GATE = flags.DEFINE_string("gate", os.devnull, "A pipe with a byte for each turn.")
+_APART = flags.DEFINE_bool("apart", False, "Whether each worker trains alone.")
+_GATE = flags.DEFINE_string("gate", None, "With an index: a pipe with a byte for each turn.")
 
 _BATCH_SIZE = 64
+_INDEX = json.loads(os.environ.get("TF_CONFIG", "{}")).get("task", {}).get("index", 0)
 
 
 def _take_core() -> None:
     """Leaves this process one core. Threads and the service inherit it."""
-    task = json.loads(os.environ.get("TF_CONFIG", "{}")).get("task", {})
     cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, {cores[task.get("index", 0) % len(cores)]})
+    os.sched_setaffinity(0, {cores[_INDEX % len(cores)]})
 
 
 def _time(name: str, model: Any, examples: int, **data: Any) -> None:
@@ -35,14 +36,13 @@ def _time(name: str, model: Any, examples: int, **data: Any) -> None:
 
     def begin(epoch: int, logs: Any) -> None:
         nonlocal began
-        with open(_GATE.value, "rb", buffering=0) as gate:
+        with open(f"{_GATE.value}{_INDEX}", "rb", buffering=0) as gate:
             gate.read(1)
         began = time.monotonic()
 
     def end(epoch: int, logs: Any) -> None:
-        if model.distribute_strategy.is_chief:
-            rate = examples / (time.monotonic() - began) if epoch else 0
-            print(f"{name}: examples_per_second={rate:.2f}", flush=True)
+        rate = examples / (time.monotonic() - began) if epoch else 0
+        print(f"{name}: examples_per_second={rate:.2f}", flush=True)
 
     turns = keras.callbacks.LambdaCallback(on_epoch_begin=begin, on_epoch_end=end)
     model.fit(**data, epochs=1 + _EPOCHS.value, verbose=0, callbacks=[turns])
@@ -73,6 +73,8 @@ def main(argv: list[str]) -> None:
     if len(argv) > 1:
         raise app.UsageError(f"Expected only flags, received {argv[1:]}; remove them.")
     _take_core()
+    if _APART.value:
+        del os.environ["TF_CONFIG"]
     import keras  # TensorFlow counts cores when it is imported.
     import numpy as np
 
@@ -96,7 +98,7 @@ def main(argv: list[str]) -> None:
         examples = int(pictures.cardinality())
         shape, stack = (64, 64, 3), [layers.Rescaling(1 / 255), layers.Conv2D(4, 3, strides=4)]
     else:
-        examples = 1024 if _KIND.value == "cnn" else 16384
+        examples = 1024 if _KIND.value == "cnn" else 8192
         shape = (32, 32, 3) if _KIND.value == "cnn" else (784,)
         x = random.random((examples, *shape), np.float32)
         data = {"x": x, "y": random.integers(0, 2, examples), "batch_size": _BATCH_SIZE}
