@@ -49,6 +49,19 @@ def test_some_batches_of_some_passes_are_said_and_batches_stay(
     assert all(m.input == 5 and len(m.tensors) == 2 for each in said for m in each)
 
 
+@pytest.mark.parametrize("adapted_alike", [True, False])
+def test_workers_compare_what_they_prepare_but_not_what_they_draw(adapted_alike: bool) -> None:
+    said: list[list[pb.FirstBatch]] = [[], []]
+    for worker in range(2):
+        shift = 0 if adapted_alike else worker
+        data = tf.data.Dataset.range(32).map(lambda n, shift=shift: n + shift)
+        data = data.map(lambda n: n + tf.random.uniform((), 0, 99, tf.int64, seed=1)).batch(16)
+        first = FirstBatch(0, said[worker].append)
+        first.begin_pass()
+        list(sharding.divide(data, 2, worker, 2, first))
+    assert len(said[0]) == 2 and (said[0] == said[1]) is adapted_alike
+
+
 def test_other_examples_have_other_hashes_and_some_tensors_tell_them() -> None:
     images = np.random.default_rng(0).random((32, 8, 8), np.float32)
     texts = np.array([f"text {i}".encode() for i in range(32)], object)

@@ -12,6 +12,7 @@ import tensorflow as tf
 from tf_syncdist.strategies.losses import loss_terms
 from tf_syncdist.strategies.losses.loss_scale import MEANS
 from tf_syncdist.strategies.losses.loss_terms import Found
+from tf_syncdist.strategies.losses.loss_trial import calls_keras
 from tf_syncdist.strategies.tf_internals import adapter
 
 # Losses of Keras that compare examples, or add up over them before they divide.
@@ -22,20 +23,29 @@ def _has_only_compiled_losses(model: keras.Model, step: str) -> bool:
     """Returns whether a model learns from nothing but regularizers and the losses of `compile`."""
     if _is_own(model, step) or _is_own(model, "compute_loss"):
         return False
-    return not any(map(_may_add_loss, {type(layer) for layer in adapter.all_layers(model)}))
+    return not _adds_losses(model)
 
 
-def _by_its_outputs(model: keras.Model) -> dict[int, Any]:
-    """Returns by its identity what a model returns, if that is known without calling it."""
-    outputs = getattr(model, "outputs", None) if model.built else None
+def _adds_losses(model: keras.Model) -> bool:
+    return any(map(_may_add_loss, {type(layer) for layer in adapter.all_layers(model)}))
+
+
+def _by_their_outputs(model: keras.Model) -> dict[int, Any]:
+    """Returns by their identities what a model and those in it return, as far as that is known."""
+    models = (layer for layer in adapter.all_layers(model) if isinstance(layer, keras.Model))
+    return {id(one): found for one in models if (found := _output_of(one)) is not None}
+
+
+def _output_of(model: keras.Model) -> Any:
+    """Returns what a model returns, if that is known without calling it, and all that it does."""
+    outputs = getattr(model, "outputs", None) if model.built and calls_keras(model) else None
     if not outputs or any(o.shape[:1] != (None,) or None in o.shape[1:] for o in outputs):
-        return {}
-    if any(layer.activity_regularizer for layer in adapter.all_layers(model)):
-        return {}
-    is_sequential = isinstance(model, keras.Sequential)
-    if is_sequential and len(outputs) > 1:
-        return {}
-    return {id(model): outputs[0] if is_sequential else model.output}
+        return None
+    if _adds_losses(model) or any(one.activity_regularizer for one in adapter.all_layers(model)):
+        return None
+    if isinstance(model, keras.Sequential):
+        return outputs[0] if len(outputs) == 1 else None
+    return model.output
 
 
 def _may_add_loss(layer: type) -> bool:
@@ -97,7 +107,7 @@ def found_of(
             loss for loss in keras.tree.flatten(getattr(model, "loss", None)) if loss is not None
         ]
         if not is_plain or not all(map(_is_mean, given)):
-            outputs = _by_its_outputs(model) if is_plain else {}
+            outputs = _by_their_outputs(model)
             with tf.init_scope(), runs.strategy.scope():
                 known[key] = _find(runs, step, batch, outputs, say)
             if known[key] and runs.strategy._program_counts and _is_own(model, f"{kind}_step"):

@@ -13,6 +13,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.strategies.losses.replica_count import counting
+from tf_syncdist.strategies.losses.stand_ins import StandIns
 from tf_syncdist.strategies.tf_internals import adapter, graph_parts
 from tf_syncdist.strategies.tf_internals.replacing import replaced_here
 
@@ -20,8 +21,6 @@ from tf_syncdist.strategies.tf_internals.replacing import replaced_here
 ROWS, REPLICAS = 4, 4
 # In place of lengths that are not known.
 _LENGTH = 64
-# Of an example, as a layer returns them.
-_MOST_VALUES = 2**22
 # Of an example, as far as losses of the whole batch are made by themselves.
 _MOST_BYTES = 2**20
 
@@ -65,6 +64,7 @@ class Trial:
         self._gradients: list[tf.Tensor] = []
         self._rows, self._replicas = rows, replicas
         self._is_in_layer = False
+        self._stand_ins = StandIns(_LENGTH)
 
     @property
     def replicas(self) -> int:
@@ -166,7 +166,8 @@ class Trial:
     def _call_layer(self, original: Callable, layer: Any, /, *args: Any, **kwargs: Any) -> Any:
         given = [t for t in keras.tree.flatten((args, kwargs)) if tf.is_tensor(t) and t.shape.rank]
         if given and (specs := self._outputs.get(id(layer))) is not None:
-            made = [_of_each_row(given, s, n) for n, s in enumerate(keras.tree.flatten(specs))]
+            flat = enumerate(keras.tree.flatten(specs))
+            made = [self._stand_ins.of(layer, given, spec, number) for number, spec in flat]
             return keras.tree.pack_sequence_as(specs, made)
         if self._is_in_layer or not given or not _is_replaceable(layer):
             return original(layer, *args, **kwargs)
@@ -177,7 +178,7 @@ class Trial:
         finally:
             self._is_in_layer = False
         values = [
-            _of_each_row(given, spec, number)
+            self._stand_ins.of(layer, given, spec, number)
             if spec.shape and spec.shape[0] == given[0].shape[0]
             else self._give(spec.shape, spec.dtype)
             for number, spec in enumerate(made)
@@ -225,6 +226,11 @@ def is_shown(value: Any) -> bool:
     return isinstance(value, tf.Tensor) and value.shape.rank == 0 and value.dtype.is_floating
 
 
+def calls_keras(model: keras.Model) -> bool:
+    """Returns whether a model only passes values from layer to layer, whatever its class."""
+    return "call" not in vars(model) and type(model).call.__module__.startswith("keras.")
+
+
 def is_of_keras(layer: keras.Layer) -> bool:
     """Returns whether a layer does what Keras has written, and nothing else."""
     return type(layer).__module__.startswith("keras.") and not isinstance(
@@ -238,31 +244,11 @@ def _is_replaceable(layer: Any) -> bool:
         return False
     every = adapter.all_layers(layer)
     # Keras adds that of the layer itself where it has called it.
-    return all(map(is_of_keras, every)) and not any(
+    own = [one for one in every if not (isinstance(one, keras.Model) and calls_keras(one))]
+    return all(map(is_of_keras, own)) and not any(
         inner.activity_regularizer for inner in every if inner is not layer
     )
 
 
 def _spec_of(value: Any) -> Any:
     return keras.KerasTensor(value.shape, value.dtype.name) if tf.is_tensor(value) else value
-
-
-def _of_each_row(given: list[tf.Tensor], spec: Any, number: int) -> tf.Tensor:
-    """Returns values between 0.1 and 0.9, or 0 and 1, of which each row follows from those given.
-
-    They stand for one of the outputs of a layer, whatever the order of the rows is.
-    """
-    shape = [_LENGTH if d is None else d for d in spec.shape[1:]]
-    if np.prod(shape) > _MOST_VALUES:
-        raise ValueError("it has too many outputs to be tried out")
-    rows: Any = 0.1 + 0.37 * number
-    for value in given:
-        if value.shape[0] == given[0].shape[0]:
-            if value.dtype == tf.string:
-                value = tf.strings.to_hash_bucket_fast(value, 100)
-            rows += 7.31 * tf.reduce_mean(tf.cast(value, tf.float32), range(1, value.shape.rank))
-    for axis, length in enumerate(shape, 1):
-        rows = rows[..., None] + (0.618 + axis) * tf.range(length, dtype=tf.float32)
-    values = 0.1 + 0.8 * tf.math.floormod(rows, 1.0)
-    dtype = tf.as_dtype(spec.dtype)
-    return tf.cast(values if dtype.is_floating else 2 * values, dtype)
