@@ -15,9 +15,6 @@ PACKAGE = Path(tf_syncdist.__file__).parent
 FOLDERS = sorted({p.parent for p in PACKAGE.rglob("*.py")})
 WRITTEN = [path for path in PACKAGE.rglob("*.py") if path.parent.name != "proto"]
 
-# Names of several classes. The list only shrinks.
-TWICE = set("Ends Exchanges Gathers Job LocalSums Part Place Plan Share Shares Verdict".split())
-
 # From the top to the bottom; a room uses only those that stand further down.
 FLOORS = [
     {"launch", "simulate", "aggregator", "train_cutoff", "callbacks"},
@@ -89,7 +86,7 @@ def test_a_class_name_stands_once() -> None:
         for node in ast.parse(path.read_text()).body
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
     )
-    assert {name for name, count in names.items() if count > 1} <= TWICE
+    assert not [name for name, count in names.items() if count > 1]
 
 
 def lines(paths: list[Path]) -> int:

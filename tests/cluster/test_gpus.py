@@ -11,7 +11,7 @@ import pytest
 from tf_syncdist.cluster import machine_gpus
 from tf_syncdist.cluster.launcher.arguments import LaunchError
 from tf_syncdist.cluster.launcher.environment import assign
-from tf_syncdist.cluster.machine_gpus import Share, divide, own_share
+from tf_syncdist.cluster.machine_gpus import GpuShare, divide, own_share
 
 UUIDS = [f"GPU-{n}f3c12aa-5b1d-0c4e-9d8a-77c0aa31e01{n}" for n in range(4)]
 PARTS = [f"MIG-{n}be3a1f2-02d4-5ad1-b1a2-90de41c6f00{n}" for n in range(2)]
@@ -76,7 +76,7 @@ STEP = {"SLURM_STEP_NUM_TASKS": "4"}
 @pytest.mark.parametrize(
     "visible, workers, on_machine, environment, first, last",
     [
-        pytest.param(4, 4, 4, {}, Share([0], False), Share([3], False), id="all see all"),
+        pytest.param(4, 4, 4, {}, GpuShare([0], False), GpuShare([3], False), id="all see all"),
         pytest.param(8, 2, 8, {}, ([0, 1, 2, 3], False), ([4, 5, 6, 7], False), id="several"),
         pytest.param(4, 4, 0, {}, ([0], False), ([3], False), id="no driver to ask"),
         pytest.param(4, 4, 8, {}, ([0], False), ([3], False), id="a job's part of the machine"),

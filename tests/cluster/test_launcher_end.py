@@ -15,7 +15,7 @@ import pytest
 
 from tf_syncdist.cluster import child_process
 from tf_syncdist.cluster.child_process import guard
-from tf_syncdist.cluster.launcher.launcher import Job, Task
+from tf_syncdist.cluster.launcher.launcher import LaunchedJob, Task
 from tf_syncdist.cluster.launcher.relay import Relay
 from tf_syncdist.cluster.ports import reserve_ports
 
@@ -203,7 +203,7 @@ def test_a_service_that_stays_is_stopped_after_the_last_worker(
             # Stands still for a service that heeds SIGTERM, but may be long about it.
             return 0.0 if tasks[1].signalled and not ps_ignores else time.monotonic()
 
-        assert Job(tasks, relay, watchdog, OPTIONS, clock=clock).run() == 0
+        assert LaunchedJob(tasks, relay, watchdog, OPTIONS, clock=clock).run() == 0
     said = capfd.readouterr().err.splitlines()
     want = ["[launcher] sent SIGTERM to ps 0", "[launcher] sent SIGKILL to ps 0"]
     assert said == want[: 1 + ps_ignores]
@@ -219,7 +219,7 @@ def test_a_task_that_cannot_start_leaves_no_other_behind(tmp_path: Path) -> None
         first = Task("worker", 0, command, os.environ, ports[0])
         second = Unstartable("worker", 1, command, os.environ, ports[1])
         # By this clock the launcher does not give up.
-        job = Job([first, second], relay, watchdog, OPTIONS, clock=lambda: 0.0)
+        job = LaunchedJob([first, second], relay, watchdog, OPTIONS, clock=lambda: 0.0)
         with pytest.raises(OSError, match="no room"):
             job.run()
         assert first.returncode == -signal.SIGKILL

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tf_syncdist.cluster.child_process import guard
-from tf_syncdist.cluster.launcher.launcher import RESTARTS_VARIABLE, Job, Task
+from tf_syncdist.cluster.launcher.launcher import RESTARTS_VARIABLE, LaunchedJob, Task
 from tf_syncdist.cluster.launcher.relay import Relay
 from tf_syncdist.cluster.ports import reserve_ports
 
@@ -130,7 +130,7 @@ def run(tmp_path: Path, worker: str, service: str, max_restarts: int = 1) -> int
         options = SimpleNamespace(
             grace_seconds=30.0, max_restarts=max_restarts, stop_on_failure=False
         )
-        return Job(tasks, relay, watchdog, options).run()
+        return LaunchedJob(tasks, relay, watchdog, options).run()
 
 
 LIVES = f"""

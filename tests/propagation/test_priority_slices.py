@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tf_syncdist.propagation.slices import (
     ITEM_BYTES,
-    Plan,
+    ExchangePlan,
     TensorSpec,
     plan,
     plan_by_priority,
@@ -32,7 +32,7 @@ def models(draw: st.DrawFn, *, tables: bool = True) -> tuple[list[TensorSpec], l
     return specs, draw(uses)
 
 
-def forward(way: Plan) -> list:
+def forward(way: ExchangePlan) -> list:
     """The slices in the order in which the forward pass needs them."""
     return [s for bucket in reversed(way.buckets) for s in bucket.slices]
 
@@ -50,11 +50,11 @@ def test_every_element_is_in_one_slice_of_its_tensors_priority(
         first = min(priorities[t] for t in bucket.tensors)
         assert {s.priority for s in bucket.slices} <= {first}
         for part in bucket.slices:
-            assert part.pieces and part.elements > 0
-            assert {p.tensor for p in part.pieces} <= set(bucket.tensors)
-            assert {specs[p.tensor].dtype for p in part.pieces} == {part.dtype}
-            assert part.elements == sum(stop - start for _, start, stop in part.pieces)
-            for tensor, start, stop in part.pieces:
+            assert part.spans and part.elements > 0
+            assert {p.tensor for p in part.spans} <= set(bucket.tensors)
+            assert {specs[p.tensor].dtype for p in part.spans} == {part.dtype}
+            assert part.elements == sum(stop - start for _, start, stop in part.spans)
+            for tensor, start, stop in part.spans:
                 counts[tensor][start:stop] += 1
     assert all((c == 1).all() for c in counts)
     assert sorted(t for b in way.buckets for t in b.tensors) == list(range(len(specs)))

@@ -10,9 +10,9 @@ import pytest
 
 from tf_syncdist.propagation import slices
 from tf_syncdist.propagation.slices import (
-    Piece,
-    Plan,
+    ExchangePlan,
     Slice,
+    Span,
     TensorSpec,
     fitting_bucket_bytes,
     layout_of,
@@ -37,11 +37,11 @@ def random_specs(rng: random.Random) -> list[TensorSpec]:
     ]
 
 
-def covered(way: Plan, specs: list[TensorSpec]) -> list[np.ndarray]:
+def covered(way: ExchangePlan, specs: list[TensorSpec]) -> list[np.ndarray]:
     """Returns, for every element, how often it is in a slice."""
     counts = [np.zeros(s.elements, int) for s in specs]
     for part in way.slices:
-        for tensor, start, stop in part.pieces:
+        for tensor, start, stop in part.spans:
             assert 0 <= start < stop <= specs[tensor].elements
             counts[tensor][start:stop] += 1
     return counts
@@ -62,8 +62,8 @@ def test_random_plans(seed: int) -> None:
         size = part.elements * size_of[part.dtype]
         assert size == part.nbytes
         assert 0 < size <= limit
-        assert part.elements == sum(stop - start for _, start, stop in part.pieces)
-        assert {specs[p.tensor].dtype for p in part.pieces} == {part.dtype}
+        assert part.elements == sum(stop - start for _, start, stop in part.spans)
+        assert {specs[p.tensor].dtype for p in part.spans} == {part.dtype}
         # In one buffer of the shard, slices lie one after the other.
         assert loads[part.shard] <= part.offset < loads[part.shard] + 64
         assert part.offset % 64 == 0
@@ -97,12 +97,12 @@ def test_buckets_are_filled_from_the_last_tensor() -> None:
     specs = [TensorSpec("float32", (n,)) for n in (1, 12, 2, 3, 4)]
     assert [b.tensors for b in plan(specs, 24, 2).buckets] == [(4, 3), (2, 1), (0,)]
     assert plan(specs, 24, 2).slices == (
-        Slice(0, 0, "float32", 4, 0, (Piece(4, 0, 4),)),
-        Slice(1, 0, "float32", 3, 0, (Piece(3, 0, 3),)),
-        Slice(0, 1, "float32", 5, 64, (Piece(2, 0, 2), Piece(1, 0, 3))),
-        Slice(1, 1, "float32", 5, 64, (Piece(1, 3, 8),)),
-        Slice(0, 2, "float32", 4, 128, (Piece(1, 8, 12),)),
-        Slice(1, 2, "float32", 1, 128, (Piece(0, 0, 1),)),
+        Slice(0, 0, "float32", 4, 0, (Span(4, 0, 4),)),
+        Slice(1, 0, "float32", 3, 0, (Span(3, 0, 3),)),
+        Slice(0, 1, "float32", 5, 64, (Span(2, 0, 2), Span(1, 0, 3))),
+        Slice(1, 1, "float32", 5, 64, (Span(1, 3, 8),)),
+        Slice(0, 2, "float32", 4, 128, (Span(1, 8, 12),)),
+        Slice(1, 2, "float32", 1, 128, (Span(0, 0, 1),)),
     )
 
 

@@ -8,7 +8,7 @@ import greenlet
 from tf_syncdist.errors import ServiceError
 from tf_syncdist.observability.lines import unfailing
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.connection import place_request
+from tf_syncdist.transport.connection import seat_request
 from tf_syncdist.transport.session.session import Session
 
 from .network import Network
@@ -185,11 +185,13 @@ class Host:
         self._serve()
 
     def _work(self) -> None:
+        before = self.session
         try:
             self._train()
         except ServiceError as e:
-            # While it was away, the script that was started twice was taken for its next process.
-            if not (self._has_rival and "followed by another" in str(e)):
+            # The script that was started twice has come first, or while this one was away.
+            is_second = self.session is before and "to connect once" in str(e)
+            if not (self._has_rival and (is_second or "followed by another" in str(e))):
                 raise
             self.kill_worker()
 
@@ -240,8 +242,8 @@ class Newcomer(Host):
     def _join(self) -> None:
         self.number = None
         network = self.job.network
-        found = place_request.ask_for_place([*network.hosts], network, _STAY_SECONDS)
-        self.number = found.place
+        found = seat_request.ask_for_seat([*network.hosts], network, _STAY_SECONDS)
+        self.number = found.seat
 
 
 class Task(Host):

@@ -120,8 +120,8 @@ class Network:
 
     # What the product asks for in place of gRPC and of sockets.
 
-    def place_of(self, address: str) -> str:
-        """Stands for `heartbeat.place_of`."""
+    def endpoint_of(self, address: str) -> str:
+        """Stands for `heartbeat.endpoint_of`."""
         return address
 
     def answers(self, address: str, seconds: float) -> bool:

@@ -92,7 +92,7 @@ BUGS = (
     Bug(
         "a worker keeps results that were computed anew",
         "transport/session/exchanges.py",
-        "if welcome.void",
+        "if welcome.has_other_results",
         "if False",
     ),
     Bug(

@@ -8,7 +8,7 @@ from unittest import mock
 from tf_syncdist.aggregation import all_reduce, job, server, streams
 from tf_syncdist.aggregation.workers import outbox, part
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.connection import heartbeat, place_request, scout
+from tf_syncdist.transport.connection import heartbeat, scout, seat_request
 from tf_syncdist.transport.session import exchanges, link, reconnection, session, state_transfer
 from tf_syncdist.transport.session import shares as session_shares
 
@@ -17,7 +17,7 @@ from .world import Pool, World
 
 _WITH_TIME = (
     *(exchanges, link, reconnection, session, session_shares, state_transfer, heartbeat, scout),
-    *(place_request, outbox, server),
+    *(seat_request, outbox, server),
 )
 _WITH_THREADS = (all_reduce, job, part, link, reconnection, session_shares, heartbeat, streams)
 _WITH_QUEUES = (outbox, streams)
@@ -34,13 +34,13 @@ def inside(world: World, network: Network) -> Iterator[None]:
         *((module, "threading", world.threading) for module in _WITH_THREADS),
         *((module, "queue", world.queue) for module in _WITH_QUEUES),
         *((module, "random", dice) for module in _WITH_DICE),
-        (place_request, "_DICE", world.random),
+        (seat_request, "_DICE", world.random),
         (scout, "concurrent", types.SimpleNamespace(futures=pool)),
         (heartbeat, "answers", network.answers),
-        (heartbeat, "place_of", network.place_of),
+        (heartbeat, "endpoint_of", network.endpoint_of),
         (reconnection, "reach", network.reach),
         (reconnection, "Connection", network.connect),
-        (place_request, "_ask_all", _ask_all),
+        (seat_request, "_ask_all", _ask_all),
     ]
     with contextlib.ExitStack() as stack:
         for module, name, value in names:
@@ -51,6 +51,6 @@ def inside(world: World, network: Network) -> Iterator[None]:
 def _ask_all(addresses: Sequence[str], network: Network) -> Iterator[tuple[str, pb.Cluster]]:
     """Asks one after the other; each name stands for one machine."""
     for address in addresses:
-        found = place_request._ask(address, address, network)
+        found = seat_request._ask(address, address, network)
         if found is not None:
             yield address, found

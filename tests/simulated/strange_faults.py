@@ -159,7 +159,7 @@ def cut_and_kill(job: FaultyJob, host: Host) -> None:
 def cut_in_turn(job: FaultyJob, host: Host) -> None:
     """The first shard's machine is cut off and, just while it takes over, the next one instead."""
     world, network, hosts = job.world, job.network, job.hosts
-    place = max(hosts, key=lambda one: one.run).session.first.terms.place
+    place = max(hosts, key=lambda one: one.run).session.first.terms.standby
     first, second, third = (hosts[(place + step) % len(hosts)] for step in range(3))
     terms, end = third.session.first.terms, world.now + 5.0
     before, network.slow[third.index] = terms.let_in, 0.05

@@ -11,7 +11,7 @@ import pytest
 import tensorflow as tf
 
 from tf_syncdist.strategies.data import sharding
-from tf_syncdist.strategies.data.iterators import Place
+from tf_syncdist.strategies.data.iterators import InputPosition
 from tf_syncdist.strategies.data.pipelines import Preparation
 
 Data = tf.data.Dataset
@@ -322,7 +322,7 @@ def test_what_the_others_have_trained_on_is_not_prepared(repeats: bool) -> None:
     whole = [batch.numpy().tolist() for batch in data]
     make = Data.range(480).shuffle(50, SEED).map(_prepare).batch(6).prefetch(1)
     mine = sharding.divide(make, 2, 1, 2, goes_on=repeats, has_shares=True, preparation=preparation)
-    place = Place(preparation, lambda: 2 <= runs[0] < 70)
+    place = InputPosition(preparation, lambda: 2 <= runs[0] < 70)
     elements = iter(mine)
     _prepared.clear()
     found = []

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 import numpy as np
 
 from tf_syncdist.aggregation.rounds.rounds import Outcome
-from tf_syncdist.propagation.slices import Plan, TensorSpec
+from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.transport.session.session import Session
 
 
@@ -28,7 +28,7 @@ class ExactRuns:
         cut: Cuts them for a number of shards.
     """
 
-    def __init__(self, specs: Sequence[TensorSpec], cut: Callable[[int], Plan]) -> None:
+    def __init__(self, specs: Sequence[TensorSpec], cut: Callable[[int], ExchangePlan]) -> None:
         self._specs, self._cut = specs, cut
 
     def total(self, workers: Iterable[int], run: int = 0) -> list[np.ndarray]:

@@ -10,7 +10,7 @@ import pytest
 
 from tf_syncdist.errors import ModelMismatchError
 from tf_syncdist.mixing.center_policies import AsyncCenter, ElasticCenter, serialize
-from tf_syncdist.propagation.slices import Plan, TensorSpec, plan
+from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session
 
@@ -21,7 +21,7 @@ SHAPES = [(3, 5), (7,), (2, 2)]
 SPECS = [(f"v{i}", "float32", shape) for i, shape in enumerate(SHAPES)]
 
 
-def cut(shards: int = 1, bucket_bytes: int = 24) -> Plan:
+def cut(shards: int = 1, bucket_bytes: int = 24) -> ExchangePlan:
     """Slices of a few values each."""
     return plan([TensorSpec("float32", s) for s in SHAPES], bucket_bytes, shards)
 
@@ -32,7 +32,9 @@ def model(worker: int) -> list[np.ndarray]:
     return [rng.normal(size=s).astype("f4").reshape(-1) for s in SHAPES]
 
 
-def opened(service: object, sessions: Sequence[Session], way: Plan) -> list[list[np.ndarray]]:
+def opened(
+    service: object, sessions: Sequence[Session], way: ExchangePlan
+) -> list[list[np.ndarray]]:
     """Lets all workers begin with the center, and returns what each was given."""
 
     def begin(session: Session) -> list[np.ndarray]:
@@ -135,7 +137,7 @@ def test_slices_serve_one_request_at_a_time(serve: Serve, breaks: bool) -> None:
                 session.connections[step % 2].abandon()
             now, _ = session.mix(mine)
             for part in way.slices:
-                values = {float(v) for t, a, b in part.pieces for v in now[t][a:b]}
+                values = {float(v) for t, a, b in part.spans for v in now[t][a:b]}
                 assert len(values) == 1, "a slice has values of two moments"
             assert now[0][0] > last
             last = now[0][0]

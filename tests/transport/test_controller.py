@@ -9,7 +9,7 @@ import pytest
 from tf_syncdist.errors import ModelMismatchError, WaitTimeoutError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.strategies.step.controller import Mode
-from tf_syncdist.transport.session.session import State
+from tf_syncdist.transport.session.session import GivenVariables
 
 Serve = Callable[..., object]
 
@@ -88,14 +88,14 @@ def test_runs_after_the_end_of_the_job_do_nothing_and_say_so_once(serve: Serve) 
     assert workers[1].begun == 8
 
 
-def given(service: object, giver: object, receiver: object) -> State:
+def given(service: object, giver: object, receiver: object) -> GivenVariables:
     """Returns the state that one worker gives to another one, which asks for it."""
-    receiver.session.request_state(1)
+    receiver.session.request_variables(1)
     stop = threading.Event()
 
-    def receive() -> State:
+    def receive() -> GivenVariables:
         try:
-            return receiver.session.receive_state(receiver.store.specs())
+            return receiver.session.receive_variables(receiver.store.specs())
         finally:
             stop.set()
 

@@ -43,9 +43,9 @@ def test_what_is_written_is_read_again(header: object, size: int) -> None:
     assert view.obj is frame and (len(frame) - size) % 16 == 0
     pieces = [memoryview(payload)[: size // 3], memoryview(payload)[size // 3 :]]
     parts = messages.Parts(header, pieces)
-    assert b"".join(parts.buffers()) == messages.joined(parts) == messages.joined(frame) == frame
+    assert b"".join(parts.whole()) == messages.joined(parts) == messages.joined(frame) == frame
     # All receivers share it.
-    assert messages.joined(parts) is messages.joined(parts) and b"".join(parts.buffers()) == frame
+    assert messages.joined(parts) is messages.joined(parts) and b"".join(parts.whole()) == frame
     assert len(parts) == 12 + size
 
 

@@ -114,7 +114,7 @@ def test_a_machine_is_not_taken_for_lost_by_who_was_stopped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        place = heartbeat.place_of(f"127.0.0.1:{server.getsockname()[1]}")
+        place = heartbeat.endpoint_of(f"127.0.0.1:{server.getsockname()[1]}")
         monkeypatch.setattr(socket, "socket", LateSocket)
         assert heartbeat.answers(place, 0.1)
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tf_syncdist.aggregation.rounds.rounds import Outcome
-from tf_syncdist.propagation.slices import Plan, TensorSpec, plan_by_priority
+from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec, plan_by_priority
 from tf_syncdist.transport.connection.bandwidth_limit import Limiter
 from tf_syncdist.transport.session.session import Session
 
@@ -28,7 +28,7 @@ FIRST, LAST = TensorSpec("float32", (4_000,)), TensorSpec("float32", (40_000,))
 SLICE_BYTES = 4_000
 
 
-def order_of_results(session: Session, way: Plan, run: int = 0) -> list[tuple[int, int]]:
+def order_of_results(session: Session, way: ExchangePlan, run: int = 0) -> list[tuple[int, int]]:
     """Waits for all results of a run; returns shard and number of each, as they have come."""
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:

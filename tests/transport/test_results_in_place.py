@@ -110,7 +110,7 @@ def test_slices_may_lie_anywhere(
     assert len({id(tensor.base) for tensor in in_place.values()}) == bool(in_place)
     segment.close()
     for number, part in enumerate(way.slices):
-        (tensor,) = (piece.tensor for piece in part.pieces)
+        (tensor,) = (piece.tensor for piece in part.spans)
         assert (in_place.get(tensor, arrays[tensor]) == number + 1).all()
     if places == (0, 1, 2):
         assert len(in_place) == 3

@@ -16,7 +16,7 @@ from tf_syncdist.errors import (
     WaitTimeoutError,
 )
 from tf_syncdist.mixing.center_policies import AsyncCenter, serialize
-from tf_syncdist.propagation.slices import Plan, TensorSpec, plan
+from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session import reconnection
 from tf_syncdist.transport.session.session import Session
@@ -27,7 +27,7 @@ Serve = Callable[..., object]
 SPECS = [TensorSpec("float32", (5, 7)), TensorSpec("int32", ()), TensorSpec("float32", (0, 3))]
 
 
-def way(shards: int = 1) -> Plan:
+def way(shards: int = 1) -> ExchangePlan:
     """Cuts `SPECS` into 4 slices."""
     return plan(SPECS, 48, shards)
 
@@ -162,7 +162,7 @@ def test_waits_have_a_deadline(serve: Serve) -> None:
         lambda: receive(session),
         lambda: session.gather(pb.METRICS, 0, 0, np.ones(1)),
         lambda: session.agree(0, [("kernel", "float32", (2,))]),
-        lambda: session.receive_state([]),
+        lambda: session.receive_variables([]),
     ):
         started = time.monotonic()
         with pytest.raises(WaitTimeoutError, match="Worker 0 waited 0.2 s for"):

@@ -90,9 +90,9 @@ def test_the_variables_of_worker_0_come_to_all_others(
     def start(session: Session) -> list[np.ndarray]:
         session.agree(7, specs)
         if session.config.worker == 0:
-            session.give_state(0, 7, values)
+            session.give_variables(0, 7, values)
             return values
-        received = session.receive_state(specs)
+        received = session.receive_variables(specs)
         assert received.run == 7
         return received.values
 
@@ -118,9 +118,9 @@ def test_only_what_workers_do_not_hold_alike_is_sent(serve: Serve) -> None:
             values[3] = values[3] + 1
         assert not session.agree(run, [(f"{run}/{n}", *rest) for n, *rest in specs], values)
         if session.config.worker == 0:
-            session.give_state(0, run, values)
+            session.give_variables(0, run, values)
             return values
-        return session.receive_state(specs).values
+        return session.receive_variables(specs).values
 
     for run in (0, 1):
         starts = (functools.partial(start, s, run) for s in sessions)
@@ -147,13 +147,13 @@ def test_time_is_not_up_while_a_state_is_arriving(serve: Serve) -> None:
 
     def give() -> None:
         giver.agree(0, specs)
-        giver.give_state(0, 0, values)
+        giver.give_variables(0, 0, values)
 
     def receive() -> None:
         receiver.agree(0, specs)
         service.be_impatient(timeout_seconds=seconds)
         began = time.monotonic()
-        assert same(receiver.receive_state(specs).values, values)
+        assert same(receiver.receive_variables(specs).values, values)
         assert time.monotonic() - began > seconds
 
     service.together(give, receive)
@@ -162,12 +162,12 @@ def test_time_is_not_up_while_a_state_is_arriving(serve: Serve) -> None:
 def test_a_worker_too_far_behind_gets_the_state_of_one_that_is_not(serve: Serve) -> None:
     service, (giver, receiver) = behind(serve)
     assert receiver.receive(4, 0, WAY, [np.empty(2, "f4")]) is None
-    receiver.request_state(4)
+    receiver.request_variables(4)
     (request,) = service.until(giver.take_state_requests)
     assert giver.take_state_requests() == []
     values = state()
-    giver.give_state(request, 9, values, specs_of(values))
-    received = receiver.receive_state(specs_of(values))
+    giver.give_variables(request, 9, values, specs_of(values))
+    received = receiver.receive_variables(specs_of(values))
     assert received.run == 9 and same(received.values, values)
     # Both go on from there.
     receiver.resume(9, 5)
@@ -182,7 +182,7 @@ def test_a_worker_too_far_behind_gets_the_state_of_one_that_is_not(serve: Serve)
     giver.goodbye(pb.FINISHED, 11)
     service.until(lambda: receiver.job_state.job_over)
     # Nobody has anything to do any more but to wait for this worker. So it asks at once again.
-    receiver.request_state(10)
+    receiver.request_variables(10)
     service.until(giver.take_state_requests)
 
 
@@ -192,10 +192,10 @@ def test_who_needs_a_state_again_has_it_soon_if_the_others_stand_still(serve: Se
     values = state()
     began = time.monotonic()
     for _ in range(2):
-        receiver.request_state(4)
+        receiver.request_variables(4)
         for request in service.until(giver.take_state_requests):
-            giver.give_state(request, 9, values, specs_of(values))
-        assert receiver.receive_state(specs_of(values)).run == 9
+            giver.give_variables(request, 9, values, specs_of(values))
+        assert receiver.receive_variables(specs_of(values)).run == 9
     assert time.monotonic() - began < 0.5 * state_transfer._STATE_PAUSE_SECONDS
 
 
@@ -257,10 +257,10 @@ def test_a_state_arrives_that_is_larger_than_what_a_service_keeps_for_a_worker(
 
     def give() -> None:
         giver.agree(0, specs)
-        giver.give_state(0, 0, values)
+        giver.give_variables(0, 0, values)
 
     def receive() -> list[np.ndarray]:
         receiver.agree(0, specs)
-        return receiver.receive_state(specs).values
+        return receiver.receive_variables(specs).values
 
     assert same(service.together(give, receive)[1], values)

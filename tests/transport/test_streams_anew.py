@@ -66,7 +66,7 @@ def test_a_request_for_a_state_is_said_again_after_what_was_done_before_it(
     giver, receiver, _ = service.sessions()
     way = plan([TensorSpec("float32", (2,))], 100, 1)
     receiver.send(0, 0, way, [np.ones(2, "f4")])
-    receiver.request_state(0, giver=0)
+    receiver.request_variables(0, giver=0)
     service.until(giver.take_state_requests)
     said, post = [], receiver.first.post
 

@@ -22,7 +22,7 @@ from tf_syncdist.aggregation.rounds.round_events import (
 from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.aggregation.workers.admission import invalid
 from tf_syncdist.aggregation.workers.outbox import Outbox, Refused
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.propagation.slices import ITEM_BYTES
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -30,7 +30,7 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 _TURN_SECONDS = 3600.0
 
 
-class AllReduce(Part):
+class AllReduce(JobPart):
     """Adds up the values of workers, and sends the results.
 
     Args:

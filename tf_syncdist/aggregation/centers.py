@@ -18,7 +18,7 @@ from tf_syncdist.aggregation.recovery import GRACE_SECONDS
 from tf_syncdist.aggregation.workers.admission import MOST_SLICES, SLICE_BYTES, invalid
 from tf_syncdist.aggregation.workers.member import WorkerMemory
 from tf_syncdist.aggregation.workers.outbox import Outbox
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.mixing.center_policies import CenterPolicy
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.models.model_holder import Model, ModelHolder
@@ -108,7 +108,7 @@ class Center:
         )
 
 
-class Centers(Part):
+class Centers(JobPart):
     """All centers on one shard; there are none if workers do not mix their models with any.
 
     Nobody is asked for a center before `go_on`: somebody may come who has a newer one.

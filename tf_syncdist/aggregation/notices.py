@@ -3,13 +3,13 @@
 from collections.abc import Collection, Mapping
 
 from tf_syncdist.aggregation.attendance import Attendance
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 _NOTICE_SECONDS = 10.0
 
 
-class Notices(Part):
+class Notices(JobPart):
     def __init__(self, shard: Shard, attendance: Attendance) -> None:
         super().__init__(shard)
         self._attendance = attendance

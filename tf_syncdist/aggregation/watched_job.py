@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from tf_syncdist.aggregation.job import Job
-from tf_syncdist.aggregation.rounds.recorded_rounds import Record, RecordedRounds, Span
+from tf_syncdist.aggregation.rounds.recorded_rounds import Record, RecordedRounds, RecordedSpan
 
 
 class WorkerView(NamedTuple):
@@ -11,13 +11,13 @@ class WorkerView(NamedTuple):
 
     Args:
         address: "host:port" by which people know it; empty if it has not come.
-        place: See `Roster.describe`.
+        presence: See `Roster.describe`.
         part: Which part of the gradients its machine adds up, if that is known.
         pieces: How many pieces of the last batch it has computed, if workers share them out.
     """
 
     address: str
-    place: str
+    presence: str
     run: int
     part: float | None = None
     pieces: int | None = None
@@ -49,7 +49,7 @@ class JobView(NamedTuple):
     workers: tuple[WorkerView, ...]
     awaited: tuple[int, ...]
     records: list[Record]
-    spans: list[Span]
+    spans: list[RecordedSpan]
     received_bytes: int
     has_moved_on: bool = False
     moved_to: tuple[int, ...] = ()

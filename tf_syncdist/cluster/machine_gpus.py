@@ -132,7 +132,7 @@ def divide(gpus: Sequence[T], workers: int, per_worker: int) -> list[Sequence[T]
     return [gpus[worker * per_worker :][:per_worker] for worker in range(workers)]
 
 
-class Share(NamedTuple):
+class GpuShare(NamedTuple):
     """The GPUs that a worker takes; `is_shared` is `None` if nobody knows of other users."""
 
     gpus: Sequence[int]
@@ -141,7 +141,7 @@ class Share(NamedTuple):
 
 def own_share(
     visible: int, place: int, workers: int, on_machine: int, environment: Mapping[str, str]
-) -> Share:
+) -> GpuShare:
     """Returns what a worker takes that was started on its own, next to others.
 
     Whoever has started it may have given it GPUs already, or have left it to see those of all. A
@@ -150,13 +150,13 @@ def own_share(
     """
     everything = range(visible)
     if workers == 1 or environment.get(OWN_GPUS_VARIABLE) == "1" or _bound_by_slurm(environment):
-        return Share(everything, False)
+        return GpuShare(everything, False)
     # There are more MIG devices than GPUs. Old drivers show a process one of them at the most.
     is_mig = "MIG-" in environment.get(VISIBLE_VARIABLE, "")
     if visible == 1 if is_mig else visible * workers <= on_machine:
-        return Share(everything, None)
+        return GpuShare(everything, None)
     part = divide(everything, workers, max(1, visible // workers))[place]
-    return Share(part, visible < workers)
+    return GpuShare(part, visible < workers)
 
 
 def _bound_by_slurm(environment: Mapping[str, str]) -> bool:

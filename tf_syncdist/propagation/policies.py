@@ -7,7 +7,7 @@ from typing import Any
 
 from tf_syncdist.propagation.queue import IN_ORDER
 from tf_syncdist.propagation.slices import (
-    Plan,
+    ExchangePlan,
     TensorSpec,
     plan,
     plan_by_priority,
@@ -107,7 +107,7 @@ def cutter(
     shards: Callable[[], int],
     num_workers: int,
     is_even: bool = False,
-) -> Callable[[Sequence[TensorSpec], Sequence[int] | None], Plan]:
+) -> Callable[[Sequence[TensorSpec], Sequence[int] | None], ExchangePlan]:
     """Returns the function that cuts the tensors of an exchange.
 
     It is given when the forward pass uses each first, if that is known; their own order stands for
@@ -117,7 +117,7 @@ def cutter(
     slice_elements = propagation.slice_elements
     is_auto = isinstance(propagation, AutoPropagation)
 
-    def cut(specs: Sequence[TensorSpec], priorities: Sequence[int] | None = None) -> Plan:
+    def cut(specs: Sequence[TensorSpec], priorities: Sequence[int] | None = None) -> ExchangePlan:
         num_shards = shards()
         if slice_elements is None or (is_auto and priorities is None):
             priority = 0 if slice_elements is None else IN_ORDER

@@ -25,7 +25,7 @@ class TensorSpec(NamedTuple):
         return self.elements * ITEM_BYTES[self.dtype]
 
 
-class Piece(NamedTuple):
+class Span(NamedTuple):
     tensor: int
     start: int
     stop: int
@@ -46,7 +46,7 @@ class Slice(NamedTuple):
     dtype: str
     elements: int
     offset: int
-    pieces: tuple[Piece, ...]
+    spans: tuple[Span, ...]
     row_elements: int = 0
     priority: int = 0
 
@@ -62,7 +62,7 @@ class Bucket(NamedTuple):
     slices: tuple[Slice, ...]
 
 
-class Plan(NamedTuple):
+class ExchangePlan(NamedTuple):
     """All slices of an exchange.
 
     Args:
@@ -142,7 +142,7 @@ def plan(
     num_shards: int,
     num_workers: int = 2,
     priority: int = 0,
-) -> Plan:
+) -> ExchangePlan:
     """Fuses small tensors into buckets, cuts large ones, and spreads the slices over shards.
 
     The specs are in the order in which the forward pass uses them. Tensors share a bucket until it
@@ -158,7 +158,7 @@ def plan(
 
 def plan_evenly(
     specs: Sequence[TensorSpec], num_shards: int, idle: Collection[int] = (), priority: int = 0
-) -> Plan:
+) -> ExchangePlan:
     """Gives every shard an equal part of each bucket, where each worker's machine has a shard.
 
     All links then carry equally much at any time, as with reduce-scatter and all-gather.
@@ -178,7 +178,7 @@ def plan_evenly(
 
 def plan_by_priority(
     specs: Sequence[TensorSpec], priorities: Sequence[int], slice_elements: int, num_shards: int
-) -> Plan:
+) -> ExchangePlan:
     """Cuts tensors into slices that carry the priority of their tensor (P3, section 4.1).
 
     Neighbours that fit into one slice together share it, with the priority of the first of them: a
@@ -207,7 +207,7 @@ def plan_by_priority(
     return spread.plan(reversed(buckets))
 
 
-def without(plan: Plan, idle: Collection[int]) -> Plan:
+def without(plan: ExchangePlan, idle: Collection[int]) -> ExchangePlan:
     """Returns a plan in which some shards have no slices, and the others have theirs besides.
 
     Buckets have the same tensors, and slices too, unless each bucket is spread evenly.
@@ -221,7 +221,7 @@ def without(plan: Plan, idle: Collection[int]) -> Plan:
 
 
 @functools.lru_cache
-def whole_tensors(plan: Plan) -> dict[int, tuple[int, int]]:
+def whole_tensors(plan: ExchangePlan) -> dict[int, tuple[int, int]]:
     """Returns which tensors lie in one piece where all slices of a shard lie in one buffer.
 
     For each it is the shard, and the byte at which it begins there.
@@ -230,7 +230,7 @@ def whole_tensors(plan: Plan) -> dict[int, tuple[int, int]]:
     ends: dict[int, tuple[int, int]] = {}
     for part in plan.slices:
         position = part.offset
-        for tensor, start, stop in part.pieces if not part.row_elements else ():
+        for tensor, start, stop in part.spans if not part.row_elements else ():
             if not start and position % _ALIGNMENT == 0:
                 found[tensor] = (part.shard, position)
             elif ends.get(tensor) != (part.shard, position):
@@ -275,12 +275,12 @@ class _Spread:
         ends = [min(-(-n * total // (count * unit)) * unit, total) for n in range(1, count + 1)]
         slices = []
         for first, last in itertools.pairwise((0, *ends)):
-            pieces = tuple(
-                Piece(tensor, max(first - start, 0), min(last, stop) - start)
+            spans = tuple(
+                Span(tensor, max(first - start, 0), min(last, stop) - start)
                 for tensor, start, stop in zip(tensors, starts, starts[1:], strict=False)
                 if max(first, start) < min(last, stop)
             )
-            part = Slice(0, 0, dtype, last - first, 0, pieces, row, priority)
+            part = Slice(0, 0, dtype, last - first, 0, spans, row, priority)
             slices.append(self.place(part))
         return Bucket(tuple(tensors), tuple(slices))
 
@@ -294,9 +294,9 @@ class _Spread:
         self._counts[shard] += 1
         return placed
 
-    def plan(self, buckets: Iterable[Bucket]) -> Plan:
+    def plan(self, buckets: Iterable[Bucket]) -> ExchangePlan:
         layout, specs = layout_of(self._specs), tuple(self._specs)
-        return Plan(tuple(buckets), tuple(self._counts), tuple(self._ends), layout, specs)
+        return ExchangePlan(tuple(buckets), tuple(self._counts), tuple(self._ends), layout, specs)
 
 
 def _fused(specs: Sequence[TensorSpec], bucket_bytes: int) -> list[list[int]]:

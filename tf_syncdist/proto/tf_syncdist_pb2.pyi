@@ -209,7 +209,7 @@ class ToWorker(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., run_over: _Optional[_Union[RunOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., gather_result: _Optional[_Union[GatherResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "runs_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "place", "elastic", "cluster_workers", "cluster_ps")
+    __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "runs_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "standby", "elastic", "cluster_workers", "cluster_ps")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -235,7 +235,7 @@ class Hello(_message.Message):
     TERM_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     HAS_PS_FIELD_NUMBER: _ClassVar[int]
-    PLACE_FIELD_NUMBER: _ClassVar[int]
+    STANDBY_FIELD_NUMBER: _ClassVar[int]
     ELASTIC_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_WORKERS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_PS_FIELD_NUMBER: _ClassVar[int]
@@ -264,11 +264,11 @@ class Hello(_message.Message):
     term: int
     lost: _containers.RepeatedScalarFieldContainer[int]
     has_ps: bool
-    place: int
+    standby: int
     elastic: bool
     cluster_workers: _containers.RepeatedScalarFieldContainer[str]
     cluster_ps: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., runs_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., place: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., runs_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class JobState(_message.Message):
     __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "stops", "job_over", "job_seed", "epoch", "rates", "ends", "variables", "has_begun", "partners", "choices", "entered_pass", "offered", "processes", "processes_before", "began_at")
@@ -399,12 +399,12 @@ class WantResult(_message.Message):
     def __init__(self, run: _Optional[int] = ..., exchange: _Optional[int] = ..., slice: _Optional[int] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("window_runs", "host", "run", "service", "void", "again", "term", "state")
+    __slots__ = ("window_runs", "host", "run", "service", "has_other_results", "again", "term", "state")
     WINDOW_RUNS_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     SERVICE_FIELD_NUMBER: _ClassVar[int]
-    VOID_FIELD_NUMBER: _ClassVar[int]
+    HAS_OTHER_RESULTS_FIELD_NUMBER: _ClassVar[int]
     AGAIN_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -412,11 +412,11 @@ class Welcome(_message.Message):
     host: str
     run: int
     service: int
-    void: bool
+    has_other_results: bool
     again: bool
     term: int
     state: JobState
-    def __init__(self, window_runs: _Optional[int] = ..., host: _Optional[str] = ..., run: _Optional[int] = ..., service: _Optional[int] = ..., void: bool = ..., again: bool = ..., term: _Optional[int] = ..., state: _Optional[_Union[JobState, _Mapping]] = ...) -> None: ...
+    def __init__(self, window_runs: _Optional[int] = ..., host: _Optional[str] = ..., run: _Optional[int] = ..., service: _Optional[int] = ..., has_other_results: bool = ..., again: bool = ..., term: _Optional[int] = ..., state: _Optional[_Union[JobState, _Mapping]] = ...) -> None: ...
 
 class SocketOffer(_message.Message):
     __slots__ = ("port", "key")
@@ -505,20 +505,20 @@ class StateManifest(_message.Message):
     def __init__(self, request: _Optional[int] = ..., run: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ...) -> None: ...
 
 class BeatRequest(_message.Message):
-    __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_place")
+    __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_seat")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     PADDING_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     IS_OVER_FIELD_NUMBER: _ClassVar[int]
-    WANTS_PLACE_FIELD_NUMBER: _ClassVar[int]
+    WANTS_SEAT_FIELD_NUMBER: _ClassVar[int]
     worker: int
     incarnation: int
     padding: bytes
     lost: _containers.RepeatedScalarFieldContainer[int]
     is_over: bool
-    wants_place: bool
-    def __init__(self, worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., padding: _Optional[bytes] = ..., lost: _Optional[_Iterable[int]] = ..., is_over: bool = ..., wants_place: bool = ...) -> None: ...
+    wants_seat: bool
+    def __init__(self, worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., padding: _Optional[bytes] = ..., lost: _Optional[_Iterable[int]] = ..., is_over: bool = ..., wants_seat: bool = ...) -> None: ...
 
 class BeatReply(_message.Message):
     __slots__ = ("next_seconds", "stranger", "served", "expected", "cluster")
@@ -535,20 +535,20 @@ class BeatReply(_message.Message):
     def __init__(self, next_seconds: _Optional[float] = ..., stranger: bool = ..., served: _Optional[_Iterable[_Union[ServedShard, _Mapping]]] = ..., expected: _Optional[_Iterable[_Union[ServedShard, _Mapping]]] = ..., cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...
 
 class Cluster(_message.Message):
-    __slots__ = ("workers", "ps", "num_workers", "place", "is_over", "elastic")
+    __slots__ = ("workers", "ps", "num_workers", "seat", "is_over", "elastic")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     PS_FIELD_NUMBER: _ClassVar[int]
     NUM_WORKERS_FIELD_NUMBER: _ClassVar[int]
-    PLACE_FIELD_NUMBER: _ClassVar[int]
+    SEAT_FIELD_NUMBER: _ClassVar[int]
     IS_OVER_FIELD_NUMBER: _ClassVar[int]
     ELASTIC_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedScalarFieldContainer[str]
     ps: _containers.RepeatedScalarFieldContainer[str]
     num_workers: int
-    place: int
+    seat: int
     is_over: bool
     elastic: bool
-    def __init__(self, workers: _Optional[_Iterable[str]] = ..., ps: _Optional[_Iterable[str]] = ..., num_workers: _Optional[int] = ..., place: _Optional[int] = ..., is_over: bool = ..., elastic: bool = ...) -> None: ...
+    def __init__(self, workers: _Optional[_Iterable[str]] = ..., ps: _Optional[_Iterable[str]] = ..., num_workers: _Optional[int] = ..., seat: _Optional[int] = ..., is_over: bool = ..., elastic: bool = ...) -> None: ...
 
 class ServedShard(_message.Message):
     __slots__ = ("shard", "term")

@@ -7,7 +7,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from tf_syncdist.propagation.slices import Plan, Slice, TensorSpec, plan_by_priority, plan_evenly
+from tf_syncdist.propagation.slices import (
+    ExchangePlan,
+    Slice,
+    TensorSpec,
+    plan_by_priority,
+    plan_evenly,
+)
 
 # What a message costs besides its bytes.
 _MESSAGE_SECONDS = 10e-6
@@ -84,7 +90,7 @@ def step_seconds(
 
 
 def _arrivals(
-    plan: Plan, ready: Sequence[float], gbps: float, machines: int, priority: bool
+    plan: ExchangePlan, ready: Sequence[float], gbps: float, machines: int, priority: bool
 ) -> np.ndarray:
     """Returns when the sum of each tensor is there.
 
@@ -110,7 +116,7 @@ def _arrivals(
         _, _, number, is_sum, part = heapq.heappop(waiting)
         now += share * (_MESSAGE_SECONDS + 8e-9 * part.nbytes / gbps)
         if is_sum:
-            arrived[[piece.tensor for piece in part.pieces]] = now
+            arrived[[piece.tensor for piece in part.spans]] = now
         else:
             heapq.heappush(coming, (now, number, True, part))
     return arrived

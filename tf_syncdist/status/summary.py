@@ -7,7 +7,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from tf_syncdist.aggregation.rounds.recorded_rounds import MOST_SPANS, SPAN_SECONDS, Record, Span
+from tf_syncdist.aggregation.rounds.recorded_rounds import (
+    MOST_SPANS,
+    SPAN_SECONDS,
+    Record,
+    RecordedSpan,
+)
 from tf_syncdist.aggregation.rounds.round_events import Outcome
 from tf_syncdist.aggregation.watched_job import JobView, WorkerView
 from tf_syncdist.cutoff import BackupWorkers
@@ -87,7 +92,7 @@ _MUCH_INPUT = 0.2
 _MOST_NAMED = 3
 
 
-class Verdict(NamedTuple):
+class Headline(NamedTuple):
     """What is to be read first; with the level "waiting" nothing can be said."""
 
     level: str
@@ -102,7 +107,7 @@ def _of_training(
     first_seconds: float,
     contributions: int,
     alternatives: Sequence[Alternative],
-) -> Verdict:
+) -> Headline:
     """Returns what is to be said of a job that trains.
 
     Args:
@@ -139,7 +144,7 @@ def _of_training(
         cost.append(f"Most workers wait for input {100 * usual:.0f} % of the time.")
     level = "slow" if said else "good"
     text = " ".join(said) or "All workers keep pace."
-    return Verdict(level, text, " ".join(cost), tuple(slow))
+    return Headline(level, text, " ".join(cost), tuple(slow))
 
 
 def _cost_of_waiting(spared: int, alternatives: Sequence[Alternative]) -> str:
@@ -312,7 +317,7 @@ def _worker(
     return {
         "worker": number,
         "address": worker.address,
-        "place": worker.place,
+        "place": worker.presence,
         **{name: getattr(counts, name) for name in _COUNTS},
         **{name: round(getattr(counts, name), 3) for name in _TIMES},
         "input_share": _input_share(number, counts, view.spans),
@@ -327,7 +332,9 @@ def _worker(
     }
 
 
-def _input_share(number: int, counts: pb.WorkerReport, spans: Sequence[Span]) -> float | None:
+def _input_share(
+    number: int, counts: pb.WorkerReport, spans: Sequence[RecordedSpan]
+) -> float | None:
     """Returns which part of its last steps a worker has waited for input, if that is known."""
     steps, waited = spans[-2:][0].before[number] if spans else (0.0, 0.0)
     steps = counts.step_seconds - steps
@@ -339,51 +346,51 @@ def _letter(number: int, worker: WorkerView, record: Record) -> str:
     if outcome:
         return _LETTERS[Outcome(outcome)]
     # Who is behind is still going to do it.
-    return _PENDING if worker.place in _THERE and worker.run <= record.run else _ABSENT
+    return _PENDING if worker.presence in _THERE and worker.run <= record.run else _ABSENT
 
 
 def _verdict(
     view: JobView, rows: Sequence[dict[str, Any]], alternatives: Sequence[Alternative]
-) -> Verdict:
+) -> Headline:
     here = [row for row in rows if row["place"] in _THERE]
     if view.is_over:
-        return Verdict("good", "The training is over.")
+        return Headline("good", "The training is over.")
     if view.has_moved_on:
         at = view.moved_to[:1]
         where = f"the machine of worker {at[0]}, {rows[at[0]]['address']}" if at else "its machine"
-        return Verdict("waiting", "Another service goes on with the job.", f"See {where}.")
+        return Headline("waiting", "Another service goes on with the job.", f"See {where}.")
     expected = [row["worker"] for row in rows if row["place"] == "expected"]
     if expected:
         there = len(rows) - len(expected)
-        return Verdict("waiting", f"Waiting for workers: {there} of {len(rows)} have come.")
+        return Headline("waiting", f"Waiting for workers: {there} of {len(rows)} have come.")
     if view.shard:
-        return Verdict(
+        return Headline(
             "waiting",
             f"This service adds part {view.shard + 1} of {view.num_shards} of the gradients.",
             "The page of the whole job is that of the first service (worker 0's or ps 0's).",
         )
     gone = [row["worker"] for row in rows if row["place"] in _GONE]
     if not view.has_rounds:
-        return Verdict(
+        return Headline(
             "slow" if gone else "good",
             f"{len(here)} of {len(rows)} workers are there.",
             "No worker waits for another, so a slow one costs only its own part.",
         )
     times = [r.times for r in view.records if r.times is not None]
     if not times or not here:
-        return Verdict("slow" if gone else "waiting", "No round is over yet.")
+        return Headline("slow" if gone else "waiting", "No round is over yet.")
     idle = view.now - view.records[-1].closed_at
     if idle > max(_IDLE_SECONDS, _IDLE_ROUNDS * statistics.median(t.closed_seconds for t in times)):
         detail = "The workers do something else, such as an evaluation."
         if view.awaited:
             detail = f"{names(view.awaited, 'is', 'are')} waited for."
-        return Verdict("slow", f"No round has ended for {idle:.0f} s.", detail, view.awaited)
+        return Headline("slow", f"No round has ended for {idle:.0f} s.", detail, view.awaited)
     first = statistics.median(float(np.nanmin(t.seconds)) for t in times)
     contributions = int(statistics.median(r.contributors for r in view.records))
     return _of_training(here, gone, first, contributions, alternatives)
 
 
-def _without_gaps(spans: Sequence[Span]) -> list[Span | None]:
+def _without_gaps(spans: Sequence[RecordedSpan]) -> list[RecordedSpan | None]:
     found = {span.number: span for span in spans}
     numbers = range(spans[0].number, spans[-1].number + 1) if spans else ()
     return [found.get(number) for number in numbers[-MOST_SPANS:]]

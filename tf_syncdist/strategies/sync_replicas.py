@@ -13,7 +13,7 @@ from tf_syncdist.propagation import AutoPropagation, PriorityPropagation, Propag
 from tf_syncdist.propagation import serialize as serialize_propagation
 from tf_syncdist.strategies.data import iterators, rows, sharding
 from tf_syncdist.strategies.data.common_input import CommonOrder, FirstBatch
-from tf_syncdist.strategies.data.iterators import Place, WorkerDataset
+from tf_syncdist.strategies.data.iterators import InputPosition, WorkerDataset
 from tf_syncdist.strategies.data.pieces import PiecesOfBatch, Preparer, Unprepared, preparer_of
 from tf_syncdist.strategies.data.pipelines import Preparation
 from tf_syncdist.strategies.data.rows import Part
@@ -456,7 +456,9 @@ class SyncReplicasStrategy(KerasStrategy):
         # Where a run is for one batch, one that is over needs none.
         skips_over = by_steps and self._waits_for_all and batches >= 0 and len(devices) == 1
         if skips_over and preparation is not None and preparation.can_skip:
-            place = Place(preparation, lambda: self._controller.replays(self._controller.run))
+            place = InputPosition(
+                preparation, lambda: self._controller.replays(self._controller.run)
+            )
 
         def missed() -> tuple[int, int]:
             length = data.all_batches if isinstance(data, CommonOrder) else batches

@@ -10,7 +10,7 @@ import numpy as np
 from tf_syncdist.aggregation.adaptive_cutoff.planner_thread import Planning, TraceFile
 from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.workers.admission import invalid
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.cutoff import Plan, RoundTimes, is_fixed
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -23,7 +23,7 @@ _RECENT_ROUNDS = 100
 _AGAIN_SECONDS = 60.0
 
 
-class CutoffRelay(Part):
+class CutoffRelay(JobPart):
     """What is said and done about cutoffs besides closing slices.
 
     The first shard has a part of every exchange. So it chooses for all whose values are in a round,

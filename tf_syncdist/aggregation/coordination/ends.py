@@ -1,7 +1,7 @@
 """Where trainings, input passes and the job end."""
 
 from tf_syncdist.aggregation.rounds.round_events import Closed
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # Workers may be in different trainings, but not far apart.
@@ -10,7 +10,7 @@ _MOST_STOPS = 8
 _MOST_PASSES = 300
 
 
-class Ends(Part):
+class Ends(JobPart):
     """Decides where something ends, and writes it into the job's state.
 
     The first shard does so alone, because it has a part of every exchange. Nobody can have begun

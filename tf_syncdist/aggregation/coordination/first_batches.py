@@ -2,14 +2,14 @@
 
 from collections.abc import Callable, Sequence
 
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # A worker is hardly ever so many of them behind the others.
 _MOST_BATCHES = 64
 
 
-class FirstBatches(Part):
+class FirstBatches(JobPart):
     """Compares what workers read, and tells the user of a difference once."""
 
     def __init__(self, shard: Shard, tell: Callable[[str], None]) -> None:

@@ -7,7 +7,7 @@ import numpy as np
 
 from tf_syncdist.aggregation.reduce import sums
 from tf_syncdist.aggregation.rounds.round_events import RoundError
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.cutoff import SliceView
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
@@ -97,7 +97,7 @@ class _Gather:
             result.hashes[:] = message.hashes
 
 
-class Gathers(Part):
+class Gathers(JobPart):
     """Decides who is in a gather, by the cutoff of the rounds, and tells workers what comes of it.
 
     Attributes:

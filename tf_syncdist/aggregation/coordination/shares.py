@@ -3,14 +3,14 @@
 import collections
 
 from tf_syncdist.aggregation.workers.admission import MAX_WORKERS, MOST_TERMS, invalid
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # When a shard moves, its workers come to the next place within this time.
 _APART_SECONDS = 5.0
 
 
-class Shares(Part):
+class Shares(JobPart):
     """Lets each machine add up an equal part, but for those that hold most workers up.
 
     Workers say from which places results come slowly; those at such a place do not notice. So a
@@ -21,7 +21,7 @@ class Shares(Part):
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
         # A shard in term t is at place t modulo their number.
-        self._num_places = max(1, self._hello.standbys)
+        self._num_standbys = max(1, self._hello.standbys)
         self._told: dict[int, pb.Places] = {}
         # What most workers say, as of a version of the roster.
         self._version = -1
@@ -36,11 +36,11 @@ class Shares(Part):
         """Takes note of where a worker finds the shards, and which links thin."""
         if max(len(message.terms), len(message.thin)) > MAX_WORKERS or (
             max(message.terms, default=0) > MOST_TERMS
-            or max(message.thin, default=0) >= self._num_places
+            or max(message.thin, default=0) >= self._num_standbys
         ):
             raise invalid(
                 f"Expected at most {MAX_WORKERS} terms up to {MOST_TERMS}, and some of "
-                f"{self._num_places} places. Received: {len(message.terms)} terms up to "
+                f"{self._num_standbys} places. Received: {len(message.terms)} terms up to "
                 f"{max(message.terms, default=0)} and {len(message.thin)} places up to "
                 f"{max(message.thin, default=0)} from worker {worker}."
             )
@@ -65,15 +65,15 @@ class Shares(Part):
         if self._is_decided:
             return
         self._is_decided = True
-        last, places = self._last, self._places
+        last, standbys = self._last, self._standbys
         first = run + 1 + self._rounds.runs_ahead
         # The first shard always has a part, and each machine has one at most.
         idle = {
             shard
-            for shard, place in enumerate(places)
-            if shard and (place in self._thin or place in places[:shard])
+            for shard, standby in enumerate(standbys)
+            if shard and (standby in self._thin or standby in standbys[:shard])
         }
-        having = {place for shard, place in enumerate(places) if shard not in idle}
+        having = {standby for shard, standby in enumerate(standbys) if shard not in idle}
         wanted = pb.IdleShards(run=first, shards=sorted(idle), thin=sorted(self._thin - having))
         if (wanted.shards, wanted.thin) == (last.shards, last.thin):
             return
@@ -92,19 +92,19 @@ class Shares(Part):
         any more by which it could have a part.
         """
         self._look()
-        good = set(self._places) - self._thin
-        if term % self._num_places not in self._thin:
-            good = self._have_been_thin - self._thin - set(self._places)
-        later = range(term + 1, term + self._num_places)
-        return next((t for t in later if t % self._num_places in good), None)
+        good = set(self._standbys) - self._thin
+        if term % self._num_standbys not in self._thin:
+            good = self._have_been_thin - self._thin - set(self._standbys)
+        later = range(term + 1, term + self._num_standbys)
+        return next((t for t in later if t % self._num_standbys in good), None)
 
-    def part(self, place: int) -> float | None:
+    def part(self, standby: int) -> float | None:
         """Returns which part of the gradients is added up at a place, if that is known."""
-        if not self._places:
+        if not self._standbys:
             return None
         idle = self._last.shards
-        having = [p for shard, p in enumerate(self._places) if shard not in idle]
-        return having.count(place) / len(having)
+        having = [p for shard, p in enumerate(self._standbys) if shard not in idle]
+        return having.count(standby) / len(having)
 
     def restore(self) -> None:
         """Goes on from what was decided at another service."""
@@ -138,8 +138,8 @@ class Shares(Part):
         return self._quorum.state.idle_shards() or pb.IdleShards()
 
     @property
-    def _places(self) -> list[int]:
-        return [term % self._num_places for term in self.terms]
+    def _standbys(self) -> list[int]:
+        return [term % self._num_standbys for term in self.terms]
 
     def _look(self) -> None:
         """Finds out what most workers say, if that may have changed."""
@@ -150,9 +150,9 @@ class Shares(Part):
         told = [self._told[worker] for worker in live if worker in self._told]
         if not told or not self.terms:
             return
-        counts = collections.Counter(place for one in told for place in one.thin)
+        counts = collections.Counter(standby for one in told for standby in one.thin)
         # Whoever has not said anything yet may say what was so before.
         counts.update(dict.fromkeys(self._thin, len(live) - len(told)))
-        self._thin = frozenset(place for place, n in counts.items() if 2 * n >= len(live))
+        self._thin = frozenset(standby for standby, n in counts.items() if 2 * n >= len(live))
         self._have_been_thin |= self._thin
         self._is_decided = False

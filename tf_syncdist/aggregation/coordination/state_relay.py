@@ -11,7 +11,7 @@ from tf_syncdist.aggregation.coordination.variable_specs import Variable, first_
 from tf_syncdist.aggregation.rounds.round_events import RoundError
 from tf_syncdist.aggregation.workers.admission import invalid
 from tf_syncdist.aggregation.workers.outbox import Refused
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
 
@@ -55,7 +55,7 @@ class _Start:
         return [n for n, one in enumerate(own) if any(h[n : n + 1] != (one,) for h in others)]
 
 
-class StateRelay(Part):
+class StateRelay(JobPart):
     """Finds out who gives whose variables to whom, and hands them on.
 
     Which variables workers train in common is in the job's state.

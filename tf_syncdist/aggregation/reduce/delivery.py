@@ -10,7 +10,7 @@ from tf_syncdist.aggregation.reduce.local_sums import LocalSums
 from tf_syncdist.aggregation.reduce.shared_memory import Block, ResultMemory
 from tf_syncdist.aggregation.reduce.slice_sums import DenseSlice, SparseSlice, StoredSlice, told_of
 from tf_syncdist.aggregation.rounds.round_events import Closed, Progress, RoundError, SliceKey
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.propagation.queue import Urgency
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
@@ -26,7 +26,7 @@ _LAST = 2**32
 _ALIGNMENT = 64
 
 
-class Delivery(Part):
+class Delivery(JobPart):
     """Keeps sums and results, and sends results to every worker within its window.
 
     A slice goes through `claim`, `settle` for every claim, and `close`; when all of that has

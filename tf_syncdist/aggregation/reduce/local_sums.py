@@ -17,7 +17,7 @@ from tf_syncdist.aggregation.reduce.contributions import check_seconds, slice_of
 from tf_syncdist.aggregation.reduce.slice_sums import DenseSlice
 from tf_syncdist.aggregation.rounds.round_events import SliceKey, SliceSpec, Verdict
 from tf_syncdist.aggregation.workers.admission import invalid
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 
@@ -33,7 +33,7 @@ class _Asked(NamedTuple):
     place: pb.LocalValues = pb.LocalValues()
 
 
-class LocalSums(Part):
+class LocalSums(JobPart):
     """Knows which workers are neighbours on a machine, and what is asked of them."""
 
     def __init__(self, shard: Shard) -> None:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from tf_syncdist.aggregation.workers.admission import invalid
-from tf_syncdist.aggregation.workers.part import Part, Shard
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire.shared_segment import Segment, SegmentError
 
@@ -29,7 +29,7 @@ class Block(NamedTuple):
         return Block(self.segment, self.offset + start, self.data[start : start + nbytes])
 
 
-class ResultMemory(Part):
+class ResultMemory(JobPart):
     """The service's own segments, in blocks for all results of an exchange."""
 
     def __init__(self, shard: Shard) -> None:

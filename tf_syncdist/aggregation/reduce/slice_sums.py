@@ -169,11 +169,11 @@ class SparseSlice(SliceSum):
         if self._summed != self._on_wire:
             total_values, values = values, np.empty(values.size, self._on_wire)
             sums.narrow(total_values, self._message.dtype, values)
-        pieces = [values.view(np.uint8)] if is_whole else rows.pack(Rows(total.indices, values))
+        buffers = [values.view(np.uint8)] if is_whole else rows.pack(Rows(total.indices, values))
         self._sum_seconds = time.monotonic() - self._opened_at
         row_elements = 0 if is_whole else self.row_elements
-        header = self._header(sum(p.nbytes for p in pieces), row_elements=row_elements)
-        self._result = messages.encode(header, *pieces)
+        header = self._header(sum(p.nbytes for p in buffers), row_elements=row_elements)
+        self._result = messages.encode(header, *buffers)
 
     def result(self, opened: Container[int]) -> bytes:
         return self._result

@@ -40,7 +40,7 @@ class Record(NamedTuple):
     times: RoundTimes | None = None
 
 
-class Span(NamedTuple):
+class RecordedSpan(NamedTuple):
     """What happened in half a minute.
 
     Args:
@@ -64,7 +64,7 @@ class RecordedRounds(Rounds):
     def __init__(self, num_workers: int, *args: Any, **kwargs: Any) -> None:
         super().__init__(num_workers, *args, **{**kwargs, "is_timed": True})
         self._records: dict[int, Record] = {}
-        self._spans: collections.deque[Span] = collections.deque(maxlen=MOST_SPANS)
+        self._spans: collections.deque[RecordedSpan] = collections.deque(maxlen=MOST_SPANS)
         self._most_rounds = min(MOST_ROUNDS, max(20, _MOST_PARTS // num_workers))
 
     def records(self) -> list[Record]:
@@ -74,7 +74,7 @@ class RecordedRounds(Rounds):
             for r in self._records.values()
         ]
 
-    def spans(self) -> list[Span]:
+    def spans(self) -> list[RecordedSpan]:
         """Returns the last hour, without the half minutes in which nothing happened."""
         return [s._replace(done=s.done.copy(), in_time=s.in_time.copy()) for s in self._spans]
 
@@ -130,5 +130,5 @@ class RecordedRounds(Rounds):
         number = int(now // SPAN_SECONDS)
         if not self._spans or self._spans[-1].number != number:
             before = [(c.step_seconds, c.input_seconds) for c in self.counts]
-            self._spans.append(Span(number, 0, [0] * workers, [0] * workers, before))
+            self._spans.append(RecordedSpan(number, 0, [0] * workers, [0] * workers, before))
         self._spans[-1] = self._spans[-1]._replace(rounds=self._spans[-1].rounds + 1)

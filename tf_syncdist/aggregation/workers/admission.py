@@ -27,7 +27,7 @@ MOST_TERMS = 2**24
 
 # What a worker says of itself. All else that it believes is the same for all.
 _OWN = (
-    "worker incarnation address host serves place snapshot term lost cluster_workers cluster_ps"
+    "worker incarnation address host serves standby snapshot term lost cluster_workers cluster_ps"
 ).split()
 _SAME_FOR_ALL = ("strategy", *(n for n in pb.Hello.DESCRIPTOR.fields_by_name if n not in _OWN))
 

@@ -88,7 +88,7 @@ class Shard:
             raise admission.invalid(str(e)) from e
 
 
-class Part:
+class JobPart:
     """A part of a job on one shard.
 
     A message is handed to the method `_on_<body>` of one of the parts, which may return the slices

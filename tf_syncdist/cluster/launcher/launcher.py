@@ -219,7 +219,7 @@ def launch(command: Sequence[str], options: flags.FlagValues) -> int:
         )
         for line in filter(None, (warning, *gpus.lines)):
             relay.say(line)
-        return Job(tasks, relay, watchdog, options, first_workers).run()
+        return LaunchedJob(tasks, relay, watchdog, options, first_workers).run()
 
 
 def free_page_port(given: int | None) -> int:
@@ -259,7 +259,7 @@ def _make_tasks(
 
 
 @dataclasses.dataclass(eq=False)
-class Job:
+class LaunchedJob:
     """The running tasks, and what is done when one ends or a signal arrives.
 
     If the job is elastic, `first_workers` are started at first; 0 stands for all.

@@ -15,7 +15,7 @@ from tf_syncdist.cluster.child_process import guard
 from tf_syncdist.cluster.common_seed import SEED_VARIABLE
 from tf_syncdist.cluster.launcher.arguments import LaunchError, check_arguments, workers
 from tf_syncdist.cluster.launcher.environment import shared_environment, tf_config
-from tf_syncdist.cluster.launcher.launcher import Job, Task, free_page_port
+from tf_syncdist.cluster.launcher.launcher import LaunchedJob, Task, free_page_port
 from tf_syncdist.cluster.launcher.relay import Relay
 from tf_syncdist.cluster.machines import boot, certificates, copies, hosts, readiness, survey
 from tf_syncdist.cluster.machines.additions import Additions
@@ -108,7 +108,7 @@ def launch(command: Sequence[str], options: flags.FlagValues, serve_page: ServeP
 
         additions = Additions(options.hosts, machines, connect, join)
         watchdog = until_the_end.enter_context(guard())
-        job = Job(tasks, relay, watchdog, options, first_workers, news=news)
+        job = LaunchedJob(tasks, relay, watchdog, options, first_workers, news=news)
         job.look_for_more = additions.look
         return job.run()
 

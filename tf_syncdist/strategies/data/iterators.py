@@ -46,7 +46,7 @@ def _end(held: list) -> None:
     thread.join(_END_SECONDS)
 
 
-class Place:
+class InputPosition:
     """Where a worker is in an input that it reads in the order of the others.
 
     One that is behind, as it has come later, is not going to compute for the runs that are over.
@@ -104,7 +104,7 @@ class WorkerIterator(Iterator):
         parts: int,
         size: int | None,
         on_wait: Callable[[float], None],
-        place: Place | None = None,
+        place: InputPosition | None = None,
     ) -> None:
         self._place = place
         self._begin = begin
@@ -193,7 +193,7 @@ class WorkerDataset(_KnownToKeras):
     is_for_fit: bool = False
     missed: Callable[[], tuple[int, int]] | None = None
     on_wait: Callable[[float], None] = lambda seconds: None
-    place: Place | None = None
+    place: InputPosition | None = None
     spec: Any = None
     iterators_per_pass: int | None = None
 

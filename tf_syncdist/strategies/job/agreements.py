@@ -321,8 +321,8 @@ class EpochExchange:
         held = [_values(v) for v in every]
         said = [self._said(v, copies) for v, copies in zip(every, held, strict=True)]
         names = [
-            (unnumbered(v.name), v.shape.as_list(), way.name)
-            for v, (way, _) in zip(every, said, strict=True)
+            (unnumbered(v.name), v.shape.as_list(), combination.name)
+            for v, (combination, _) in zip(every, said, strict=True)
         ]
         prints = self._state.fingerprints({*self._kept})
         common, weights, found = self._gather(
@@ -341,17 +341,17 @@ class EpochExchange:
         """Returns what this worker says of a variable, of which its replicas have copies."""
         rule = self._rules.get(id(variable))
         if id(variable) in self._metrics:
-            way = combining.of_metric(variable, rule)
+            combination = combining.of_metric(variable, rule)
         elif id(variable) in self._averages:
-            way = Combination.MEAN
+            combination = Combination.MEAN
         else:
-            way = combining.of_state(variable, rule)
-        if way is Combination.INCREASES:
+            combination = combining.of_state(variable, rule)
+        if combination is Combination.INCREASES:
             last = self._state.last_common(variable)
-            return way, np.array([last, copies[0]], np.float64)
-        if way is Combination.ONE:
-            return way, copies[0]
-        return way, combining.over_replicas(way, copies)
+            return combination, np.array([last, copies[0]], np.float64)
+        if combination is Combination.ONE:
+            return combination, copies[0]
+        return combination, combining.over_replicas(combination, copies)
 
     def combined(self, logs: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the logs of an epoch's last run, but for metrics, as they are on every worker.

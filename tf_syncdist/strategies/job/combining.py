@@ -52,9 +52,9 @@ _OVER_REPLICAS: dict[Combination, Callable] = {
 }
 
 
-def over_replicas(way: Combination, copies: Iterable[np.ndarray]) -> np.ndarray:
+def over_replicas(combination: Combination, copies: Iterable[np.ndarray]) -> np.ndarray:
     """Returns what the copies of one worker's devices are together."""
-    return _OVER_REPLICAS[way]([c.astype(np.float64) for c in copies], axis=0)
+    return _OVER_REPLICAS[combination]([c.astype(np.float64) for c in copies], axis=0)
 
 
 def of_metric(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
@@ -122,19 +122,22 @@ def gather(
     `weight`, if there is any.
     """
     parts = [(Combination.SUM, np.array(weight))]
-    for way, value in values:
-        if way is Combination.MEAN:
+    for combination, value in values:
+        if combination is Combination.MEAN:
             # 0 times infinity is no number, but a worker without runs has none to say.
             parts.append((Combination.SUM, value * weight if weight else np.zeros(value.shape)))
-        elif way is Combination.SMALLEST:
+        elif combination is Combination.SMALLEST:
             parts.append((Combination.LARGEST, -value))
-        elif way is Combination.INCREASES:
+        elif combination is Combination.INCREASES:
             parts += [(Combination.ONE, value[0]), (Combination.SUM, value[1] - value[0])]
         else:
-            parts.append((way, value))
+            parts.append((combination, value))
     order = sorted(range(len(parts)), key=lambda i: _GATHERED.index(parts[i][0]))
     sent = {i: _as_sent(*parts[i]) for i in order}
-    sizes = {way: sum(sent[i].size for i in order if parts[i][0] is way) for way in _GATHERED}
+    sizes = {
+        combination: sum(sent[i].size for i in order if parts[i][0] is combination)
+        for combination in _GATHERED
+    }
     found = session.gather(
         kind,
         serial,
@@ -151,26 +154,26 @@ def gather(
     remaining = (_as_said(common[i], *part) for i, part in enumerate(parts))
     weights = float(next(remaining))
     combined = []
-    for way, _ in values:
+    for combination, _ in values:
         value = next(remaining)
-        if way is Combination.MEAN:
+        if combination is Combination.MEAN:
             value = value / (weights or 1)
-        elif way is Combination.SMALLEST:
+        elif combination is Combination.SMALLEST:
             value = -value
-        elif way is Combination.INCREASES:
+        elif combination is Combination.INCREASES:
             value = value + next(remaining)
         combined.append(value)
     return combined, weights, found
 
 
-def _as_sent(way: Combination, value: np.ndarray) -> np.ndarray:
-    if way is not Combination.ONE:
+def _as_sent(combination: Combination, value: np.ndarray) -> np.ndarray:
+    if combination is not Combination.ONE:
         return np.ravel(value).astype(np.float64)
     data = value.tobytes()
     return np.frombuffer(data + bytes(-len(data) % _WORD), np.float64)
 
 
-def _as_said(common: np.ndarray, way: Combination, value: np.ndarray) -> np.ndarray:
-    if way is Combination.ONE:
+def _as_said(common: np.ndarray, combination: Combination, value: np.ndarray) -> np.ndarray:
+    if combination is Combination.ONE:
         common = np.frombuffer(common.tobytes()[: value.nbytes], value.dtype)
     return common.reshape(value.shape)

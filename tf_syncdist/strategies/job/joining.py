@@ -20,7 +20,7 @@ from tf_syncdist.errors import ClusterConfigError
 from tf_syncdist.strategies.job.membership import Membership, say
 from tf_syncdist.strategies.job.options import ConnectionOptions
 from tf_syncdist.strategies.tf_internals import adapter, devices
-from tf_syncdist.transport.connection.place_request import ask_for_place
+from tf_syncdist.transport.connection.seat_request import ask_for_seat
 from tf_syncdist.transport.wire.credentials import Credentials
 
 
@@ -68,9 +68,9 @@ def resolve(
         )
     with _ended_by_sigterm():
         wait = connection.connect_timeout_seconds
-        found = ask_for_place(addresses, connection.credentials, wait)
+        found = ask_for_seat(addresses, connection.credentials, wait)
     workers, ps = tuple(found.workers), tuple(found.ps)
-    return ClusterRole("worker", found.place, workers, ps, found.num_workers)
+    return ClusterRole("worker", found.seat, workers, ps, found.num_workers)
 
 
 @contextlib.contextmanager

@@ -53,7 +53,7 @@ class Validation:
         self._why_not: str | None = None
         # Variables of metrics, and how the parts' ones are put together if they are no sums.
         self._variables: list[tf.Variable] = []
-        self._ways: dict[int, Combination] = {}
+        self._combinations: dict[int, Combination] = {}
         # By how many parts there are: one of them.
         self._parts: dict[tuple[int, int | None], Any] = {}
         # A fingerprint of the batch with which all data begins.
@@ -93,7 +93,7 @@ class Validation:
         if not self._members:
             return None
         every = set(range(len(self._members)))
-        ways = [self._ways.get(id(v), Combination.SUM) for v in self._variables]
+        combinations = [self._combinations.get(id(v), Combination.SUM) for v in self._variables]
         # All of them need to have the same weights, and to think of the same parts.
         known = layout_of(self._members)
         known += sum(vars_lib.fingerprint(v.value) for v in model.trainable_variables)
@@ -101,7 +101,7 @@ class Validation:
         said: list[combining.Said] = [
             (Combination.LARGEST, np.array(-np.inf if mine is None else mine)),
             (Combination.SMALLEST, np.array(np.inf if mine is None else mine)),
-            *zip(ways, self._gained(ways), strict=True),
+            *zip(combinations, self._gained(combinations), strict=True),
         ]
         try:
             (last, least, *total), came = self._epochs.combine_parts(said, mine is not None)
@@ -120,7 +120,7 @@ class Validation:
             is_common = self._fingerprint(known) == last
         if not is_common:
             model.reset_metrics()
-            total = self._gained(ways)
+            total = self._gained(combinations)
             self._compute(model, 1, [0])
             if there:
                 self._keep_whole(
@@ -129,13 +129,15 @@ class Validation:
                     "`shuffle(..., reshuffle_each_iteration=False)`"
                 )
         found = [
-            _TOGETHER[way](one, other)
-            for way, one, other in zip(ways, total, self._gained(ways), strict=True)
+            _TOGETHER[combination](one, other)
+            for combination, one, other in zip(
+                combinations, total, self._gained(combinations), strict=True
+            )
         ]
         # Of what a program assigns to a sum, TensorFlow gives each replica its part.
         parts = self._strategy.num_replicas_in_sync // len(self._strategy.extended.worker_devices)
-        for i, way in enumerate(ways):
-            if way is Combination.SUM:
+        for i, combination in enumerate(combinations):
+            if combination is Combination.SUM:
                 found[i] = found[i] + self._before[i] * parts
         self._epochs.hold(self._variables, found)
         return model.get_metrics_result()
@@ -151,16 +153,19 @@ class Validation:
     def _values(self) -> list[np.ndarray]:
         return [
             combining.over_replicas(
-                self._ways.get(id(v), Combination.SUM), [c.numpy() for c in adapter.components(v)]
+                self._combinations.get(id(v), Combination.SUM),
+                [c.numpy() for c in adapter.components(v)],
             )
             for v in self._variables
         ]
 
-    def _gained(self, ways: Sequence[Combination]) -> list[np.ndarray]:
+    def _gained(self, combinations: Sequence[Combination]) -> list[np.ndarray]:
         """Returns what this worker's metrics have come to since `evaluate` began."""
         return [
-            value - before if way is Combination.SUM else value
-            for way, value, before in zip(ways, self._values(), self._before, strict=True)
+            value - before if combination is Combination.SUM else value
+            for combination, value, before in zip(
+                combinations, self._values(), self._before, strict=True
+            )
         ]
 
     def _compute(self, model: keras.Model, count: int, parts: Iterable[int]) -> None:
@@ -246,9 +251,9 @@ class Validation:
             rule = rules.get(id(adapter.components(variable)[0]))
             if rule is None or vars_lib.is_random_state(variable):
                 continue
-            way = combining.of_metric(variable, rule)
-            if not adapter.is_sync_on_read(variable) or way not in _TOGETHER:
+            combination = combining.of_metric(variable, rule)
+            if not adapter.is_sync_on_read(variable) or combination not in _TOGETHER:
                 name = variable.name.split(":")[0]
                 return f"the state {name!r} is neither a sum, nor the largest or smallest value"
-            self._ways[id(variable)] = way
+            self._combinations[id(variable)] = combination
         return ""

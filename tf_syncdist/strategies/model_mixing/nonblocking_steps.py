@@ -45,7 +45,7 @@ class NonblockingSteps:
         self._key: Key | None = None
         # In which fit this worker's program was when it began with that.
         self._begun_in = 0
-        self._is_void = self._is_behind = self._is_running = False
+        self._was_rewritten = self._is_behind = self._is_running = False
         self._distance: float | None = None
 
     # Called by the graph, which takes lists of arrays.
@@ -60,7 +60,7 @@ class NonblockingSteps:
                 self._check_new(model)
                 # The other variables may be in this model, too.
                 self.settle()
-            if is_new or self._is_void:
+            if is_new or self._was_rewritten:
                 self._start(model, self._next_key(is_new))
             due = np.array(self.run % self.period == 0)
             self.run += 1
@@ -90,7 +90,7 @@ class NonblockingSteps:
         with self._lock:
             model = self._model
             has_failed = self.error is not None or self.session.has_failed
-            if model is None or self._is_void or has_failed:
+            if model is None or self._was_rewritten or has_failed:
                 return
             # What a run in progress comes to is not in it.
             self._is_behind = self._is_running
@@ -103,7 +103,7 @@ class NonblockingSteps:
                     raise
                 self.on_notice(f"the model is as this worker knew it last: {e}")
                 return
-            if not self._is_void:
+            if not self._was_rewritten:
                 model.assign(common, own=False)
 
     def trains(self, variable: object) -> bool:
@@ -115,7 +115,7 @@ class NonblockingSteps:
         """Lets all be mixed anew if the program has written a variable that is trained now."""
         if self.trains(variable):
             # Without the lock: who looks just now, on another thread, is to see it.
-            self._is_void = True
+            self._was_rewritten = True
 
     def answer_state_requests(self) -> None:
         """Nobody asks: who comes late begins with the center, or with a partner's model."""
@@ -180,7 +180,7 @@ class NonblockingSteps:
 
     def _start(self, model: "MixedVariables", key: Key) -> None:
         # What is written from here on is not in what this begins with.
-        self._is_void = False
+        self._was_rewritten = False
         self._begun_in = self.fit()
         values, self._key = self.exchanger.start(model.specs, model.read(own=False), key)
         model.assign(values, own=True)

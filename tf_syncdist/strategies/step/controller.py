@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from tf_syncdist.observability.reports import LocalReport
-from tf_syncdist.propagation.slices import Plan, TensorSpec
+from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.strategies.step.input_passes import InputPasses
 from tf_syncdist.strategies.step.propagation_chooser import PropagationChooser
@@ -66,7 +66,7 @@ class RunController:
         self,
         session: Session,
         store: "CommonState",
-        cut: Callable[[Sequence[TensorSpec], Sequence[int] | None], Plan],
+        cut: Callable[[Sequence[TensorSpec], Sequence[int] | None], ExchangePlan],
         on_begin: Callable[[], None],
         on_notice: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
@@ -91,7 +91,7 @@ class RunController:
         self._on_notice = on_notice
         self._clock = clock
         session.on_state_request = self.answer_state_requests
-        self._plans: dict[tuple, Plan] = {}
+        self._plans: dict[tuple, ExchangePlan] = {}
         self._mode = Mode.COMPUTE
         self._timeline = RunTimeline(session.config.timeline)
         self._auto = PropagationChooser(session, self.say_once) if chooses else None
@@ -101,14 +101,16 @@ class RunController:
         # Whoever reads a variable, and makes the pending update first, may be on any thread.
         self._lock = threading.RLock()
         self._settles = False
-        self._void = self._is_idle = False
+        self._is_past_end = self._is_idle = False
         self._resume_at = 0
         # The common variables as they were when workers compared them last, until the next run.
         self._kept: tuple[list[np.ndarray], list[tuple[str, str, tuple[int, ...]]]] | None = None
         self._computed = 0
         self._first_end = self._last_end = 0.0
 
-    def plan(self, specs: Sequence[TensorSpec], priorities: Sequence[int] | None = None) -> Plan:
+    def plan(
+        self, specs: Sequence[TensorSpec], priorities: Sequence[int] | None = None
+    ) -> ExchangePlan:
         key = (tuple(specs), None if priorities is None else tuple(priorities))
         if key not in self._plans:
             self._plans[key] = self._cut(*key)
@@ -130,15 +132,15 @@ class RunController:
             self.answer_state_requests()
             if self._pending is not None and self._pending.site is not site:
                 self.settle()
-            self._void = self.input.is_past(self.run)
-            if not self._void:
+            self._is_past_end = self.input.is_past(self.run)
+            if not self._is_past_end:
                 self.input.leave_ended(self.run)
             mode = self._decide(site)
             if mode is not Mode.COMPUTE and self._pending is not None:
                 self.settle()
                 mode = self._decide(site)
-            if self._auto is not None and site.deferral is not None and not self._void:
-                self._auto.begin(self.run, sum(site.deferral.way.num_slices))
+            if self._auto is not None and site.deferral is not None and not self._is_past_end:
+                self._auto.begin(self.run, sum(site.deferral.plan.num_slices))
             self._begun_at = self._clock()
             self._exchanges.gives = mode is Mode.COMPUTE
             # A worker without examples has nothing to compute, and gives zeros.
@@ -159,38 +161,38 @@ class RunController:
             return Mode.CONTINUE if continues else mode
 
     def exchange(self, arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
-        way = self.plan([TensorSpec(a.dtype.name, a.shape) for a in arrays])
-        return self.exchange_last(way, 0, [arrays[t] for b in way.buckets for t in b.tensors])
+        plan = self.plan([TensorSpec(a.dtype.name, a.shape) for a in arrays])
+        return self.exchange_last(plan, 0, [arrays[t] for b in plan.buckets for t in b.tensors])
 
-    def offer(self, way: Plan, number: int, arrays: Sequence[np.ndarray]) -> None:
+    def offer(self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
         """Gives this worker's values for one bucket of the next exchange, as soon as it has them.
 
         A tensor that travels by rows is two arrays: the numbers of the rows, and the rows.
         """
         with remember_first_error(self):
-            self._exchanges.send(self._used(way), way, way.buckets[number : number + 1], arrays)
+            self._exchanges.send(self._used(plan), plan, plan.buckets[number : number + 1], arrays)
 
     def exchange_last(
-        self, way: Plan, number: int, arrays: Sequence[np.ndarray]
+        self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]
     ) -> list[np.ndarray]:
         """Gives the values from this bucket on, and returns the result of the exchange."""
         with remember_first_error(self):
-            used = self._used(way)
-            self._exchanges.send(used, way, way.buckets[number:], arrays)
+            used = self._used(plan)
+            self._exchanges.send(used, plan, plan.buckets[number:], arrays)
             self._timeline.computed(self.run, self._begun_at)
             found = self._exchanges.receive(used)
             self._timeline.applies(self.run)
             return found
 
-    def offer_last(self, way: Plan, number: int, arrays: Sequence[np.ndarray]) -> None:
+    def offer_last(self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
         """Gives the values from this bucket on; the result is applied in the next run.
 
         Before the values are a learning rate and a step, which the update needs besides.
         """
         settings, arrays = arrays[:2], arrays[2:]
         with remember_first_error(self):
-            used = self._used(way)
-            self._exchanges.send(used, way, way.buckets[number:], arrays)
+            used = self._used(plan)
+            self._exchanges.send(used, plan, plan.buckets[number:], arrays)
             # TensorFlow may use the memory of the settings again.
             self._exchanges.leave(used, [np.array(s) for s in settings])
             self._sent_at = self._clock()
@@ -207,7 +209,7 @@ class RunController:
         with remember_first_error(self):
             self._timeline.applied()
             found = self._pending.receive_part(number)
-            self._timeline.applies(self._pending.run, self._pending.way.buckets[number])
+            self._timeline.applies(self._pending.run, self._pending.plan.buckets[number])
             return [*map(np.asarray, token), *found]
 
     def finish_pending(self, *token: np.ndarray) -> list[np.ndarray]:
@@ -233,11 +235,11 @@ class RunController:
                 self._exchanges.withhold()
             return [total]
 
-    def stored(self, way: Plan) -> list[np.ndarray]:
+    def stored(self, plan: ExchangePlan) -> list[np.ndarray]:
         with remember_first_error(self):
-            used = self._used(way)
+            used = self._used(plan)
             if self._is_idle:
-                self._exchanges.send(used, way, way.buckets, zeros(way))
+                self._exchanges.send(used, plan, plan.buckets, zeros(plan))
             return self._exchanges.receive(used)
 
     def finish(self, site: "TracedStep", outputs: Sequence[np.ndarray] | None) -> None:
@@ -246,7 +248,7 @@ class RunController:
             self.is_running = False
             self.input.times.end_run()
             self._timeline.applied()
-            if self._void:
+            if self._is_past_end:
                 return
             if self._exchanges.lost:
                 self._refresh()
@@ -293,7 +295,7 @@ class RunController:
                 return
             self._settles = True
             try:
-                for number in reversed(range(len(pending.way.buckets))):
+                for number in reversed(range(len(pending.plan.buckets))):
                     self.pending_part(number)
                 self._received_at = self._clock()
                 if not pending.lost:
@@ -369,7 +371,7 @@ class RunController:
             run = max(self.run, self._resume_at)
             rounds = sum(self._session.counts.values())
             values, specs = self._kept or (self._store.read(), self._store.specs())
-            self._session.give_state(request, run, values, specs, rounds)
+            self._session.give_variables(request, run, values, specs, rounds)
 
     def keep_state(self, keeps: bool = True) -> None:
         """Has other workers given the variables as they are now, whatever the program writes.
@@ -400,23 +402,23 @@ class RunController:
 
     # How.
 
-    def _used(self, way: Plan) -> Plan:
+    def _used(self, plan: ExchangePlan) -> ExchangePlan:
         """Returns how an exchange travels now, of which a trace knows how it may."""
         in_order = self._auto is not None and self._auto.in_order
-        way = self.plan(way.specs) if in_order else way
+        plan = self.plan(plan.specs) if in_order else plan
         shares = self._session.shares
-        return way if shares is None else shares.shared_out(self.run, way)
+        return plan if shares is None else shares.shared_out(self.run, plan)
 
     def _decide(self, site: "TracedStep") -> Mode:
         over = self._session.job_state.job_over
         if over is not None and self.run >= over.run:
-            self._void = True
+            self._is_past_end = True
             self.say_once(
                 f"worker {over.worker}'s program ended, and the job with it after {over.run} "
                 "run(s); further training runs do nothing",
                 is_common=False,
             )
-        if self._void:
+        if self._is_past_end:
             return Mode.SKIP
         self._synchronise(site)
         if self.run < self._resume_at:
@@ -453,9 +455,9 @@ class RunController:
         self._session.spread()
         others_train = self._session.agree(self.run, specs, self._store.read_new())
         if not others_train and self._session.config.worker == 0:
-            self._session.give_state(0, self.run, self._store.read_new())
+            self._session.give_variables(0, self.run, self._store.read_new())
         elif not others_train:
-            state = self._session.receive_state(specs)
+            state = self._session.receive_variables(specs)
             others_train = state is None
             if state is not None:
                 self._store.assign_new(state.values)
@@ -481,8 +483,8 @@ class RunController:
 
     def _take_over(self, giver: int | None = None, level_will_do: bool = False) -> None:
         """Takes over another worker's state; runs before it are skipped."""
-        self._session.request_state(self.run, giver, level_will_do)
-        state = self._session.receive_state(self._store.specs())
+        self._session.request_variables(self.run, giver, level_will_do)
+        state = self._session.receive_variables(self._store.specs())
         # The state has the pending update.
         self._pending = None
         self._kept = None

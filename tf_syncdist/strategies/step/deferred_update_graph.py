@@ -15,7 +15,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.propagation.slices import Plan, TensorSpec
+from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.strategies.step.controller import RunController
 from tf_syncdist.strategies.tf_internals import adapter, graph_effects
 from tf_syncdist.strategies.tf_internals.devices import operation_threads
@@ -28,7 +28,7 @@ class DeferredUpdate:
 
     Attributes:
         why_not: Why the update cannot wait; empty as long as it can.
-        way: How the exchange is cut; `None` before it is known.
+        plan: How the exchange is cut; `None` before it is known.
         variables: What the optimizer updates and holds, by identity.
     """
 
@@ -42,7 +42,7 @@ class DeferredUpdate:
                 "TensorFlow has a single thread for operations; see "
                 "tf.config.threading.set_inter_op_parallelism_threads"
             )
-        self.way: Plan | None = None
+        self.plan: ExchangePlan | None = None
         self._strategy = strategy
         self._controller = controller
         self._dtypes: list[tf.DType] = []
@@ -96,10 +96,10 @@ class DeferredUpdate:
         `apply` updates some of the variables with their reduced gradients.
         """
         graph = tf.compat.v1.get_default_graph()
-        if self.way is None:
-            self.way = self._controller.plan(specs_of(self._wire), _first_uses(graph, variables))
+        if self.plan is None:
+            self.plan = self._controller.plan(specs_of(self._wire), _first_uses(graph, variables))
             self._optimizer, self._apply = optimizer, apply
-            self._updates = [self._update_of(b.tensors) for b in self.way.buckets]
+            self._updates = [self._update_of(b.tensors) for b in self.plan.buckets]
             # Of these the update is given the values that they have in this run.
             given = ("iteration", "learning_rate")
             slots = [v for v in optimizer.variables if v.path.rsplit("/")[-1] not in given]
@@ -110,7 +110,7 @@ class DeferredUpdate:
         # The service is to hear that the run before is done before it hears of this one.
         after, self._before = self._before, []
         settings = [learning_rate, step]
-        emit(self.way, self._wire, self._controller.offer_last, settings, after)
+        emit(self.plan, self._wire, self._controller.offer_last, settings, after)
         self._pushed = len(graph.get_operations())
 
     def check(self, graph: tf.Graph) -> bool:
@@ -146,12 +146,12 @@ class DeferredUpdate:
         the forward pass would wait for these. They are called stateless, and given something that
         differs from run to run: whatever depends on constants only is computed once.
         """
-        controller, way, specs = self._controller, self.way, self._specs()
+        controller, plan, specs = self._controller, self.plan, self._specs()
         call = functools.partial(adapter.call_python, stateful=False)
         learning_rate, step = call(controller.pending_settings, [begun], self._settings)
         token, updates = begun, []
-        for number in reversed(range(len(way.buckets))):
-            likes = [specs[t] for t in way.buckets[number].tensors]
+        for number in reversed(range(len(plan.buckets))):
+            likes = [specs[t] for t in plan.buckets[number].tensors]
             # One receive waits at a time: each holds one of TensorFlow's threads.
             receive = functools.partial(controller.pending_part, number)
             token, *results = call(receive, [token], [begun, *likes])
@@ -163,8 +163,8 @@ class DeferredUpdate:
 
     def update_all(self, results: Sequence[tf.Tensor], learning_rate: Any, step: Any) -> None:
         """Makes the whole update, by the very functions that make it in parts."""
-        for number in reversed(range(len(self.way.buckets))):
-            tensors = self.way.buckets[number].tensors
+        for number in reversed(range(len(self.plan.buckets))):
+            tensors = self.plan.buckets[number].tensors
             self._updates[number](tuple(results[t] for t in tensors), learning_rate, step)
 
     def prepare(self) -> Any:
@@ -179,7 +179,7 @@ class DeferredUpdate:
     # How.
 
     def _specs(self) -> list[tf.TensorSpec]:
-        return [tf.TensorSpec(s.shape, tf.as_dtype(s.dtype)) for s in self.way.specs]
+        return [tf.TensorSpec(s.shape, tf.as_dtype(s.dtype)) for s in self.plan.specs]
 
     def _update_of(self, tensors: Sequence[int]) -> Callable:
         """Returns the function that updates some variables, the same wherever it is called from."""

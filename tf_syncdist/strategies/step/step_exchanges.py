@@ -13,7 +13,7 @@ import numpy as np
 from tf_syncdist.errors import NonFiniteGradientError
 from tf_syncdist.observability.timeline import Timeline
 from tf_syncdist.propagation.rows import Rows
-from tf_syncdist.propagation.slices import Bucket, Plan, TensorSpec
+from tf_syncdist.propagation.slices import Bucket, ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.wire.message_socket import SMALL_BYTES
@@ -92,7 +92,7 @@ class RunExchanges:
         self.count = 0
         self._collected: dict[int, np.ndarray | Rows] = {}
         # Where the result of the next exchange is going to be, and how that is cut.
-        self._awaited: tuple[Plan, list[np.ndarray]] | None = None
+        self._awaited: tuple[ExchangePlan, list[np.ndarray]] | None = None
         self.gives = False
         self.late = self.lost = self.withheld = self.nonfinite = False
         self.run = run
@@ -109,15 +109,19 @@ class RunExchanges:
         return self.count, outcome, self.nonfinite
 
     def send(
-        self, used: Plan, way: Plan, buckets: Sequence[Bucket], arrays: Sequence[np.ndarray]
+        self,
+        used: ExchangePlan,
+        plan: ExchangePlan,
+        buckets: Sequence[Bucket],
+        arrays: Sequence[np.ndarray],
     ) -> None:
-        """Sends buckets of `way`; by another plan, as far as that one's buckets are complete."""
+        """Sends buckets of `plan`; by another plan, as far as that one's buckets are complete."""
         if not self.gives:
             return
-        tensors = _by_number(way, buckets, arrays)
+        tensors = _by_number(plan, buckets, arrays)
         if self.looks and not self.withheld:
             self._look_at(tensors)
-        if used is not way:
+        if used is not plan:
             before = set(self._collected)
             tensors = self._collected = self._collected | tensors
             buckets = [
@@ -159,39 +163,41 @@ class RunExchanges:
         if self.gives:
             self.withheld = self.late = True
 
-    def _end(self, way: Plan) -> list[np.ndarray]:
+    def _end(self, plan: ExchangePlan) -> list[np.ndarray]:
         """Ends the current exchange; returns the memory for its results."""
         awaited, self._awaited = self._awaited, None
         self._collected = {}
         self.count += 1
-        if awaited is not None and awaited[0] is way:
+        if awaited is not None and awaited[0] is plan:
             return awaited[1]
-        return self._memory(way.specs)
+        return self._memory(plan.specs)
 
-    def receive(self, way: Plan) -> list[np.ndarray]:
-        results = self._end(way)
+    def receive(self, plan: ExchangePlan) -> list[np.ndarray]:
+        results = self._end(plan)
         in_place: dict[int, np.ndarray] = {}
-        if self._receive(way, results, in_place=in_place):
+        if self._receive(plan, results, in_place=in_place):
             # If it has kept values back, all have, and one is to go on with the run.
             self.withheld = False
         for tensor, array in in_place.items():
             results[tensor] = array
         return [np.zeros_like(r) for r in results] if self.lost else results
 
-    def leave(self, way: Plan, settings: list[np.ndarray]) -> None:
+    def leave(self, plan: ExchangePlan, settings: list[np.ndarray]) -> None:
         """Ends the last exchange, of which `receive_part` is going to return the result."""
-        self.way, self.results, self.settings = way, self._end(way), settings
+        self.plan, self.results, self.settings = plan, self._end(plan), settings
 
     def receive_part(self, number: int) -> list[np.ndarray]:
-        bucket = self.way.buckets[number]
+        bucket = self.plan.buckets[number]
         if not self.lost:
-            self._receive(self.way, self.results, bucket.slices)
+            self._receive(self.plan, self.results, bucket.slices)
         found = [self.results[t] for t in bucket.tensors]
         return [np.zeros_like(r) for r in found] if self.lost else found
 
-    def _receive(self, way: Plan, results: list[np.ndarray], *parts: Any, **how: Any) -> int:
+    def _receive(
+        self, plan: ExchangePlan, results: list[np.ndarray], *parts: Any, **how: Any
+    ) -> int:
         """Returns in how many slices this worker's values are."""
-        found = self._session.receive(self.run, self.count - 1, way, results, *parts, **how)
+        found = self._session.receive(self.run, self.count - 1, plan, results, *parts, **how)
         if found is None:
             # The service heard so late of this run that it had forgotten the results. What is made
             # of zeros is overwritten by another worker's state.
@@ -211,10 +217,10 @@ class RunExchanges:
         return block.arrays.copy()
 
 
-def zeros(way: Plan) -> list[np.ndarray]:
+def zeros(plan: ExchangePlan) -> list[np.ndarray]:
     """Returns an exchange's values of a worker that has none, as the graph gives them."""
     found: list[np.ndarray] = []
-    for spec in (way.specs[t] for bucket in way.buckets for t in bucket.tensors):
+    for spec in (plan.specs[t] for bucket in plan.buckets for t in bucket.tensors):
         if spec.by_rows:
             found += [np.zeros(1, np.int64), np.zeros((1, *spec.shape[1:]), spec.dtype)]
         else:
@@ -223,13 +229,13 @@ def zeros(way: Plan) -> list[np.ndarray]:
 
 
 def _by_number(
-    way: Plan, buckets: Sequence[Bucket], arrays: Sequence[np.ndarray]
+    plan: ExchangePlan, buckets: Sequence[Bucket], arrays: Sequence[np.ndarray]
 ) -> dict[int, np.ndarray | Rows]:
     found: dict[int, np.ndarray | Rows] = {}
     remaining = iter(arrays)
     for tensor in (t for bucket in buckets for t in bucket.tensors):
         array = next(remaining)
-        if way.specs[tensor].by_rows:
+        if plan.specs[tensor].by_rows:
             values = next(remaining)
             array = Rows(array.astype(np.int64), values.reshape(len(array), -1))
         found[tensor] = array

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.propagation.slices import Plan
+from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.strategies.losses.loss_scale import LossScale
 from tf_syncdist.strategies.step.controller import RunController
 from tf_syncdist.strategies.step.deferred_update_graph import parts, specs_of
@@ -350,8 +350,8 @@ class Runs:
         self, site: TracedStep, number: int, wire: Sequence[tf.Tensor]
     ) -> list[tf.Tensor]:
         # What is sent as some rows of a table is applied as a whole one.
-        way = site.ways.get(number) or self.controller.plan(specs_of(wire))
-        return self._emit(site, lambda _: self.controller.stored(way), [], wire)
+        plan = site.plans.get(number) or self.controller.plan(specs_of(wire))
+        return self._emit(site, lambda _: self.controller.stored(plan), [], wire)
 
     def _as_summed(self, result: tf.Tensor, value: tf.Tensor) -> tf.Tensor:
         return tf.cast(result, graph_effects.SUM_DTYPES[value.dtype])
@@ -359,15 +359,15 @@ class Runs:
     def _exchange(self, site: TracedStep, wire: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         if tf.executing_eagerly() or not all(v.shape.is_fully_defined() for v in wire):
             return self._emit(site, self.controller.exchange, wire, wire)
-        way = self.controller.plan(specs_of(wire))
-        return self._emit_buckets(site, way, wire, self.controller.exchange_last, likes=wire)
+        plan = self.controller.plan(specs_of(wire))
+        return self._emit_buckets(site, plan, wire, self.controller.exchange_last, likes=wire)
 
     def _emit_buckets(
         self,
         site: TracedStep,
-        way: Plan,
+        plan: ExchangePlan,
         wire: Sequence[tf.Tensor],
-        give_rest: Callable[[Plan, int, Sequence[np.ndarray]], Any],
+        give_rest: Callable[[ExchangePlan, int, Sequence[np.ndarray]], Any],
         settings: Sequence[tf.Tensor] = (),
         after: Sequence[tf.Tensor] = (),
         likes: Sequence[tf.Tensor] = (),
@@ -379,15 +379,15 @@ class Runs:
             settings: They come before these values.
             after: What has to be there before anything is sent.
         """
-        site.ways[len(site.exchanges) - 1] = way
-        last = max(len(way.buckets) - 1, 0) if self.controller.offers_early else 0
-        for number, bucket in enumerate(way.buckets[:last]):
-            offer = functools.partial(self.controller.offer, way, number)
+        site.plans[len(site.exchanges) - 1] = plan
+        last = max(len(plan.buckets) - 1, 0) if self.controller.offers_early else 0
+        for number, bucket in enumerate(plan.buckets[:last]):
+            offer = functools.partial(self.controller.offer, plan, number)
             # The controller takes as many arrays as the bucket has, and leaves the others.
             self._emit(site, offer, [*parts(wire[t] for t in bucket.tensors), *after], ())
             after = ()
-        rest = parts(wire[t] for bucket in way.buckets[last:] for t in bucket.tensors)
-        give = functools.partial(give_rest, way, last)
+        rest = parts(wire[t] for bucket in plan.buckets[last:] for t in bucket.tensors)
+        give = functools.partial(give_rest, plan, last)
         return self._emit(site, give, [*settings, *rest, *after], likes)
 
     def _emit(

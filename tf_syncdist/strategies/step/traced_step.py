@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.propagation.slices import Plan
+from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.strategies.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.strategies.tf_internals import adapter
 from tf_syncdist.strategies.tf_internals.update_rules import UpdateRule
@@ -56,7 +56,7 @@ class TracedStep:
         rules: How it updates metrics and what layers keep, by the identity of a variable's first
             copy.
         exchanges: For each exchange, in which conditions and loops it is.
-        ways: How exchanges are cut, by their numbers, where that is known in the trace.
+        plans: How exchanges are cut, by their numbers, where that is known in the trace.
         replayed_exchanges: The same of a replay.
         shared_updates: Traced updates, which the computed run and its replay have in common.
         older_optimizers: Optimizers older than Keras 3; a replay knows nothing of them.
@@ -91,7 +91,7 @@ class TracedStep:
     def reset(self) -> None:
         """Forgets what was found; TensorFlow traces again when variables were created."""
         self.exchanges: list[tuple[str, ...]] = []
-        self.ways: dict[int, Plan] = {}
+        self.plans: dict[int, ExchangePlan] = {}
         self.replayed_exchanges: list[tuple[str, ...]] = []
         self.updates: Updates = []
         self.rules: dict[int, UpdateRule] = {}

@@ -101,6 +101,8 @@ class SessionConfig(NamedTuple):
             host="" if self.transport in ("tcp", "grpc") else host_id(),
             cluster_workers=self.cluster[0],
             cluster_ps=self.cluster[1],
-            place=next((i for i, s in enumerate(self.standbys) if self.worker in s.workers), None),
+            standby=next(
+                (i for i, s in enumerate(self.standbys) if self.worker in s.workers), None
+            ),
             **said,
         )

@@ -56,7 +56,7 @@ _FLUSH_SECONDS = 2.0
 
 _REPORT_SECONDS = 10.0
 
-Pieces = Sequence[memoryview]
+Buffers = Sequence[memoryview]
 
 
 class Connection:
@@ -71,8 +71,8 @@ class Connection:
             with the connection, what happened, and gRPC's code if it is an error of gRPC's.
         on_no_socket: Called on the stream's own thread with the reason if everything has to go over
             gRPC.
-        place: Returns where a payload of so many bytes belongs, if that is known; it is not copied
-            then, and handed over as a list of those pieces.
+        destination: Returns where a payload of so many bytes belongs, if that is known; it is not
+            copied then, and handed over as a list of those buffers.
         keep_life: Called with a socket that is to stay open until this worker ends.
     """
 
@@ -85,16 +85,16 @@ class Connection:
         config: SessionConfig,
         guard: threading.Condition,
         limiters: tuple[Limiter, Limiter],
-        on_message: Callable[[pb.ToWorker, memoryview | Pieces], None],
+        on_message: Callable[[pb.ToWorker, memoryview | Buffers], None],
         on_lost: Callable[["Connection", ServiceError, grpc.StatusCode | None], None],
         on_no_socket: Callable[[str], None],
-        place: Callable[[pb.ToWorker, int], Pieces | None],
+        destination: Callable[[pb.ToWorker, int], Buffers | None],
         keep_life: Callable[[MessageSocket], None],
     ) -> None:
         self.address, self._channel, self._config = address, channel, config
         self._guard, self._keep_life = guard, keep_life
         self._on_message, self._on_lost = on_message, on_lost
-        self._on_no_socket, self._place = on_no_socket, place
+        self._on_no_socket, self._destination = on_no_socket, destination
         self._sends, self._receives = limiters
         self._timeline = config.timeline
         # What this side sends and receives by, if that is not gRPC. It is known before anything is
@@ -301,9 +301,9 @@ class Connection:
             self._is_busy = False
             while not (self._ahead or self._in_order or self._slices.is_ready):
                 if self._background and self._state_bytes < messages.STATE_CREDIT_BYTES:
-                    piece = self._background.popleft()
-                    self._state_bytes += len(piece)
-                    return piece
+                    buffer = self._background.popleft()
+                    self._state_bytes += len(buffer)
+                    return buffer
                 self._changed.wait()
             if self._ahead:
                 return self._ahead.popleft()
@@ -347,7 +347,7 @@ class Connection:
     def _handle(self, data: bytes | memoryview | Parts) -> None:
         self._receives.take(len(data))
         if isinstance(data, Parts):
-            self._on_message(data.header, data.pieces)
+            self._on_message(data.header, data.buffers)
         else:
             self._on_message(*messages.decode(pb.ToWorker, data))
         self._reading_since = time.monotonic()
@@ -366,7 +366,9 @@ class Connection:
             self._reading_since = time.monotonic()
             if self._sockets is not None:
                 _, down = self._sockets
-                self._socket_reader = SocketReader(down, self._handle, self._place, self.flush)
+                self._socket_reader = SocketReader(
+                    down, self._handle, self._destination, self.flush
+                )
                 try:
                     self._socket_reader.run()
                 except TimeoutError:

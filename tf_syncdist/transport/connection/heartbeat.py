@@ -39,7 +39,7 @@ _ANSWERS = (0, errno.ECONNREFUSED, errno.ECONNRESET)
 _NO_LINGER = struct.pack("ii", 1, 0)
 
 # Where "host:port" leads.
-Place = tuple[Any, ...]
+Endpoint = tuple[Any, ...]
 
 
 def beat(
@@ -88,7 +88,7 @@ class Heartbeat:
             self._timeout *= _MACHINE_PART
             self._patience = max(_LEAST_MOVING_SECONDS, detection_seconds)
         # Where the shard's machine has answered, and by which channel it was reached.
-        self._machine: tuple[grpc.Channel | None, Place | None] = (None, None)
+        self._machine: tuple[grpc.Channel | None, Endpoint | None] = (None, None)
         self._lock = threading.Lock()
         self._channel: grpc.Channel | None = config.credentials.channel(address)
         self._closed = threading.Event()
@@ -125,14 +125,14 @@ class Heartbeat:
         """Finds out where the shard's machine answers, after it has; a firewall may not let it."""
         channel = self._channel
         if self._config.can_move and channel is not self._machine[0]:
-            place = place_of(self._address)
-            is_there = place is not None and answers(place, self._timeout)
-            self._machine = (channel, place if is_there else None)
+            endpoint = endpoint_of(self._address)
+            is_there = endpoint is not None and answers(endpoint, self._timeout)
+            self._machine = (channel, endpoint if is_there else None)
 
     def _look_at_machine(self) -> None:
         """Says so if the shard's machine has stopped to answer."""
-        channel, place = self._machine
-        if place is None or answers(place, self._timeout):
+        channel, endpoint = self._machine
+        if endpoint is None or answers(endpoint, self._timeout):
             return
         if channel is self._channel and not self._closed.is_set():
             self._on_lost(self._address)
@@ -159,7 +159,7 @@ class Heartbeat:
                         self._on_silence(self._address)
 
 
-def place_of(address: str) -> Place | None:
+def endpoint_of(address: str) -> Endpoint | None:
     """Returns where "host:port" leads; `None` if that is not known."""
     host, _, port = address.rpartition(":")
     try:
@@ -168,7 +168,7 @@ def place_of(address: str) -> Place | None:
         return None
 
 
-def answers(place: Place, seconds: float) -> bool:
+def answers(endpoint: Endpoint, seconds: float) -> bool:
     """Returns whether a machine accepts or refuses one of some connections in time.
 
     Its kernel does so by itself, also for a process that is stopped or has no turn.
@@ -177,10 +177,10 @@ def answers(place: Place, seconds: float) -> bool:
         with contextlib.ExitStack() as stack:
             ready = stack.enter_context(selectors.DefaultSelector())
             for _ in range(_ATTEMPTS):
-                sock = stack.enter_context(socket.socket(*place[:3]))
+                sock = stack.enter_context(socket.socket(*endpoint[:3]))
                 sock.setblocking(False)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
-                code = sock.connect_ex(place[4])
+                code = sock.connect_ex(endpoint[4])
                 if code in _ANSWERS:
                     return True
                 if code == errno.EINPROGRESS:

@@ -104,8 +104,8 @@ class Scout:
 
 
 def _is_machine_there(address: str) -> bool:
-    place = heartbeat.place_of(address)
-    return place is not None and heartbeat.answers(place, _ANSWER_SECONDS)
+    endpoint = heartbeat.endpoint_of(address)
+    return endpoint is not None and heartbeat.answers(endpoint, _ANSWER_SECONDS)
 
 
 def _at_once(ask: Callable[[str], T], addresses: Sequence[str]) -> list[T]:

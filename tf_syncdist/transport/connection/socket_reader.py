@@ -4,7 +4,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from tf_syncdist.transport.wire.message_socket import MessageSocket, Place
+from tf_syncdist.transport.wire.message_socket import Destination, MessageSocket
 from tf_syncdist.transport.wire.messages import Parts
 
 # So long after another thread has read, the socket's own thread looks whether it still does.
@@ -24,12 +24,12 @@ class SocketReader:
         self,
         connected: MessageSocket,
         handle: Callable[[memoryview | Parts], None],
-        place: Place,
+        destination: Destination,
         on_idle: Callable[[], None],
     ) -> None:
         self._connected = connected
         self._handle = handle
-        self._place = place
+        self._destination = destination
         self._on_idle = on_idle
         self._reading = threading.Lock()
         self._aside_until = 0.0
@@ -86,7 +86,7 @@ class SocketReader:
             self._on_idle()
 
     def _read(self) -> bool:
-        message = self._connected.receive(self._place)
+        message = self._connected.receive(self._destination)
         if message is None:
             return False
         self._handle(message)

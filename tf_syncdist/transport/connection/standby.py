@@ -42,7 +42,7 @@ class Terms:
         self.is_told = False
 
     @property
-    def place(self) -> int:
+    def standby(self) -> int:
         """The number of the service that serves the job."""
         return self.term % len(self._standbys)
 

@@ -74,5 +74,5 @@ def answer(model: Model, with_values: bool = True, said: pb.CenterValue | None =
     """Returns what is said of a model, with its values where they are."""
     said = said or pb.CenterValue(verdict=pb.CENTER_DONE)
     said.version = model.version
-    pieces = [value.view(np.uint8).data for value in model.values] if with_values else ()
-    return Parts(pb.ToWorker(center_value=said), pieces)
+    buffers = [value.view(np.uint8).data for value in model.values] if with_values else ()
+    return Parts(pb.ToWorker(center_value=said), buffers)

@@ -16,13 +16,13 @@ from typing import NamedTuple
 import numpy as np
 
 from tf_syncdist.errors import ModelMismatchError, ServiceError
-from tf_syncdist.propagation.slices import Plan, Slice
+from tf_syncdist.propagation.slices import ExchangePlan, Slice
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.link import Link, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.session.state_transfer import Spec
 from tf_syncdist.transport.wire import messages
-from tf_syncdist.transport.wire.packing import copy_out, pieces_of
+from tf_syncdist.transport.wire.packing import buffers_of, copy_out
 
 _WINDOW_BYTES = 16 * 2**20
 
@@ -46,7 +46,7 @@ class CenterClient(SessionPart):
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
-        self._plan: Plan | None = None
+        self._plan: ExchangePlan | None = None
         # What is said of the center, but for how much of it a shard has.
         self._about = pb.CenterOpen()
         self._forget()
@@ -72,7 +72,7 @@ class CenterClient(SessionPart):
     def open_center(
         self,
         variables: Sequence[Spec],
-        plan: Plan,
+        plan: ExchangePlan,
         values: Sequence[np.ndarray],
         key: tuple[int, int] = (0, 0),
     ) -> tuple[list[np.ndarray], tuple[int, int]]:
@@ -269,4 +269,4 @@ class CenterClient(SessionPart):
 
 
 def _bytes_of(part: Slice, values: Sequence[np.ndarray]) -> list[memoryview]:
-    return [piece.data for piece in pieces_of(part, values)]
+    return [buffer.data for buffer in buffers_of(part, values)]

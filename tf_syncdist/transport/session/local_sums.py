@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from tf_syncdist.cluster.limits import available_bytes
-from tf_syncdist.propagation.slices import Plan, Slice
+from tf_syncdist.propagation.slices import ExchangePlan, Slice
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.link import Link, Payload, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
@@ -115,7 +115,11 @@ class LocalSumsClient(SessionPart):
         return False
 
     def offer(
-        self, header: pb.Contribution, part: Slice, plan: Plan, flat: Mapping[int, np.ndarray]
+        self,
+        header: pb.Contribution,
+        part: Slice,
+        plan: ExchangePlan,
+        flat: Mapping[int, np.ndarray],
     ) -> bytes | None:
         """Returns what is said in place of values that others of this machine are to read."""
         is_worth_it = part.nbytes >= _LEAST_BYTES and part.dtype in _DTYPES
@@ -198,14 +202,14 @@ class LocalSumsClient(SessionPart):
             return None
         result.ClearField("memory")
         result.ClearField("location")
-        pieces = self._link.exchanges.destination(shard, result, result.bytes)
-        if pieces is None:
+        buffers = self._link.exchanges.destination(shard, result, result.bytes)
+        if buffers is None:
             return values.copy().data
         start = 0
-        for piece in pieces:
-            np.frombuffer(piece, np.uint8)[:] = values[start : start + piece.nbytes]
-            start += piece.nbytes
-        return pieces
+        for buffer in buffers:
+            np.frombuffer(buffer, np.uint8)[:] = values[start : start + buffer.nbytes]
+            start += buffer.nbytes
+        return buffers
 
     def _hand_on(self, shard: ShardLink, result: pb.Result, payload: Payload) -> None:
         """Puts a result where others read it, if this worker gets it for them, too."""
@@ -219,9 +223,9 @@ class LocalSumsClient(SessionPart):
         part = offered.part
         failed = result.bytes != part.nbytes
         if not failed:
-            pieces = [payload] if isinstance(payload, memoryview) else payload
+            buffers = [payload] if isinstance(payload, memoryview) else payload
             there = segment.data[part.offset : part.offset + part.nbytes]
-            np.concatenate([np.frombuffer(piece, np.uint8) for piece in pieces], out=there)
+            np.concatenate([np.frombuffer(buffer, np.uint8) for buffer in buffers], out=there)
         self._answer(shard, result, failed=failed)
 
     def _answer(self, shard: ShardLink, result: pb.Result, **what: bool) -> None:

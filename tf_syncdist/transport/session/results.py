@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tf_syncdist.propagation.slices import ITEM_BYTES, Plan, Slice, whole_tensors
+from tf_syncdist.propagation.slices import ITEM_BYTES, ExchangePlan, Slice, whole_tensors
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.connection.connection import Pieces, SliceMessage
+from tf_syncdist.transport.connection.connection import Buffers, SliceMessage
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.shared_segment import Segment
 
@@ -24,7 +24,7 @@ class Received(NamedTuple):
     """
 
     message: pb.Result
-    payload: memoryview | Pieces
+    payload: memoryview | Buffers
     segment: Segment | None = None
 
 
@@ -78,11 +78,13 @@ class LastRuns:
         result.CopyFrom(found.message)
         result.ClearField("location")
         result.term = self.term
-        pieces = [found.payload] if isinstance(found.payload, memoryview) else found.payload
-        return messages.encode(pb.ToAggregator(stored_result=result), *pieces)
+        buffers = [found.payload] if isinstance(found.payload, memoryview) else found.payload
+        return messages.encode(pb.ToAggregator(stored_result=result), *buffers)
 
 
-def results_in_place(plan: Plan, lying: Sequence[tuple[Slice, Received]]) -> dict[int, np.ndarray]:
+def results_in_place(
+    plan: ExchangePlan, lying: Sequence[tuple[Slice, Received]]
+) -> dict[int, np.ndarray]:
     """Returns the tensors that can be used where the service has written them, by their numbers.
 
     To copy a large one out of shared memory would take a third of the time of the exchange. So

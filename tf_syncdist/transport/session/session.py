@@ -14,15 +14,15 @@ from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
 from tf_syncdist.transport.session.agreements import EndsClient, Gathered, GathersClient
 from tf_syncdist.transport.session.center import CenterClient, Mixed
-from tf_syncdist.transport.session.exchanges import Exchanges
+from tf_syncdist.transport.session.exchanges import ExchangesClient
 from tf_syncdist.transport.session.link import Started
 from tf_syncdist.transport.session.local_sums import LocalSumsClient
 from tf_syncdist.transport.session.reconnection import Reconnecting
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.session.shares import SharesClient
-from tf_syncdist.transport.session.state_transfer import State, StateTransfer
+from tf_syncdist.transport.session.state_transfer import GivenVariables, StateTransfer
 
-__all__ = ["Gathered", "Mixed", "Session", "SessionConfig", "State"]
+__all__ = ["Gathered", "GivenVariables", "Mixed", "Session", "SessionConfig"]
 
 # A worker has a connection and some threads for each. So a job of more machines does not use all.
 _MOST_SHARDS = 16
@@ -51,7 +51,7 @@ class Session(Reconnecting):
         self._all_gone = self._is_spread = False
         # On a new stream, they say again what is needed in this order.
         self.shares = SharesClient(self) if config.can_move else None
-        self.exchanges = exchanges = Exchanges(self, self.shares)
+        self.exchanges = exchanges = ExchangesClient(self, self.shares)
         self.neighbours = LocalSumsClient(self)
         self.center = center = CenterClient(self)
         self.states = states = StateTransfer(self)
@@ -70,8 +70,14 @@ class Session(Reconnecting):
         self.wait_results = exchanges.wait_results
         self.open_center, self.read_center = center.open_center, center.read_center
         self.mix = center.mix
-        self.take_state_requests, self.give_state = states.take_state_requests, states.give_state
-        self.request_state, self.receive_state = states.request_state, states.receive_state
+        self.take_state_requests, self.give_variables = (
+            states.take_state_requests,
+            states.give_variables,
+        )
+        self.request_variables, self.receive_variables = (
+            states.request_variables,
+            states.receive_variables,
+        )
         self.agree, self.hold = states.agree, states.hold
         self.gather, self.has_gathered = gathers.gather, gathers.has_gathered
         self.wish_stop, self.begin_epoch = ends.wish_stop, ends.begin_epoch

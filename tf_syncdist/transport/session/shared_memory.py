@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 
 import numpy as np
 
-from tf_syncdist.propagation.slices import Plan, Slice
+from tf_syncdist.propagation.slices import ExchangePlan, Slice
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.packing import copy_in
@@ -45,7 +45,12 @@ class SharedMemory:
         self._opened: dict[int, Segment] = {}
 
     def put(
-        self, run: int, exchange: int, plan: Plan, part: Slice, flat: Mapping[int, np.ndarray]
+        self,
+        run: int,
+        exchange: int,
+        plan: ExchangePlan,
+        part: Slice,
+        flat: Mapping[int, np.ndarray],
     ) -> pb.Location | None:
         """Copies a slice to where the shard reads it; returns `None` if it cannot."""
         key = (run, exchange)
@@ -61,7 +66,11 @@ class SharedMemory:
         return pb.Location(segment=number, offset=part.offset)
 
     def offer(
-        self, header: pb.Contribution, part: Slice, plan: Plan, flat: Mapping[int, np.ndarray]
+        self,
+        header: pb.Contribution,
+        part: Slice,
+        plan: ExchangePlan,
+        flat: Mapping[int, np.ndarray],
     ) -> bytes | None:
         """Returns what is said in place of values, if the shard can read them here."""
         location = self.put(header.run, header.exchange, plan, part, flat)

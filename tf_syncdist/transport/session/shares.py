@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Iterable
 
-from tf_syncdist.propagation.slices import Plan, without
+from tf_syncdist.propagation.slices import ExchangePlan, without
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Sent, SliceMessage, data_of
 from tf_syncdist.transport.connection.link_speeds import LinkSpeeds, recovered
@@ -44,9 +44,9 @@ class SharesClient(SessionPart):
         self._pause, self._look_at = _FIRST_PAUSE_SECONDS / 2, math.inf
         # As all workers have found before the first run.
         self._idle_at_first = pb.IdleShards()
-        self._plans: dict[tuple[int, frozenset[int]], tuple[Plan, Plan]] = {}
+        self._plans: dict[tuple[int, frozenset[int]], tuple[ExchangePlan, ExchangePlan]] = {}
 
-    def shared_out(self, run: int, plan: Plan) -> Plan:
+    def shared_out(self, run: int, plan: ExchangePlan) -> ExchangePlan:
         """Returns how an exchange is cut in a run, in which some shards may have no part of it."""
         idle = frozenset((self._link.job_state.idle_shards(run) or self._idle_at_first).shards)
         if not idle:
@@ -99,10 +99,10 @@ class SharesClient(SessionPart):
 
     def _look(self) -> None:
         """Finds out which links are not thin any more, though no results come by them."""
-        places = {shard.terms.place for shard in self._link.shards} | self._thin
+        places = {shard.terms.standby for shard in self._link.shards} | self._thin
         standbys = self.config.standbys
         measure = self._link.scout.measure_alone
-        seconds = {place: measure(standbys[place].address) for place in places}
+        seconds = {standby: measure(standbys[standby].address) for standby in places}
         with self._changed:
             self._look_at = time.monotonic() + self._pause
             self.find_thin(self._thin - recovered(seconds, self._thin))
@@ -131,28 +131,28 @@ class SharesClient(SessionPart):
         return data_of(message)
 
     def _is_own(self, shard: ShardLink) -> bool:
-        return self.config.worker in self.config.standbys[shard.terms.place].workers
+        return self.config.worker in self.config.standbys[shard.terms.standby].workers
 
     def received(self, shard: ShardLink) -> None:
         """Takes note that a result has come. Small ones are there at once."""
         if shard.coming is not None:
             (began, nbytes), shard.coming = shard.coming, None
-            self._speeds.add(shard.terms.place, nbytes, time.monotonic() - began)
+            self._speeds.add(shard.terms.standby, nbytes, time.monotonic() - began)
 
     def take_state(self) -> None:
         """Says for which places it has changed whether they have a part."""
         now, run = frozenset(self.last_idle.thin), self.last_idle.run
         before, self._said_thin = self._said_thin, now
-        for place in sorted(before ^ now):
-            what = "no gradients" if place in now else "gradients again"
-            why = ", because they come much more slowly from there" if place in now else ""
-            self._link.on_notice(f"{self.host(place)} adds up {what} from round {run} on{why}")
+        for standby in sorted(before ^ now):
+            what = "no gradients" if standby in now else "gradients again"
+            why = ", because they come much more slowly from there" if standby in now else ""
+            self._link.on_notice(f"{self.host(standby)} adds up {what} from round {run} on{why}")
 
-    def host(self, place: int) -> str:
+    def host(self, standby: int) -> str:
         """Returns what people call a place, such as "ps 2" or "the machine of worker 3"."""
-        there = self.config.standbys[place]
+        there = self.config.standbys[standby]
         if there.is_ps:
-            return self._link.task(place)
+            return self._link.task(standby)
         return f"the machine of worker {', '.join(map(str, there.workers))}"
 
     def resend(self, shard: ShardLink, welcome: pb.Welcome, is_new: bool) -> None:

@@ -34,7 +34,7 @@ def fingerprint(value: np.ndarray) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little")
 
 
-class State(NamedTuple):
+class GivenVariables(NamedTuple):
     """Variables of another worker, as they are before run `run`.
 
     Args:
@@ -167,7 +167,7 @@ class StateTransfer(SessionPart):
             self._common += [layout_of([v]) for v in variables]
             self._forget_wanted()
 
-    def give_state(
+    def give_variables(
         self,
         request: int,
         run: int,
@@ -196,10 +196,10 @@ class StateTransfer(SessionPart):
             data = memoryview(np.ascontiguousarray(value).reshape(-1).view(np.uint8))
             for offset in range(0, max(1, data.nbytes), _CHUNK_BYTES):
                 chunk = pb.StateChunk(variable=index, offset=offset, total=data.nbytes, **state)
-                piece = data[offset : offset + _CHUNK_BYTES]
-                self._send(stream, pb.ToAggregator(state_chunk=chunk), piece)
+                buffer = data[offset : offset + _CHUNK_BYTES]
+                self._send(stream, pb.ToAggregator(state_chunk=chunk), buffer)
 
-    def receive_state(self, specs: Sequence[Spec]) -> State | None:
+    def receive_variables(self, specs: Sequence[Spec]) -> GivenVariables | None:
         """Waits for variables that were asked for, or that worker 0 gives at the start.
 
         Returns `None` if that is past the start and did not give all of them, so that they have to
@@ -210,7 +210,7 @@ class StateTransfer(SessionPart):
             given: list[np.ndarray | None] = [None] * len(start)
             names = [name for name, _, _ in start]
             if start and not self._differing:
-                return State(0, given, names=names)
+                return GivenVariables(0, given, names=names)
 
             def there() -> bool:
                 said = self._are_trained or any(v.error for v in self._verdicts.values())
@@ -231,17 +231,17 @@ class StateTransfer(SessionPart):
             self._link.said.pop("state", None)
             self._changed.notify_all()
             if not start:
-                return State(state.run, state.take(specs), state.manifest.rounds)
+                return GivenVariables(state.run, state.take(specs), state.manifest.rounds)
             self.hold(start)
         values = state.take([specs[number] for number in self._differing])
         for number, value in zip(self._differing, values, strict=True):
             given[number] = value
-        return State(state.run, given, names=names)
+        return GivenVariables(state.run, given, names=names)
 
-    def request_state(
+    def request_variables(
         self, run: int, giver: int | None = None, level_will_do: bool = False
     ) -> None:
-        """Asks for the state of another worker; `receive_state` waits for it.
+        """Asks for the state of another worker; `receive_variables` waits for it.
 
         Args:
             run: The first run whose result this worker could not get, or its next run.
@@ -275,7 +275,7 @@ class StateTransfer(SessionPart):
             self._changed.wait(_STILL_SECONDS / 4)
             now = time.monotonic()
 
-    def _send(self, stream: Connection, message: pb.ToAggregator, *pieces: memoryview) -> None:
+    def _send(self, stream: Connection, message: pb.ToAggregator, *buffers: memoryview) -> None:
         """Gives something of a state to the shard that hands it on, without delaying anything.
 
         Nobody expects the rest of what was begun on a stream that has broken since.
@@ -285,7 +285,7 @@ class StateTransfer(SessionPart):
             # on all shards.
             for connection in self._link.connections:
                 connection.flush()
-            stream.send_state(messages.Parts(message, pieces))
+            stream.send_state(messages.Parts(message, buffers))
 
     @property
     def _are_trained(self) -> bool:

@@ -45,7 +45,7 @@ _STAGE_BYTES = SMALL_BYTES + 2**13
 _MOST_PIECES = 1000
 
 # Returns where a payload of so many bytes belongs, by its header, if that is known.
-Place = Callable[[pb.ToWorker, int], Sequence[memoryview] | None]
+Destination = Callable[[pb.ToWorker, int], Sequence[memoryview] | None]
 
 
 class MessageSocket:
@@ -107,28 +107,28 @@ class MessageSocket:
 
     def send(self, *given: Sent) -> None:
         """Sends messages after what `send_now` has left; returns when the system has taken all."""
-        pieces = [memoryview(piece) for piece in (self._left, *_buffers(given)) if len(piece)]
-        is_large = sum(map(len, pieces)) > SMALL_BYTES
+        buffers = [memoryview(buffer) for buffer in (self._left, *_buffers(given)) if len(buffer)]
+        is_large = sum(map(len, buffers)) > SMALL_BYTES
         self._left = b""
-        while pieces:
-            _skip(pieces, self._socket.sendmsg(pieces[:_MOST_PIECES]))
+        while buffers:
+            _skip(buffers, self._socket.sendmsg(buffers[:_MOST_PIECES]))
         if self._share is not None and is_large:
             self._share.adapt()
 
     def send_now(self, *given: Sent) -> bool:
         """Sends what the system takes at once; if that is not all (`False`), call `send` soon."""
-        pieces = _buffers(given)
+        buffers = _buffers(given)
         if self._left:
-            self._left = b"".join([self._left, *pieces])
+            self._left = b"".join([self._left, *buffers])
             return False
         try:
             try:
-                sent = self._socket.sendmsg(pieces[:_MOST_PIECES], (), socket.MSG_DONTWAIT)
+                sent = self._socket.sendmsg(buffers[:_MOST_PIECES], (), socket.MSG_DONTWAIT)
             except BlockingIOError:
                 sent = 0
-            if sent == sum(map(len, pieces)):
+            if sent == sum(map(len, buffers)):
                 return True
-            self._left = b"".join(pieces)[sent:]
+            self._left = b"".join(buffers)[sent:]
         except BaseException:
             # After a KeyboardInterrupt nobody knows how much has left.
             self.close()
@@ -143,12 +143,12 @@ class MessageSocket:
         return bool(self._poll.poll(1000 * seconds))
 
     def receive(
-        self, place: Place | None = None, most_bytes: int = messages.MAX_MESSAGE_BYTES
+        self, destination: Destination | None = None, most_bytes: int = messages.MAX_MESSAGE_BYTES
     ) -> memoryview | Parts | None:
         """Returns the next frame, or `None` if the peer sends no more.
 
-        `place` is asked about each payload that is too large to be copied for nothing. A frame that
-        is larger than `most_bytes` is a `WireError`.
+        `destination` is asked about each payload that is too large to be copied for nothing. A
+        frame that is larger than `most_bytes` is a `WireError`.
         """
         if not self._fill(LENGTHS.size, may_end=True):
             return None
@@ -165,15 +165,15 @@ class MessageSocket:
                 f"Expected a message of at most {most_bytes} bytes. Received: the announcement of "
                 f"{size}."
             )
-        if place is not None and payload_bytes > _COPIED_BYTES and front <= _STAGE_BYTES:
+        if destination is not None and payload_bytes > _COPIED_BYTES and front <= _STAGE_BYTES:
             self._fill(front)
             data = self._stage[self._start + LENGTHS.size :][:header_bytes]
             header = messages.decode_header(pb.ToWorker, data)
-            pieces = place(header, payload_bytes)
-            if pieces is not None:
+            buffers = destination(header, payload_bytes)
+            if buffers is not None:
                 self._start += front
-                self._read(pieces)
-                return Parts(header, pieces)
+                self._read(buffers)
+                return Parts(header, buffers)
         message = np.empty(size, np.uint8).data
         self._read([message])
         return message
@@ -205,9 +205,9 @@ class MessageSocket:
             self._end += count
         return True
 
-    def _read(self, pieces: Sequence[memoryview]) -> None:
+    def _read(self, buffers: Sequence[memoryview]) -> None:
         """Fills pieces, one after the other, beginning with what is staged."""
-        left = [piece for piece in pieces if len(piece)]
+        left = [buffer for buffer in buffers if len(buffer)]
         while left:
             staged = self._stage[self._start : self._end][: len(left[0])]
             if len(staged):
@@ -249,5 +249,5 @@ def _buffers(given: Sequence[Sent]) -> list[bytes | memoryview]:
     return [
         buffer
         for message in given
-        for buffer in (message.buffers() if isinstance(message, Parts) else (message,))
+        for buffer in (message.whole() if isinstance(message, Parts) else (message,))
     ]

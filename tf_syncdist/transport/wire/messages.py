@@ -60,27 +60,27 @@ class WireError(ValueError):
 class Parts:
     """A message whose payload is where it was computed, or where it belongs.
 
-    The payload consists of contiguous `pieces` of bytes, one after the other. They must stay as
+    The payload consists of contiguous `buffers` of bytes, one after the other. They must stay as
     they are until the message is sent.
     """
 
     header: AnyMessage
-    pieces: Sequence[memoryview]
+    buffers: Sequence[memoryview]
     _frame: bytes = b""
 
     def __len__(self) -> int:
         """Returns how many bytes it takes, but for the header."""
-        return LENGTHS.size + sum(piece.nbytes for piece in self.pieces)
+        return LENGTHS.size + sum(buffer.nbytes for buffer in self.buffers)
 
-    def buffers(self) -> list[bytes | memoryview]:
+    def whole(self) -> list[bytes | memoryview]:
         """Returns the frame piece by piece."""
-        return [_front(self.header, len(self) - LENGTHS.size), *self.pieces]
+        return [_front(self.header, len(self) - LENGTHS.size), *self.buffers]
 
     def joined(self) -> bytes:
         """Returns the frame in one piece, which takes the place of the others."""
         if not self._frame:
-            frame = b"".join(self.buffers())
-            self.pieces = [memoryview(frame)[len(frame) - len(self) + LENGTHS.size :]]
+            frame = b"".join(self.whole())
+            self.buffers = [memoryview(frame)[len(frame) - len(self) + LENGTHS.size :]]
             self._frame = frame
         return self._frame
 
@@ -89,9 +89,9 @@ class Parts:
 Sent = bytes | Parts
 
 
-def encode(header: AnyMessage, *pieces: bytes | memoryview) -> bytes:
-    """Returns the frame of a message with contiguous `pieces`, one after the other, as payload."""
-    return b"".join((_front(header, sum(memoryview(p).nbytes for p in pieces)), *pieces))
+def encode(header: AnyMessage, *buffers: bytes | memoryview) -> bytes:
+    """Returns the frame of a message with contiguous `buffers`, one after the other, as payload."""
+    return b"".join((_front(header, sum(memoryview(p).nbytes for p in buffers)), *buffers))
 
 
 def joined(message: Sent) -> bytes:

@@ -6,11 +6,11 @@ import numpy as np
 
 from tf_syncdist.propagation import rows
 from tf_syncdist.propagation.rows import Rows
-from tf_syncdist.propagation.slices import Plan, Slice
+from tf_syncdist.propagation.slices import ExchangePlan, Slice
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 
-def header_of(part: Slice, plan: Plan, run: int, exchange: int) -> pb.Contribution:
+def header_of(part: Slice, plan: ExchangePlan, run: int, exchange: int) -> pb.Contribution:
     """Returns what is said about a slice besides its values."""
     return pb.Contribution(
         run=run,
@@ -33,16 +33,16 @@ def flattened(array: np.ndarray | Rows) -> np.ndarray | Rows:
     return np.ascontiguousarray(array).reshape(-1)
 
 
-def pieces_of(
+def buffers_of(
     part: Slice, flat: Mapping[int, np.ndarray] | Sequence[np.ndarray]
 ) -> list[np.ndarray]:
     """Returns the bytes of a slice, piece by piece, where they are."""
-    return [flat[tensor][first:stop].view(np.uint8) for tensor, first, stop in part.pieces]
+    return [flat[tensor][first:stop].view(np.uint8) for tensor, first, stop in part.spans]
 
 
 def copy_in(part: Slice, flat: Mapping[int, np.ndarray], data: np.ndarray) -> None:
     """Writes a slice of some tensors into as many bytes."""
-    np.concatenate(pieces_of(part, flat), out=data)
+    np.concatenate(buffers_of(part, flat), out=data)
 
 
 def copy_out(
@@ -51,16 +51,16 @@ def copy_out(
     """Writes the bytes of a slice into tensors, but for some of them."""
     data = np.frombuffer(payload, np.uint8)
     start = 0
-    for tensor, first, stop in part.pieces:
-        piece = flat[tensor][first:stop].view(np.uint8)
+    for tensor, first, stop in part.spans:
+        buffer = flat[tensor][first:stop].view(np.uint8)
         if tensor not in but:
-            piece[...] = data[start : start + piece.nbytes]
-        start += piece.nbytes
+            buffer[...] = data[start : start + buffer.nbytes]
+        start += buffer.nbytes
 
 
 def scatter(part: Slice, payload: memoryview, flat: Sequence[np.ndarray]) -> None:
     """Writes rows into the table that has no others."""
-    ((tensor, start, stop),) = part.pieces
+    ((tensor, start, stop),) = part.spans
     table = flat[tensor][start:stop].reshape(-1, part.row_elements)
     table.fill(0)
     data = np.frombuffer(payload, np.uint8)

@@ -38,18 +38,18 @@ class TlsSocket:
         self._shake_hands()
 
     def sendmsg(
-        self, pieces: Sequence[bytes | memoryview], ancillary: tuple = (), flags: int = 0
+        self, buffers: Sequence[bytes | memoryview], ancillary: tuple = (), flags: int = 0
     ) -> int:
         """Sends all of some pieces, small ones together, which may have to wait."""
         if flags & socket.MSG_DONTWAIT:
             raise BlockingIOError
-        for piece in pieces:
-            for start in range(0, len(piece), _BATCH_BYTES):
-                self._tls.write(memoryview(piece)[start : start + _BATCH_BYTES])
+        for buffer in buffers:
+            for start in range(0, len(buffer), _BATCH_BYTES):
+                self._tls.write(memoryview(buffer)[start : start + _BATCH_BYTES])
                 if self._outgoing.pending >= _BATCH_BYTES:
                     self._flush()
         self._flush()
-        return sum(map(len, pieces))
+        return sum(map(len, buffers))
 
     def recvmsg_into(self, views: Sequence[memoryview], *_: int) -> tuple[int]:
         """Receives some bytes into the first view, at least one; 0 if no more come."""

@@ -7,7 +7,7 @@ import pytest
 
 from tf_syncdist.errors import AggregatorUnreachableError, CredentialsError, ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.connection.place_request import ask_for_place
+from tf_syncdist.transport.connection.seat_request import ask_for_seat
 from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials
 
 Serve = Callable[..., object]
@@ -31,19 +31,19 @@ def elastic(
     return service, list(service.config.addresses)
 
 
-def test_newcomers_are_given_different_places(serve: Serve, silent: str) -> None:
+def test_newcomers_are_given_different_seats(serve: Serve, silent: str) -> None:
     _, addresses = elastic(serve, silent)
-    found = [ask_for_place(addresses, NO_CREDENTIALS, 10) for _ in range(3)]
-    assert [one.place for one in found] == [1, 2, 3]
+    found = [ask_for_seat(addresses, NO_CREDENTIALS, 10) for _ in range(3)]
+    assert [one.seat for one in found] == [1, 2, 3]
     assert {(tuple(one.workers), one.num_workers) for one in found} == {((silent,), 4)}
     with pytest.raises(AggregatorUnreachableError, match="as large as `max_workers` allows"):
-        ask_for_place(addresses, NO_CREDENTIALS, 0)
+        ask_for_seat(addresses, NO_CREDENTIALS, 0)
 
 
-def test_a_place_is_free_again_when_its_worker_has_left(serve: Serve, silent: str) -> None:
+def test_a_seat_is_free_again_when_its_worker_has_left(serve: Serve, silent: str) -> None:
     service, addresses = elastic(serve, silent, num_workers=2)
     for _ in range(2):
-        assert ask_for_place(addresses, NO_CREDENTIALS, 10).place == 1
+        assert ask_for_seat(addresses, NO_CREDENTIALS, 10).seat == 1
         session = service.session(1)
         session.goodbye(pb.PREEMPTED, 0)
         session.close()
@@ -52,16 +52,16 @@ def test_a_place_is_free_again_when_its_worker_has_left(serve: Serve, silent: st
 def test_a_job_that_takes_in_nobody_says_so(serve: Serve, silent: str) -> None:
     _, addresses = elastic(serve, silent, elastic=False, num_workers=1)
     with pytest.raises(ServiceError, match="elastic=True"):
-        ask_for_place(addresses, NO_CREDENTIALS, 10)
+        ask_for_seat(addresses, NO_CREDENTIALS, 10)
 
 
 def test_nobody_joins_without_the_token(serve: Serve, silent: str) -> None:
     job = Credentials(token="t" * 20)
     _, addresses = elastic(serve, silent, credentials=job)
     with pytest.raises(CredentialsError, match="TF_SYNCDIST_TOKEN"):
-        ask_for_place(addresses, NO_CREDENTIALS, 10)
+        ask_for_seat(addresses, NO_CREDENTIALS, 10)
 
 
 def test_a_job_that_is_not_there_is_waited_for_in_vain(silent: str) -> None:
     with pytest.raises(AggregatorUnreachableError, match=f"Expected a running job at {silent} "):
-        ask_for_place([silent], NO_CREDENTIALS, 0.1)
+        ask_for_seat([silent], NO_CREDENTIALS, 0.1)

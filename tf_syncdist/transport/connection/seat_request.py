@@ -1,4 +1,4 @@
-"""Asks a running job for a place, for a worker that no cluster names."""
+"""Asks a running job for a seat, for a worker that no cluster names."""
 
 import random
 import socket
@@ -23,10 +23,10 @@ _REFUSED = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 _DICE = random.SystemRandom()
 
 
-def ask_for_place(
+def ask_for_seat(
     addresses: Sequence[str], credentials: Credentials, timeout_seconds: float
 ) -> pb.Cluster:
-    """Returns the cluster of a running job, with a place in it.
+    """Returns the cluster of a running job, with a seat in it.
 
     Args:
         addresses: "host:port" of some of its services. A name may stand for several machines.
@@ -42,7 +42,7 @@ def ask_for_place(
     while True:
         count = len(known)
         for address, found in _ask_all(list(known), credentials):
-            if found.HasField("place"):
+            if found.HasField("seat"):
                 return found
             _check(found, address)
             # Another service of the job decides.
@@ -52,14 +52,14 @@ def ask_for_place(
         if time.monotonic() > deadline:
             raise AggregatorUnreachableError(
                 f"Expected a running job at {', '.join(addresses)} within {timeout_seconds:g} s. "
-                "Received: no place in one. Is the job over, or as large as `max_workers` allows? "
+                "Received: no seat in one. Is the job over, or as large as `max_workers` allows? "
                 "Name worker 0 or a `ps` task in TF_SYNCDIST_JOIN."
             )
         time.sleep(_DICE.uniform(0.5, 1.5) * _PAUSE_SECONDS)
 
 
 def _check(found: pb.Cluster, address: str) -> None:
-    """Raises a `ServiceError` if a job is never going to have a place."""
+    """Raises a `ServiceError` if a job is never going to have a seat."""
     if found.is_over:
         raise ServiceError(
             f"Expected a running job at {address}. Received: one that is over. Start a new one."
@@ -108,7 +108,7 @@ def _ask(machine: str, address: str, credentials: Credentials) -> pb.Cluster | N
 
     Its certificate is for the name in `address`.
     """
-    request = pb.BeatRequest(wants_place=True)
+    request = pb.BeatRequest(wants_seat=True)
     try:
         with credentials.channel(machine, name=host_of(address)) as channel:
             return beat(channel, credentials, request, _ANSWER_SECONDS).cluster
