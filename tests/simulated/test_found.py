@@ -124,6 +124,8 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (24008517, _TWO),
         # Who came back was given a state while it was still at a place that a shard had left.
         (26000284, Settings(("cut_in_turn",), 2, 3.0, 3, compute_seconds=0.4)),
+        # A process of the last job had begun a recovery, which stayed when a new one replaced it.
+        (27008120, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(844003)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:
