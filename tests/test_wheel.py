@@ -26,7 +26,9 @@ def build(source: Path, kind: str, directory: Path) -> Path:
 def test_sdist_and_wheel_hold_the_package_and_nothing_else(tmp_path: Path) -> None:
     shutil.copytree(ROOT, tmp_path / "checkout", ignore=NOT_IN_GIT)
     with tarfile.open(build(tmp_path / "checkout", "sdist", tmp_path)) as sdist:
-        sdist.extractall(tmp_path / "sdist", filter="data")
+        # Python has `filter=` only from 3.10.12 and 3.11.4 on.
+        sdist.extraction_filter = getattr(tarfile, "data_filter", None)
+        sdist.extractall(tmp_path / "sdist")
     (source,) = (tmp_path / "sdist").iterdir()
     assert {path.name for path in source.iterdir()} == {
         *("MANIFEST.in", "PKG-INFO", "README.md", "pyproject.toml", "setup.cfg"),

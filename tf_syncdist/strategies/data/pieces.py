@@ -99,7 +99,9 @@ class Preparer(NamedTuple):
 
     def _looked_at(self, see: See, number: tf.Tensor, source: Any) -> Any:
         batch = self.waiting.prepare(source)
-        return batch if self.by_rows else rows.seen(batch, functools.partial(see, number))
+        if self.by_rows:
+            return batch
+        return rows.seen(batch, lambda tensors: see(number, lambda: tensors))
 
     def _look(self, see: See, number: tf.Tensor, source: Any) -> tf.Tensor:
         if not self.by_rows:

@@ -285,7 +285,7 @@ class Division:
             if deal.pieces > 1:
                 batch = with_equal_rows(batch, parts)
             if see is not None:
-                batch = seen(batch, functools.partial(see, number))
+                batch = seen(batch, lambda tensors: see(number, lambda: tensors))
             return number, batch
 
         @as_it_is

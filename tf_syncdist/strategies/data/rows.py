@@ -182,9 +182,9 @@ def tensors_of(batch: Any) -> list[tf.Tensor]:
     return [t for t in leaves if tf.is_tensor(t) and t.dtype is not tf.variant]
 
 
-def seen(batch: Any, see: Callable[[Callable[[], Any]], tf.Tensor]) -> Any:
-    """Returns a batch as it is, once there is what `see` emits for it."""
+def seen(batch: Any, see: Callable[[list[tf.Tensor]], tf.Tensor]) -> Any:
+    """Returns a batch as it is, once there is what `see` emits for its tensors."""
     leaves = tf.nest.flatten(batch, expand_composites=True)
-    with tf.control_dependencies([see(lambda: batch)]):
+    with tf.control_dependencies([see(tensors_of(batch))]):
         same = [tf.identity(t) if tf.is_tensor(t) else t for t in leaves]
     return tf.nest.pack_sequence_as(batch, same, expand_composites=True)

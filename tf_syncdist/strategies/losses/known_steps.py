@@ -41,7 +41,11 @@ def _output_of(model: keras.Model) -> Any:
     outputs = getattr(model, "outputs", None) if model.built and calls_keras(model) else None
     if not outputs or any(o.shape[:1] != (None,) or None in o.shape[1:] for o in outputs):
         return None
-    if _adds_losses(model) or any(one.activity_regularizer for one in adapter.all_layers(model)):
+    layers = adapter.all_layers(model)
+    if _adds_losses(model) or any(one.activity_regularizer for one in layers):
+        return None
+    # What a layer shows by a metric of its own may be a sum, too.
+    if any(one.metrics for one in layers if not calls_keras(one)):
         return None
     if isinstance(model, keras.Sequential):
         return outputs[0] if len(outputs) == 1 else None

@@ -226,9 +226,10 @@ def is_shown(value: Any) -> bool:
     return isinstance(value, tf.Tensor) and value.shape.rank == 0 and value.dtype.is_floating
 
 
-def calls_keras(model: keras.Model) -> bool:
-    """Returns whether a model only passes values from layer to layer, whatever its class."""
-    return "call" not in vars(model) and type(model).call.__module__.startswith("keras.")
+def calls_keras(layer: keras.Layer) -> bool:
+    """Returns whether it is a model that only passes values between layers, whatever its class."""
+    is_model = isinstance(layer, keras.Model) and "call" not in vars(layer)
+    return is_model and type(layer).call.__module__.startswith("keras.")
 
 
 def is_of_keras(layer: keras.Layer) -> bool:
@@ -244,7 +245,7 @@ def _is_replaceable(layer: Any) -> bool:
         return False
     every = adapter.all_layers(layer)
     # Keras adds that of the layer itself where it has called it.
-    own = [one for one in every if not (isinstance(one, keras.Model) and calls_keras(one))]
+    own = [one for one in every if not calls_keras(one)]
     return all(map(is_of_keras, own)) and not any(
         inner.activity_regularizer for inner in every if inner is not layer
     )
