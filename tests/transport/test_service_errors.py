@@ -111,7 +111,8 @@ def test_an_error_in_a_thread_of_a_worker_reaches_its_program(
 def test_a_stream_is_opened_anew_where_a_message_stands_still(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    service = serve(2, transport="tcp")
+    # Else one may do all runs alone meanwhile, and then give its variables to nobody.
+    service = serve(2, transport="tcp", min_workers=2)
     workers = service.workers()
     receive = message_socket.MessageSocket.receive
     stalled: list[int] = []
