@@ -6,7 +6,7 @@ from .drawn import DRAWS, drawn
 from .job import Job
 
 # So many of each kind.
-_JOBS = 10
+_JOBS = 13
 
 _NAMES = [f"{make.__name__}-{faults[0] if len(faults) == 1 else 'many'}" for make, faults in DRAWS]
 

@@ -114,7 +114,7 @@ def again(dataset: tf.data.Dataset, source: tf.data.Dataset) -> tf.data.Dataset:
 def draw_orders(dataset: tf.data.Dataset) -> None:
     """Has the shuffles of a dataset go on to their next orders, as a new iterator does.
 
-    But that would make all functions ready to be called, which takes a tenth of a second.
+    An iterator over all of it would also prepare its functions, which takes a tenth of a second.
     """
     if reshuffles(dataset):
         iter(dataset.with_options(_AS_IT_IS))

@@ -52,7 +52,7 @@ def ask_for_seat(
         if time.monotonic() > deadline:
             raise AggregatorUnreachableError(
                 f"Expected a running job at {', '.join(addresses)} within {timeout_seconds:g} s. "
-                "Received: no seat in one. Is the job over, or as large as `max_workers` allows? "
+                "Received: no place in one. Is the job over, or as large as `max_workers` allows? "
                 "Name worker 0 or a `ps` task in TF_SYNCDIST_JOIN."
             )
         time.sleep(_DICE.uniform(0.5, 1.5) * _PAUSE_SECONDS)

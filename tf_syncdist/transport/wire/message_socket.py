@@ -42,7 +42,7 @@ SMALL_BYTES = 2**17
 _STAGE_BYTES = SMALL_BYTES + 2**13
 
 # Linux takes no more pieces in one call.
-_MOST_PIECES = 1000
+_MOST_BUFFERS = 1000
 
 # Returns where a payload of so many bytes belongs, by its header, if that is known.
 Destination = Callable[[pb.ToWorker, int], Sequence[memoryview] | None]
@@ -111,7 +111,7 @@ class MessageSocket:
         is_large = sum(map(len, buffers)) > SMALL_BYTES
         self._left = b""
         while buffers:
-            _skip(buffers, self._socket.sendmsg(buffers[:_MOST_PIECES]))
+            _skip(buffers, self._socket.sendmsg(buffers[:_MOST_BUFFERS]))
         if self._share is not None and is_large:
             self._share.adapt()
 
@@ -123,7 +123,7 @@ class MessageSocket:
             return False
         try:
             try:
-                sent = self._socket.sendmsg(buffers[:_MOST_PIECES], (), socket.MSG_DONTWAIT)
+                sent = self._socket.sendmsg(buffers[:_MOST_BUFFERS], (), socket.MSG_DONTWAIT)
             except BlockingIOError:
                 sent = 0
             if sent == sum(map(len, buffers)):
@@ -224,7 +224,7 @@ class MessageSocket:
         """Receives some bytes, or 0 at the end if that is between messages."""
         while True:
             try:
-                count = self._socket.recvmsg_into(views[:_MOST_PIECES], 0, flags)[0]
+                count = self._socket.recvmsg_into(views[:_MOST_BUFFERS], 0, flags)[0]
             except BlockingIOError:
                 if is_between:
                     continue
@@ -245,7 +245,7 @@ def _skip(views: list[memoryview], nbytes: int) -> None:
 
 
 def _buffers(given: Sequence[Sent]) -> list[bytes | memoryview]:
-    """Returns the frames of messages, piece by piece."""
+    """Returns the frames of messages, buffer by buffer."""
     return [
         buffer
         for message in given
