@@ -130,3 +130,8 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:
     assert not Job(seed, settings).run().wrong
+
+
+@pytest.mark.xfail(strict=True, reason="not mended yet; docs/guarantees.md names it")
+def test_workers_hold_the_same_where_each_shard_has_gone_on_with_another_pair() -> None:
+    assert not Job(412, Settings(("cut_in_turn",), 2, 3.0, 3, compute_seconds=0.4)).run().wrong
