@@ -96,6 +96,12 @@ BUGS = (
         "if False",
     ),
     Bug(
+        "a state is believed wherever its giver has been",
+        "strategies/step/controller.py",
+        "max(0, missed), state.origins)",
+        "max(0, missed))",
+    ),
+    Bug(
         "a stored result is that of another round",
         "transport/session/results.py",
         "found = self.results.get(wanted.run, {})",

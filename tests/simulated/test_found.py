@@ -126,12 +126,9 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (26000284, Settings(("cut_in_turn",), 2, 3.0, 3, compute_seconds=0.4)),
         # A process of the last job had begun a recovery, which stayed when a new one replaced it.
         (27008120, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(844003)),
+        # A worker that was still where a shard had been gave its state to one at the new place.
+        (412, Settings(("cut_in_turn",), 2, 3.0, 3, compute_seconds=0.4)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:
     assert not Job(seed, settings).run().wrong
-
-
-@pytest.mark.xfail(strict=True, reason="not mended yet; docs/guarantees.md names it")
-def test_workers_hold_the_same_where_each_shard_has_gone_on_with_another_pair() -> None:
-    assert not Job(412, Settings(("cut_in_turn",), 2, 3.0, 3, compute_seconds=0.4)).run().wrong

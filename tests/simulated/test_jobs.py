@@ -7,8 +7,6 @@ from .job import Job
 
 # So many of each kind.
 _JOBS = 13
-# Seeds of faults that are not mended yet; test_found.py expects them to fail.
-_OPEN = {412}
 
 _NAMES = [f"{make.__name__}-{faults[0] if len(faults) == 1 else 'many'}" for make, faults in DRAWS]
 
@@ -17,8 +15,6 @@ _NAMES = [f"{make.__name__}-{faults[0] if len(faults) == 1 else 'many'}" for mak
 def test_jobs_end_well(kind: int) -> None:
     for number in range(_JOBS):
         seed = number * len(DRAWS) + kind
-        if seed in _OPEN:
-            continue
         result = Job(seed, drawn(seed)).run()
         repeat = f"python -m tests.simulated --drawn --first={seed} --count=1 --log"
         assert not result.wrong, f"{result.wrong}\nTo repeat it with its log: {repeat}"

@@ -493,16 +493,26 @@ class Resume(_message.Message):
     def __init__(self, run: _Optional[int] = ..., missed: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StateManifest(_message.Message):
-    __slots__ = ("request", "run", "rounds", "variables")
+    __slots__ = ("request", "run", "rounds", "variables", "origins")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     VARIABLES_FIELD_NUMBER: _ClassVar[int]
+    ORIGINS_FIELD_NUMBER: _ClassVar[int]
     request: int
     run: int
     rounds: int
     variables: _containers.RepeatedCompositeFieldContainer[VariableSpec]
-    def __init__(self, request: _Optional[int] = ..., run: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ...) -> None: ...
+    origins: _containers.RepeatedCompositeFieldContainer[Origin]
+    def __init__(self, request: _Optional[int] = ..., run: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., origins: _Optional[_Iterable[_Union[Origin, _Mapping]]] = ...) -> None: ...
+
+class Origin(_message.Message):
+    __slots__ = ("service", "term")
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    service: int
+    term: int
+    def __init__(self, service: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
 
 class BeatRequest(_message.Message):
     __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_seat")

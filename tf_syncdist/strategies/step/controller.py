@@ -491,4 +491,4 @@ class RunController:
         self._store.assign(state.values)
         self._resume_at = state.run
         missed = state.rounds - sum(self._session.counts.values())
-        self._session.resume(state.run, max(0, missed))
+        self._session.resume(state.run, max(0, missed), state.origins)

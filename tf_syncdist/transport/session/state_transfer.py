@@ -41,12 +41,14 @@ class GivenVariables(NamedTuple):
         values: `None` for those that all workers held alike at the start.
         rounds: How many rounds the other worker has taken part in; 0 at the start of a job.
         names: At the start, what worker 0 calls the variables.
+        origins: For each shard, whose results are in them.
     """
 
     run: int
     values: list[np.ndarray | None]
     rounds: int = 0
     names: Sequence[str] = ()
+    origins: Sequence[pb.Origin] = ()
 
 
 class _Incoming:
@@ -189,6 +191,7 @@ class StateTransfer(SessionPart):
         if variables:
             specs = [pb.VariableSpec(name=n, dtype=d, shape=s) for n, d, s in variables]
             manifest = pb.StateManifest(request=request, run=run, rounds=rounds, variables=specs)
+            manifest.origins.extend(shard.origin for shard in self._link.shards)
             self._send(stream, pb.ToAggregator(state_manifest=manifest))
         state = {"request": request, "run": run, "num_variables": len(values)}
         for index, value in enumerate(values):
@@ -231,7 +234,8 @@ class StateTransfer(SessionPart):
             self._link.said.pop("state", None)
             self._changed.notify_all()
             if not start:
-                return GivenVariables(state.run, state.take(specs), state.manifest.rounds)
+                told = state.manifest
+                return GivenVariables(state.run, state.take(specs), told.rounds, (), told.origins)
             self.hold(start)
         values = state.take([specs[number] for number in self._differing])
         for number, value in zip(self._differing, values, strict=True):
