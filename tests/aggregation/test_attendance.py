@@ -107,7 +107,7 @@ def test_what_a_worker_says_that_is_taken_for_silent_counts() -> None:
     shard.say(2, enter_pass=pb.EnterPass(end=0))
     shard.pass_time(1.0, {0, 1, 2})
     shard.say(1, enter_pass=pb.EnterPass(end=0))
-    assert [list(state.ends) for state in shard.told(0, "state")][-1] == [pb.EndOfData(run=1)]
+    assert list(shard.told(0, "state")[-1].decided) == [pb.FromRun(kind=pb.PASS_ENDS, run=1)]
 
 
 def test_who_has_said_goodbye_serves_its_model_until_its_stream_ends() -> None:

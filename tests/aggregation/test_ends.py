@@ -24,7 +24,8 @@ class Job:
     @property
     def ended(self) -> dict[int, int]:
         """Where passes end, by their names."""
-        return {end.input_pass: end.run for end in self.rounds.quorum.state.message.ends}
+        decided = self.rounds.quorum.state.message.decided
+        return {end.about: end.run for end in decided if end.kind == pb.PASS_ENDS}
 
     def lack(self, worker: int, run: int, input_pass: int = 0, is_common: bool = False) -> int:
         """Lets a worker have no input from a run on; returns how many slices that closes."""

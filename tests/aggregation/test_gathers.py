@@ -25,7 +25,7 @@ class Job:
         rounds = Rounds(num_workers, policy)
         rounds.begun, rounds.roster = lambda worker: self.at[worker], self
         shard = shard_with(rounds)
-        self._streams, self.gathers = shard.streams, Gathers(shard)
+        self._streams, self.gathers, self.quorum = shard.streams, Gathers(shard), rounds.quorum
 
     @property
     def needed(self) -> set[int]:
@@ -167,8 +167,6 @@ def test_what_worker_0_tells_waits_for_it_alone() -> None:
     assert not job.say(1, 0, pb.CHIEF, serial=5) and job.close() == []
     job.there = {1, 2}
     assert job.close() == [(1,)]
-    job.gathers.catch_up(0)
-    assert len(job.told(0)) == 3
 
 
 @pytest.mark.parametrize(("limit", "value"), [("_MOST_CLOSED", 3), ("_MOST_RESULT_BYTES", 3 * 350)])
@@ -181,13 +179,14 @@ def test_old_results_are_forgotten(monkeypatch: pytest.MonkeyPatch, limit: str, 
     assert [bool(job.say(0, run)) for run in range(6)] == [False] * 3 + [True] * 3
 
 
-def test_metrics_do_not_push_out_what_worker_0_has_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gathers, "_MOST_CLOSED", 3)
+def test_the_state_has_what_worker_0_has_told_last_and_all_that_was_chosen() -> None:
     job = Job(1, FullSync())
-    for kind, run in ((pb.CHIEF, 0), *((pb.METRICS, run) for run in range(6))):
-        job.come(0, run, kind=kind)
-    job.gathers.catch_up(0)
-    assert job.told(0)
+    job.come(0, 0, kind=pb.LEARNERS)
+    for serial in range(8):
+        job.come(0, 0, kind=pb.CHIEF, serial=serial)
+    state = job.quorum.state
+    assert [bool(state.choice(pb.CHIEF, serial)) for serial in range(8)] == [False] * 2 + [True] * 6
+    assert state.choice(pb.LEARNERS, 0) and job.say(0, 0, pb.CHIEF, serial=1)
 
 
 def test_a_validation_waits_for_those_that_have_a_part_of_it() -> None:

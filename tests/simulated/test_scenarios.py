@@ -4,6 +4,8 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+
 from .job import Job, Result, Settings
 from .watch import PLANNED
 
@@ -124,8 +126,9 @@ def test_a_pass_has_as_many_steps_as_the_input_has_batches(
         job.faults = Script(job, [(10.0, lambda job: None)])
         assert not job.run().wrong
         # Where the job has ended, so has the last pass.
-        *passes, _ = job.hosts[0].session.job_state.message.ends
-        more = [p.run - p.input_pass - job.input_length(p.input_pass) for p in passes]
+        decided = job.hosts[0].session.job_state.message.decided
+        *passes, _ = (one for one in decided if one.kind == pb.PASS_ENDS)
+        more = [p.run - p.about - job.input_length(p.about) for p in passes]
         assert len(more) >= 5 and {*more} <= {*range(most_more + 1)}, (seed, more)
 
 

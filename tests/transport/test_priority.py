@@ -33,7 +33,7 @@ def order_of_results(session: Session, way: ExchangePlan, run: int = 0) -> list[
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
         with session.changed:
-            found = list(session.exchanges._results.get((run, 0), ()))
+            found = list(session.exchanges._exchange(run, 0).come)
         if len(found) == len(way.slices):
             return found
         time.sleep(0.005)

@@ -8,6 +8,7 @@ Every training has a center of its own, and a new one whenever the program has w
 itself. Workers come from one to the next by their own clocks, so there may be several at a time.
 """
 
+import dataclasses
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -108,6 +109,37 @@ class Center:
         )
 
 
+@dataclasses.dataclass(slots=True, eq=False)
+class _Mixer:
+    """A worker that mixes its model with centers.
+
+    Attributes:
+        at: The center that it wants.
+        held: Which center of the service before this one it has, if it may still give that.
+        version: The version of that.
+        counts: What has become of its values.
+        counted: The last exchange in them.
+    """
+
+    at: Key | None = None
+    held: Key | None = None
+    version: int = 0
+    counts: pb.WorkerReport = dataclasses.field(default_factory=pb.WorkerReport)
+    counted: int | None = None
+
+    def count(self, answer: pb.CenterValue) -> None:
+        """Counts what has become of its values; once, by the first slice."""
+        if answer.slice or self.counted == answer.serial:
+            return
+        self.counted, counts = answer.serial, self.counts
+        if answer.verdict == pb.CENTER_TOO_STALE:
+            counts.too_stale += 1
+            return
+        counts.mixed += 1
+        counts.staleness_sum += answer.staleness
+        counts.staleness_max = max(counts.staleness_max, answer.staleness)
+
+
 class Centers(JobPart):
     """All centers on one shard; there are none if workers do not mix their models with any.
 
@@ -117,14 +149,8 @@ class Centers(JobPart):
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
         self._begun_at = self._clock()
-        self._counts = [pb.WorkerReport() for _ in range(self._hello.num_workers)]
-        # The last exchange of each worker in it.
-        self._counted: dict[int, int] = {}
+        self._mixers = [_Mixer() for _ in range(self._hello.num_workers)]
         self._centers: dict[Key, Center] = {}
-        # Where each worker is.
-        self._at: dict[int, Key] = {}
-        # Which center of the service before this one a worker has, and its version.
-        self._held: dict[int, tuple[Key, int]] = {}
         # Whether workers are asked for centers.
         self.goes_on = False
         # Some of these have to come back before anything is mixed.
@@ -162,9 +188,9 @@ class Centers(JobPart):
             return
         for worker, snapshot in (snapshots or {}).items():
             if snapshot.center_version:
-                key = (snapshot.center_fit, snapshot.center_revision)
-                self._held[worker] = (key, snapshot.center_version)
-                self._has_begun = True
+                mixer = self._mixers[worker]
+                mixer.held = (snapshot.center_fit, snapshot.center_revision)
+                mixer.version, self._has_begun = snapshot.center_version, True
         self.goes_on = True
         self._choose()
 
@@ -174,17 +200,16 @@ class Centers(JobPart):
         if policy is None:
             raise invalid(f"Expected a job with a center. Received: worker {worker} asks for one.")
         self.reopen(worker)
-        key = (message.fit, message.revision)
-        if message.joins:
-            # Where its former process was does not count, nor do others that are away.
-            self._at.pop(worker, None)
-            if key not in {self._at[other] for other in self._roster.present & self._at.keys()}:
-                alike = [k for k, center in self._centers.items() if center.is_of(message)]
-                key = max((*alike, *(held for held, _ in self._held.values())), default=key)
-        self._at[worker] = key
-        if worker in self._held and self._held[worker][0] != key:
+        key, mixers = (message.fit, message.revision), self._mixers
+        mixer = mixers[worker]
+        # Where its former process was does not count, nor do others that are away.
+        if message.joins and all(mixers[w].at != key for w in self._roster.present - {worker}):
+            alike = [k for k, center in self._centers.items() if center.is_of(message)]
+            key = max((*alike, *(one.held for one in mixers if one.held)), default=key)
+        mixer.at = key
+        if mixer.held != key:
             # It has gone on, and is not going to give what it had.
-            del self._held[worker]
+            mixer.held = None
         if key not in self._centers:
             self._centers[key] = Center(worker, message, policy, self.shard.worker_bytes)
         error = self._centers[key].difference(worker, message)
@@ -199,17 +224,18 @@ class Centers(JobPart):
 
     def reopen(self, worker: int, is_new: bool = False) -> None:
         """Expects a worker on another stream, or a new process, to say which center it wants."""
+        mixer = self._mixers[worker]
         if is_new:
-            self._held.pop(worker, None)
-        if self._at.get(worker) in self._centers:
-            self._centers[self._at[worker]].leave(worker)
+            mixer.held = None
+        if mixer.at in self._centers:
+            self._centers[mixer.at].leave(worker)
         # It may have been due to give a center that it has never asked for itself.
         self._choose()
 
     def leave(self, worker: int, for_good: bool) -> None:
         self.reopen(worker, for_good)
         if for_good:
-            self._at.pop(worker, None)
+            self._mixers[worker].at = None
             self._forget()
 
     def _on_center_request(
@@ -225,7 +251,8 @@ class Centers(JobPart):
                 center.give(worker, request, values)
                 if center.is_there:
                     self._has_begun = True
-                    self._held = {w: held for w, held in self._held.items() if held[0] != key}
+                    for mixer in self._holders(key).values():
+                        mixer.held = None
                     self._tell_there(key)
                     self._log(
                         f"worker {worker} has given a center of {center.nbytes} bytes, after "
@@ -240,31 +267,19 @@ class Centers(JobPart):
         said: Any = answer.header
         with self._lock:
             if values is not None:
-                self._count(worker, said.center_value)
+                self._mixers[worker].count(said.center_value)
             if self._streams.get(worker) is outbox:
                 outbox.put(answer)
 
-    def _count(self, worker: int, answer: pb.CenterValue) -> None:
-        """Counts what has become of a worker's values; once, by the first slice."""
-        if answer.slice or self._counted.get(worker) == answer.serial:
-            return
-        self._counted[worker], counts = answer.serial, self._counts[worker]
-        if answer.verdict == pb.CENTER_TOO_STALE:
-            counts.too_stale += 1
-            return
-        counts.mixed += 1
-        counts.staleness_sum += answer.staleness
-        counts.staleness_max = max(counts.staleness_max, answer.staleness)
-
     def report(self, reply: pb.ReportReply) -> None:
         reply.center_bytes = sum(center.nbytes for center in self._centers.values())
-        for worker, counts in zip(reply.workers, self._counts, strict=True):
-            worker.MergeFrom(counts)
+        for worker, mixer in zip(reply.workers, self._mixers, strict=True):
+            worker.MergeFrom(mixer.counts)
 
     # How.
 
     def _center_of(self, worker: int, request: pb.CenterRequest) -> tuple[Key, Center]:
-        key = self._at.get(worker, (-1, -1))
+        key = self._mixers[worker].at or (-1, -1)
         center = self._centers.get(key)
         if center is None or worker not in center.workers or request.layout != center.layout:
             raise invalid(
@@ -273,15 +288,18 @@ class Centers(JobPart):
             )
         return key, center
 
+    def _holders(self, key: Key) -> dict[int, _Mixer]:
+        return {worker: mixer for worker, mixer in enumerate(self._mixers) if mixer.held == key}
+
     def _chosen(self, key: Key) -> int:
         """Returns who is to give a center; it may not be there yet."""
         # Also those that are away: what they hold is worth waiting for until they are given up.
-        holders = {w: version for w, (held, version) in self._held.items() if held == key}
+        holders = self._holders(key)
         if holders:
-            return max(holders, key=lambda w: (holders[w], -w))
+            return max(holders, key=lambda w: (holders[w].version, -w))
         # Worker 0 gives the first center of a job, and anybody who wants them the later ones. The
         # first shard decides that; others are told of a center by who gives it.
-        is_first = not self._hello.shard and not self._has_begun and self._at.get(0, key) <= key
+        is_first = not (self._hello.shard or self._has_begun) and (self._mixers[0].at or key) <= key
         return 0 if is_first and 0 in self._roster.present else min(self._centers[key].workers)
 
     def _choose(self) -> None:
@@ -294,7 +312,7 @@ class Centers(JobPart):
                     self._tell(chosen, key, give=True)
 
     def _forget(self) -> None:
-        wanted = set(self._at.values())
+        wanted = {mixer.at for mixer in self._mixers}
         if self._roster.present:
             # Who comes when all others have ended begins with what they came to.
             wanted.add(max((k for k, c in self._centers.items() if c.is_there), default=(-1, -1)))

@@ -62,6 +62,14 @@ class GatherKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SERVICES: _ClassVar[GatherKind]
     RATES: _ClassVar[GatherKind]
     VALIDATION: _ClassVar[GatherKind]
+
+class Change(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CHANGE_UNSPECIFIED: _ClassVar[Change]
+    FIT_STOPS: _ClassVar[Change]
+    RATES_AGREED: _ClassVar[Change]
+    PASS_ENDS: _ClassVar[Change]
+    RUNS_END: _ClassVar[Change]
 DATA_TYPE_UNSPECIFIED: DataType
 FLOAT32: DataType
 FLOAT64: DataType
@@ -101,6 +109,11 @@ CHIEF: GatherKind
 SERVICES: GatherKind
 RATES: GatherKind
 VALIDATION: GatherKind
+CHANGE_UNSPECIFIED: Change
+FIT_STOPS: Change
+RATES_AGREED: Change
+PASS_ENDS: Change
+RUNS_END: Change
 
 class ToAggregator(_message.Message):
     __slots__ = ("hello", "contribution", "late", "run_finished", "manifest", "state_chunk", "state_request", "goodbye", "gather", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_gather", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard")
@@ -271,19 +284,16 @@ class Hello(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., runs_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class JobState(_message.Message):
-    __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "stops", "job_over", "job_seed", "epoch", "rates", "ends", "variables", "has_begun", "partners", "choices", "entered_pass", "offered", "processes", "processes_before", "began_at")
+    __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "choices", "entered_pass", "offered", "processes", "processes_before", "began_at")
     TERM_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
     TERMS_FIELD_NUMBER: _ClassVar[int]
     IDLE_SHARDS_FIELD_NUMBER: _ClassVar[int]
-    STOPS_FIELD_NUMBER: _ClassVar[int]
-    JOB_OVER_FIELD_NUMBER: _ClassVar[int]
+    DECIDED_FIELD_NUMBER: _ClassVar[int]
     JOB_SEED_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
-    RATES_FIELD_NUMBER: _ClassVar[int]
-    ENDS_FIELD_NUMBER: _ClassVar[int]
     VARIABLES_FIELD_NUMBER: _ClassVar[int]
     HAS_BEGUN_FIELD_NUMBER: _ClassVar[int]
     PARTNERS_FIELD_NUMBER: _ClassVar[int]
@@ -299,12 +309,9 @@ class JobState(_message.Message):
     before: _containers.RepeatedScalarFieldContainer[int]
     terms: _containers.RepeatedScalarFieldContainer[int]
     idle_shards: _containers.RepeatedCompositeFieldContainer[IdleShards]
-    stops: _containers.RepeatedCompositeFieldContainer[StopAt]
-    job_over: JobOver
+    decided: _containers.RepeatedCompositeFieldContainer[FromRun]
     job_seed: int
     epoch: EpochBegun
-    rates: StopAt
-    ends: _containers.RepeatedCompositeFieldContainer[EndOfData]
     variables: _containers.RepeatedScalarFieldContainer[int]
     has_begun: bool
     partners: _containers.RepeatedCompositeFieldContainer[Partner]
@@ -314,7 +321,7 @@ class JobState(_message.Message):
     processes: _containers.RepeatedScalarFieldContainer[int]
     processes_before: _containers.RepeatedScalarFieldContainer[int]
     began_at: float
-    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., stops: _Optional[_Iterable[_Union[StopAt, _Mapping]]] = ..., job_over: _Optional[_Union[JobOver, _Mapping]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., rates: _Optional[_Union[StopAt, _Mapping]] = ..., ends: _Optional[_Iterable[_Union[EndOfData, _Mapping]]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., choices: _Optional[_Iterable[_Union[Choice, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[FromRun, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., choices: _Optional[_Iterable[_Union[Choice, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ...) -> None: ...
 
 class Choice(_message.Message):
     __slots__ = ("result", "values")
@@ -956,37 +963,23 @@ class GatherResult(_message.Message):
     stop: bool
     def __init__(self, kind: _Optional[_Union[GatherKind, str]] = ..., serial: _Optional[int] = ..., run: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., reference: _Optional[int] = ..., hashes: _Optional[_Iterable[int]] = ..., stop: bool = ...) -> None: ...
 
-class StopAt(_message.Message):
-    __slots__ = ("fit", "run", "worker")
-    FIT_FIELD_NUMBER: _ClassVar[int]
+class FromRun(_message.Message):
+    __slots__ = ("kind", "about", "run", "worker")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    ABOUT_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
-    fit: int
+    kind: Change
+    about: int
     run: int
     worker: int
-    def __init__(self, fit: _Optional[int] = ..., run: _Optional[int] = ..., worker: _Optional[int] = ...) -> None: ...
-
-class EndOfData(_message.Message):
-    __slots__ = ("input_pass", "run")
-    INPUT_PASS_FIELD_NUMBER: _ClassVar[int]
-    RUN_FIELD_NUMBER: _ClassVar[int]
-    input_pass: int
-    run: int
-    def __init__(self, input_pass: _Optional[int] = ..., run: _Optional[int] = ...) -> None: ...
+    def __init__(self, kind: _Optional[_Union[Change, str]] = ..., about: _Optional[int] = ..., run: _Optional[int] = ..., worker: _Optional[int] = ...) -> None: ...
 
 class HistoryGone(_message.Message):
     __slots__ = ("run",)
     RUN_FIELD_NUMBER: _ClassVar[int]
     run: int
     def __init__(self, run: _Optional[int] = ...) -> None: ...
-
-class JobOver(_message.Message):
-    __slots__ = ("run", "worker")
-    RUN_FIELD_NUMBER: _ClassVar[int]
-    WORKER_FIELD_NUMBER: _ClassVar[int]
-    run: int
-    worker: int
-    def __init__(self, run: _Optional[int] = ..., worker: _Optional[int] = ...) -> None: ...
 
 class AllGone(_message.Message):
     __slots__ = ()

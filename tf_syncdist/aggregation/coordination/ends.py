@@ -4,10 +4,12 @@ from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-# Workers may be in different trainings, but not far apart.
-_MOST_STOPS = 8
-# Who was cut off for a while comes back in a pass that the others have left long ago.
-_MOST_PASSES = 300
+_SAID = {
+    pb.FIT_STOPS: "worker {worker} stops training {about} after {run} run(s)",
+    pb.RATES_AGREED: "workers agree on learning rates in training {about} after {run} run(s)",
+    pb.PASS_ENDS: "input pass {about} ends at run {run}",
+    pb.RUNS_END: "the job ends with worker {worker}'s program, after {run} run(s)",
+}
 
 
 class Ends(JobPart):
@@ -39,34 +41,22 @@ class Ends(JobPart):
             self._quorum.write(epoch=message)
 
     def _on_stop_request(self, worker: int, message: pb.StopRequest, *_: object) -> None:
-        fit, is_known = message.fit, self._quorum.state.stop_of(message.fit) is not None
-        if self._rounds.follows or is_known or worker not in self._roster.present:
-            return
-        end = self._rounds.end(message.run)
-        self._log(f"worker {worker} stops training {fit} after {end} run(s)")
-        # Nothing is closed yet in the last run before the stop, and what is closed later stands
-        # behind this in every outbox. So nobody can finish that run without knowing of the stop.
-        stops = self._quorum.state.message.stops[1 - _MOST_STOPS :]
-        self._quorum.write(stops=[*stops, pb.StopAt(fit=fit, run=end, worker=worker)])
+        if worker in self._roster.present and self._run_of(pb.FIT_STOPS, message.fit) is None:
+            self._write(pb.FIT_STOPS, message.fit, self._rounds.end(message.run), worker)
 
     def agree_on_rates(self, worker: int, run: int) -> None:
         """Has workers agree on learning rates, as callbacks have set different ones in a run."""
-        state = self._quorum.state
-        fit = state.epoch.fit
-        if self._rounds.follows or run < state.epoch.run or state.rates_of(fit) is not None:
-            return
-        begin = self._rounds.end(run)
-        self._log(f"workers agree on learning rates in training {fit} after {begin} run(s)")
-        self._quorum.write(rates=pb.StopAt(fit=fit, run=begin, worker=worker))
+        epoch = self._quorum.state.epoch
+        if epoch.fit and run >= epoch.run and self._run_of(pb.RATES_AGREED, epoch.fit) is None:
+            self._write(pb.RATES_AGREED, epoch.fit, self._rounds.end(run), worker)
 
     def finished(self, worker: int, run: int) -> None:
         """Takes note that a worker's program is done, and the job with it."""
         self._is_over = True
         # A program that ends before its first run says nothing about how long the job is.
-        if run and not self._rounds.follows:
-            end, over = self._rounds.end(run), self._quorum.state.job_over
-            if over is None or (end, worker) < (over.run, over.worker):
-                self._quorum.write(job_over=pb.JobOver(run=end, worker=worker))
+        end, over = self._rounds.end(run), self._quorum.state.job_over
+        if run and (over is None or (end, worker) < (over.run, over.worker)):
+            self._write(pb.RUNS_END, 0, end, worker)
 
     # Input of unknown length.
 
@@ -84,9 +74,9 @@ class Ends(JobPart):
                 self._quorum.write(entered_pass=input_pass)
         if input_pass > self._pass:
             without_input = self._without_input()
-            if without_input and self._quorum.state.end_of(self._pass) is None:
+            if without_input and self._run_of(pb.PASS_ENDS, self._pass) is None:
                 # They wait for a decision.
-                self._end(self._pass, min(without_input.values()))
+                self._write(pb.PASS_ENDS, self._pass, min(without_input.values()))
             self._pass = input_pass
             self._rounds.expect_input()
         if not said.HasField("end") or worker not in self._roster.present:
@@ -94,9 +84,9 @@ class Ends(JobPart):
         if input_pass == self._pass:
             self._rounds.do_without_input(worker, said.end)
             self.decide()
-        elif self._quorum.state.end_of(input_pass) is None:
+        elif self._run_of(pb.PASS_ENDS, input_pass) is None:
             # Whoever is in a newer pass has not been in this run.
-            self._end(input_pass, said.end)
+            self._write(pb.PASS_ENDS, input_pass, said.end)
         return self._rounds.tick(self._clock())
 
     def decide(self) -> None:
@@ -107,7 +97,7 @@ class Ends(JobPart):
         without_input, counted = self._without_input(), self._roster.counted
         if not without_input or not counted:
             return
-        rounds, end = self._rounds, self._quorum.state.end_of(self._pass)
+        rounds, end = self._rounds, self._run_of(pb.PASS_ENDS, self._pass)
         first, left = min(without_input.values()), counted - without_input.keys()
         is_common = any(self._said[w].is_common for w in without_input)
         if is_common:
@@ -117,9 +107,9 @@ class Ends(JobPart):
             # Also if the end was to be later: whoever had begun a run after this one is gone.
             last = max(rounds.open_run, *(without_input.get(w, first) for w in counted))
             if end is None or last < end:
-                self._end(self._pass, last)
+                self._write(pb.PASS_ENDS, self._pass, last)
         elif end is None and (is_common or len(left) < rounds.replicas_to_aggregate):
-            self._end(self._pass, rounds.end(first))
+            self._write(pb.PASS_ENDS, self._pass, rounds.end(first))
 
     def let_pass(self) -> None:
         """Tells workers without input that the run that they are in is over, if it is.
@@ -131,7 +121,7 @@ class Ends(JobPart):
         for worker, said in self._said.items():
             run, is_without = rounds.position(worker), said.HasField("end")
             if is_without and max(said.end, rounds.runs_announced) <= run < rounds.runs_over:
-                end = self._quorum.state.end_of(said.input_pass)
+                end = self._run_of(pb.PASS_ENDS, said.input_pass)
                 if end is None or run < end:
                     told = pb.RunOver(run=run, exchanges=0, sent=True)
                     self._streams.tell(worker, pb.ToWorker(run_over=told))
@@ -143,11 +133,11 @@ class Ends(JobPart):
 
     # How.
 
-    def _end(self, input_pass: int, run: int) -> None:
-        if self._rounds.follows:
-            return
-        self._log(f"input pass {input_pass} ends at run {run}")
-        before = self._quorum.state.message.ends
-        ends = [*(end for end in before if end.input_pass != input_pass)]
-        ends.append(pb.EndOfData(input_pass=input_pass, run=run))
-        self._quorum.write(ends=sorted(ends, key=lambda end: end.input_pass)[-_MOST_PASSES:])
+    def _run_of(self, kind: pb.Change, about: int) -> int | None:
+        return self._quorum.state.run_of(kind, about)
+
+    def _write(self, kind: pb.Change, about: int, run: int, worker: int = 0) -> None:
+        if not self._rounds.follows:
+            self._log(_SAID[kind].format(about=about, run=run, worker=worker))
+            entry = pb.FromRun(kind=kind, about=about, run=run, worker=worker)
+            self._quorum.write(decided=self._quorum.state.decided_with(entry))

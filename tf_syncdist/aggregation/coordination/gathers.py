@@ -165,11 +165,15 @@ class Gathers(JobPart):
             gather = self.open[key]
             values = memoryview(gather.values.total).cast("B")
             self._keep(gather, values)
-            if key in _PERMANENT:
-                choice = pb.Choice(result=gather.result, values=bytes(values))
-                self._quorum.write(choices=[*self._quorum.state.message.choices, choice])
-            else:
-                self._streams.put_all(gather.told)
+            if key in _PERMANENT or key.kind == pb.CHIEF:
+                self._choose(pb.Choice(result=gather.result, values=bytes(values)))
+            self._streams.put_all(gather.told)
+
+    def _choose(self, choice: pb.Choice) -> None:
+        """Writes a result into the job's state, where workers find it that come later."""
+        choices = [*self._quorum.state.message.choices, choice]
+        too_old = [one for one in choices if one.result.kind == pb.CHIEF][:-_MOST_OF_CHIEF]
+        self._quorum.write(choices=[one for one in choices if one not in too_old])
 
     def restore(self, result: pb.GatherResult, payload: memoryview) -> None:
         """Takes a result from a worker, and tells all if it is news."""
@@ -180,12 +184,6 @@ class Gathers(JobPart):
             self._keep(gather, payload)
             self._streams.put_all(gather.told)
 
-    def catch_up(self, worker: int) -> None:
-        """Tells a worker that comes late what worker 0 has told; it asks for what else it needs."""
-        told = [g.told for key, g in self._gathers.items() if key.kind == pb.CHIEF and g.told]
-        for one in told[-_MOST_OF_CHIEF:]:
-            self._streams[worker].put(one)
-
     # How.
 
     def _is_closed(self, key: GatherKey, gather: _Gather) -> bool:
@@ -195,7 +193,8 @@ class Gathers(JobPart):
         awaited = self._roster.needed
         if key.kind == pb.CHIEF:
             # Worker 0 has told it, or is past it, or will not come.
-            told = (k.serial for k, g in self._gathers.items() if k.kind == pb.CHIEF and g.told)
+            results = (one.result for one in self._quorum.state.message.choices)
+            told = (result.serial for result in results if result.kind == pb.CHIEF)
             return 0 in come or max(told, default=0) > key.serial or 0 not in awaited
         # Who has gone on past a gather without taking part will not come.
         to_come = {w for w in awaited if rounds.begun(w) <= gather.result.run} - {*come}
@@ -240,7 +239,7 @@ class Gathers(JobPart):
         if len(self._gathers) <= _MOST_CLOSED and self._bytes <= _MOST_RESULT_BYTES:
             return
         closed = [key for key, one in self._gathers.items() if one.told and one is not gather]
-        # There may be one after every batch, which is not to push out what worker 0 has told.
+        # There may be one after every batch, which is not to push out those of other kinds.
         too_many = {*[key for key in closed if key.kind == result.kind][: 1 - _MOST_CLOSED]}
         for key in closed:
             if key in too_many or self._bytes > _MOST_RESULT_BYTES:

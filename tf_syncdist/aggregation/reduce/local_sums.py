@@ -9,6 +9,7 @@ Whatever goes wrong on the way, each worker is asked for its own values, or is s
 """
 
 import collections
+import dataclasses
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
@@ -33,6 +34,24 @@ class _Asked(NamedTuple):
     place: pb.LocalValues = pb.LocalValues()
 
 
+@dataclasses.dataclass(slots=True, eq=False)
+class _Offered:
+    """A slice for which workers have offered their values, until its run is forgotten.
+
+    Attributes:
+        offers: Where the values of those are that nobody was asked for yet.
+        asked: What each worker was asked to send.
+        result: The slice's result, if sums of machines are in it.
+        handing_on: Who has got that for others, and not handed it on yet.
+    """
+
+    key: SliceKey
+    offers: dict[int, pb.LocalValues] = dataclasses.field(default_factory=dict)
+    asked: dict[int, _Asked] = dataclasses.field(default_factory=dict)
+    result: DenseSlice | None = None
+    handing_on: dict[int, _Asked] = dataclasses.field(default_factory=dict)
+
+
 class LocalSums(JobPart):
     """Knows which workers are neighbours on a machine, and what is asked of them."""
 
@@ -43,11 +62,7 @@ class LocalSums(JobPart):
         is_ordered = self._hello.deterministic or self._hello.credit_bytes > 0
         self._is_on = shard.waits_for_all and not is_ordered
         self._hosts: dict[int, str] = {}
-        self._offers: dict[SliceKey, dict[int, pb.LocalValues]] = {}
-        self._asked: dict[SliceKey, dict[int, _Asked]] = {}
-        # The results of slices of which there were sums, and who has got each for others and not
-        # handed it on yet.
-        self._results: dict[SliceKey, tuple[DenseSlice, dict[int, _Asked]]] = {}
+        self._slices: dict[SliceKey, _Offered] = {}
         # The neighbours of whom all workers were told, if they were.
         self._told: list[int] | None = None
         # What was known when all slices were looked at.
@@ -74,11 +89,10 @@ class LocalSums(JobPart):
     def leave(self, worker: int) -> None:
         """Takes note that a worker is gone, or does without the others of its machine."""
         self._hosts.pop(worker, None)
-        for key in {*self._offers, *self._asked}:
-            self._give_up(key)
-            self._asked[key].pop(worker, None)
-        for key in self._results:
-            self._send_all(key)
+        for offered in self._slices.values():
+            self._give_up(offered)
+            offered.asked.pop(worker, None)
+            self._send_all(offered)
 
     def _on_offer(self, worker: int, message: pb.Contribution, *_: object) -> None:
         """Takes note of values that another worker of the same machine may add to its own."""
@@ -96,22 +110,24 @@ class LocalSums(JobPart):
             return
         offset = message.location.offset
         place = pb.LocalValues(worker=worker, memory=message.memory, offset=offset)
-        self._offers.setdefault(key, {})[worker] = place
-        if worker not in self._hosts or worker in self._asked.get(key, ()):
+        offered = self._slices.setdefault(key, _Offered(key))
+        offered.offers[worker] = place
+        if worker not in self._hosts or worker in offered.asked:
             # It may compute the run anew, and know nothing of what it was asked before.
-            self._give_up(key)
+            self._give_up(offered)
         else:
-            self._look_at(key)
+            self._look_at(offered)
 
     def has_offered(self, worker: int, key: SliceKey) -> bool:
         """Returns whether a worker was heard of before it was asked for its values."""
-        return worker in self._asked.get(key, ())
+        return key in self._slices and worker in self._slices[key].asked
 
     def admits(self, worker: int, key: SliceKey, spec: SliceSpec, others: Collection[int]) -> bool:
         """Returns whether values can be taken that have come, with those of others in them."""
-        if not (others or self._asked or self._offers):
-            return True
-        asked = self._asked.get(key, {}).get(worker, _Asked())
+        offered = self._slices.get(key)
+        if offered is None:
+            return not others
+        asked = offered.asked.get(worker, _Asked())
         if not set(others) <= set(asked.others):
             # It was asked for its own ones since.
             return False
@@ -121,10 +137,9 @@ class LocalSums(JobPart):
                 self.leave(one)
             return False
         if others and not all(self._rounds.is_open(w, key, spec) for w in (worker, *others)):
-            self._give_up(key)
+            self._give_up(offered)
             return False
-        if key in self._offers:
-            self._look_at(key, worker)
+        self._look_at(offered, worker)
         return True
 
     def look(self) -> None:
@@ -136,112 +151,105 @@ class LocalSums(JobPart):
             self._told = self.neighbours
             told = pb.Neighbours(workers=self._told)
             self._streams.tell_all(pb.ToWorker(neighbours=told))
-        over, awaited = self._rounds.runs_over, self._rounds.roster.awaited
-        self._offers = {k: o for k, o in self._offers.items() if k.run >= over}
-        self._asked = {k: a for k, a in self._asked.items() if k.run >= over}
-        for key, asked in list(self._asked.items()):
-            if any(a.others and w not in awaited for w, a in asked.items()):
-                self._give_up(key)
-        for key in list(self._offers):
-            self._look_at(key)
-        for key, (_, waiting) in self._results.items():
+        awaited, position = self._rounds.roster.awaited, self._rounds.position
+        for key, offered in self._slices.items():
+            if key.run < self._rounds.runs_over:
+                offered.offers, offered.asked = {}, {}
+            if any(a.others and w not in awaited for w, a in offered.asked.items()):
+                self._give_up(offered)
+            self._look_at(offered)
             # Who has gone on with another's state does not hand it on any more.
-            if any(w not in awaited or self._rounds.position(w) > key.run for w in waiting):
-                self._send_all(key)
+            if any(w not in awaited or position(w) > key.run for w in offered.handing_on):
+                self._send_all(offered)
 
     # Results.
 
     def publish(self, key: SliceKey, slot: DenseSlice) -> Collection[int]:
         """Returns the workers that get a result, which is being sent, from another one."""
-        awaited = self._rounds.roster.awaited
-        summed = {
-            worker: asked
-            for worker, asked in self._asked.get(key, {}).items()
-            if asked.others and worker in awaited and worker in slot.added
-        }
-        if not summed:
+        offered, awaited = self._slices.get(key), self._rounds.roster.awaited
+        if offered is None:
             return ()
-        self._results[key] = (slot, summed)
+        summed = {w: a for w, a in offered.asked.items() if a.others and w in awaited & slot.added}
+        offered.result, offered.handing_on = slot if summed else None, summed
         return {worker for asked in summed.values() for worker in asked.others}
 
     def _on_local_result(self, worker: int, message: pb.LocalResult, *_: object) -> None:
         """Lets others read a result in a worker's memory, or sends it if that has failed."""
-        key = SliceKey(message.run, message.exchange, message.slice)
+        offered = self._slices.get(SliceKey(message.run, message.exchange, message.slice))
         if message.wanted:
             # It could not read the result in another's memory.
             self.leave(worker)
-        if key not in self._results:
-            if message.wanted and self._rounds.position(worker) <= key.run:
-                gone = pb.HistoryGone(run=key.run)
+        if offered is None or offered.result is None:
+            if message.wanted and self._rounds.position(worker) <= message.run:
+                gone = pb.HistoryGone(run=message.run)
                 self._streams.tell(worker, pb.ToWorker(history_gone=gone))
             return
-        slot, waiting = self._results[key]
         if message.wanted:
-            self._send(slot, (worker,))
+            self._send(offered, (worker,))
             return
-        asked = waiting.pop(worker, _Asked())
+        asked = offered.handing_on.pop(worker, _Asked())
         if message.failed:
-            self._send(slot, asked.others)
+            self._send(offered, asked.others)
         elif asked.others:
-            result = slot.result_at(asked.place)
+            result = offered.result.result_at(asked.place)
             for one in asked.others:
                 self._streams[one].put(result)
 
     def forget(self, run: int) -> None:
         """Sends what is left of a run's results, which are not kept any longer."""
-        for key in [k for k in self._results if k.run == run]:
-            self._send_all(key)
-            del self._results[key]
+        for key in [key for key in self._slices if key.run == run]:
+            self._send_all(self._slices.pop(key))
 
     # How.
 
-    def _look_at(self, key: SliceKey, *come: int) -> None:
+    def _look_at(self, offered: _Offered, *come: int) -> None:
         """Asks for the sums of the machines from which nobody else is to come.
 
         Some workers have `come`, also if that is not written down yet.
         """
-        offers = self._offers[key]
-        busy = {w for one, a in self._asked.get(key, {}).items() for w in (one, *a.others)}
+        key, offers = offered.key, offered.offers
+        if not offers:
+            return
+        busy = {w for one, a in offered.asked.items() for w in (one, *a.others)}
         to_come = self._rounds.expected(key) - busy - offers.keys() - {*come}
         hosts = {self._hosts.get(w) for w in to_come if self._rounds.lacks(w, key)}
         for host in {self._hosts.get(worker) for worker in offers} - hosts:
-            self._ask(key, sorted(w for w in offers if self._hosts.get(w) == host))
+            self._ask(offered, sorted(w for w in offers if self._hosts.get(w) == host))
 
-    def _ask(self, key: SliceKey, workers: list[int]) -> None:
+    def _ask(self, offered: _Offered, workers: list[int]) -> None:
         """Asks one of some neighbours for the sum of what they have offered."""
         able = [w for w in workers if w in self._rounds.roster.awaited]
         if not able:
             return
         # They take turns, so that each adds and sends a part.
-        one = able[key.slice % len(able)]
-        places = {worker: self._offers[key].pop(worker) for worker in workers}
+        one = able[offered.key.slice % len(able)]
+        places = {worker: offered.offers.pop(worker) for worker in workers}
         others = tuple(w for w in workers if w != one)
-        self._asked.setdefault(key, {})[one] = _Asked(others, places[one])
-        self._tell(one, key, [places[w] for w in others])
+        offered.asked[one] = _Asked(others, places[one])
+        self._tell(one, offered.key, [places[w] for w in others])
 
-    def _give_up(self, key: SliceKey) -> None:
+    def _give_up(self, offered: _Offered) -> None:
         """Asks all workers for their own values of a slice that were to be in sums."""
-        asked = self._asked.get(key, {})
-        others = {w for a in asked.values() for w in a.others}
-        workers = {*self._offers.pop(key, ()), *asked, *others}
-        self._asked[key] = dict.fromkeys(workers, _Asked())
+        others = {w for a in offered.asked.values() for w in a.others}
+        workers = {*offered.offers, *offered.asked, *others}
+        offered.offers, offered.asked = {}, dict.fromkeys(workers, _Asked())
         for worker in workers:
             # They are not needed if they are there, or come too late.
-            if self._rounds.lacks(worker, key):
-                self._tell(worker, key, [])
+            if self._rounds.lacks(worker, offered.key):
+                self._tell(worker, offered.key, [])
 
     def _tell(self, worker: int, key: SliceKey, others: list[pb.LocalValues]) -> None:
         wanted = pb.LocalSum(run=key.run, exchange=key.exchange, slice=key.slice, others=others)
         self._streams.tell(worker, pb.ToWorker(local_sum=wanted))
 
-    def _send_all(self, key: SliceKey) -> None:
+    def _send_all(self, offered: _Offered) -> None:
         """Sends a result to all that wait for others to hand it on."""
-        slot, waiting = self._results[key]
-        for asked in waiting.values():
-            self._send(slot, asked.others)
-        waiting.clear()
+        for asked in offered.handing_on.values():
+            self._send(offered, asked.others)
+        offered.handing_on.clear()
 
-    def _send(self, slot: DenseSlice, workers: Iterable[int]) -> None:
+    def _send(self, offered: _Offered, workers: Iterable[int]) -> None:
+        slot = offered.result
         for worker in workers:
-            if worker in self._streams:
+            if slot is not None and worker in self._streams:
                 self._streams[worker].put_result(slot.result(()), slot.urgency, slot.nbytes)

@@ -51,7 +51,7 @@ class Stopping:
     @property
     def stopped(self) -> bool:
         self._session.check()
-        run = self._session.job_state.stop_of(self.fit)
+        run = self._session.job_state.run_of(pb.FIT_STOPS, self.fit)
         return self._agreed or (run is not None and self._controller.run >= run)
 
     def wish(self, stops: bool) -> None:
@@ -72,7 +72,7 @@ class Stopping:
         self._asked_at = run
         # With backup workers the others may have been asked and have gone on without this one.
         self.before_run()
-        wished = self._wished or self._session.job_state.stop_of(self.fit) is not None
+        wished = self._wished or self._session.job_state.run_of(pb.FIT_STOPS, self.fit) is not None
         self._agreed = self._session.gather(pb.STOP, run, run, stop=wished).stop
 
 
@@ -109,7 +109,7 @@ class CommonRates:
 
     def after_batch(self) -> None:
         """Is called when all callbacks have been."""
-        begin = self._session.job_state.rates_of(self._fit)
+        begin = self._session.job_state.run_of(pb.RATES_AGREED, self._fit)
         if begin is not None and self._controller.run >= begin:
             self._agree(self._rates, not self._has_met)
             self._has_met = True

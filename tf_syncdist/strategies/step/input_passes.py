@@ -3,6 +3,7 @@
 import collections
 import time
 
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session
 
 # So long it may take from one run to the next although the input is there.
@@ -90,7 +91,7 @@ class InputPasses:
         """Returns whether input for this run was read ahead of where it ends for all workers."""
         while self._read_ahead:
             input_pass, run = self._read_ahead[0]
-            end = self._session.job_state.end_of(input_pass)
+            end = self._session.job_state.run_of(pb.PASS_ENDS, input_pass)
             past = end is not None and end <= now
             if past or run <= now:
                 self._read_ahead.popleft()
@@ -104,6 +105,6 @@ class InputPasses:
         Otherwise nobody would wait for the workers that had no more input for it.
         """
         if self._pass is not None:
-            end = self._session.job_state.end_of(self._pass)
+            end = self._session.job_state.run_of(pb.PASS_ENDS, self._pass)
             if end is not None and end <= now:
                 self.begin_input(now)

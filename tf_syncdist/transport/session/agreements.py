@@ -109,8 +109,12 @@ class EndsClient(SessionPart):
     def wish_stop(self, fit: int, run: int) -> None:
         """Wishes that training stops; the service decides where, and tells every worker."""
         link, wish = self._link, pb.StopRequest(fit=fit, run=run)
+
+        def is_decided() -> bool:
+            return link.job_state.run_of(pb.FIT_STOPS, fit) is not None
+
         with self._changed:
-            link.say("stop", lambda: link.job_state.stop_of(fit) is not None, stop_request=wish)
+            link.say("stop", is_decided, stop_request=wish)
 
     def begin_epoch(self, fit: int, epoch: int, run: int) -> None:
         """Says where the job is, for workers that come back."""
@@ -134,14 +138,14 @@ class EndsClient(SessionPart):
             if before is None:
                 # Others may be in the middle of a pass, if this process is a new one.
                 return state.pass_at(run)
-            if state.end_of(before) is not None:
+            if state.run_of(pb.PASS_ENDS, before) is not None:
                 self._link.wait(
                     lambda: state.message.entered_pass > before or state.job_over is not None,
                     "most workers to end their pass over the input",
                     gives_state=lambda: run <= self._link.exchanges.finished,
                 )
             input_pass, last = run, before
-            while last < (end := state.end_of(last) or 0) <= run:
+            while last < (end := state.run_of(pb.PASS_ENDS, last) or 0) <= run:
                 input_pass = last = end
             return input_pass
 
@@ -186,7 +190,7 @@ class EndsClient(SessionPart):
             return self._has_ended(input_pass, run) or not exchanges.is_over(run)
 
     def _has_ended(self, input_pass: int, run: int) -> bool:
-        end = self._link.job_state.end_of(input_pass)
+        end = self._link.job_state.run_of(pb.PASS_ENDS, input_pass)
         return input_pass < self._said.input_pass or (end is not None and end <= run)
 
 

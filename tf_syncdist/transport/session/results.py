@@ -1,14 +1,15 @@
 """Results that have come to a worker: where they stay, and for how long it keeps them."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
+from tf_syncdist.errors import ServiceError
 from tf_syncdist.propagation.slices import ITEM_BYTES, ExchangePlan, Slice, whole_tensors
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Buffers, SliceMessage
-from tf_syncdist.transport.wire import messages
+from tf_syncdist.transport.wire import messages, packing
 from tf_syncdist.transport.wire.shared_segment import Segment
 
 # To copy less takes hardly longer than to find out whether that memory was changed.
@@ -26,6 +27,32 @@ class Received(NamedTuple):
     message: pb.Result
     payload: memoryview | Buffers
     segment: Segment | None = None
+
+
+class Exchange:
+    """An exchange of a run that this worker has not finished.
+
+    Attributes:
+        come: By shard and slice, the results that have come and are not taken yet.
+        awaited: Those without which nobody is to wake up.
+    """
+
+    def __init__(self) -> None:
+        self.come: dict[tuple[int, int], Received] = {}
+        self.awaited: set[tuple[int, int]] = set()
+        self._expected: tuple[Sequence[Slice], list[np.ndarray]] = ((), [])
+
+    def expect(self, plan: ExchangePlan, arrays: Sequence[np.ndarray]) -> None:
+        """Takes note of the contiguous tensors that results are to fill as soon as they come."""
+        self._expected = (plan.slices, [array.reshape(-1) for array in arrays])
+
+    def destination(self, shard: int, result: pb.Result, nbytes: int) -> Buffers | None:
+        """Returns where so many bytes of a result belong, piece by piece, if that is known."""
+        parts, flat = self._expected
+        for part in () if result.row_elements else parts:
+            if (part.shard, part.index) == (shard, result.slice) and part.nbytes == nbytes:
+                return [piece.data for piece in packing.buffers_of(part, flat)]
+        return None
 
 
 class LastRuns:
@@ -49,6 +76,17 @@ class LastRuns:
         self.offered.clear()
         self.over = {r: over for r, over in self.over.items() if r >= run}
         self.results = {r: found for r, found in self.results.items() if r >= run - 1}
+
+    def keep(self, received: Received, term: int, members: frozenset[int]) -> None:
+        """Keeps a result that has come from the shard in one of its terms."""
+        message = received.message
+        of_run, part = self.results.setdefault(message.run, {}), (message.exchange, message.slice)
+        if part not in of_run:
+            self.term = message.term if message.HasField("term") else term
+        of_run[part] = received
+        if members.issubset(message.contributors):
+            # All have done the last run, so nobody can miss its results any more.
+            self.results = {r: found for r, found in self.results.items() if r >= message.run}
 
     def has_all(self, over: pb.RunOver) -> bool:
         results = self.results.get(over.run, {})
@@ -80,6 +118,27 @@ class LastRuns:
         result.term = self.term
         buffers = [found.payload] if isinstance(found.payload, memoryview) else found.payload
         return messages.encode(pb.ToAggregator(stored_result=result), *buffers)
+
+
+def copy_result(
+    part: Slice, received: Received, flat: Sequence[np.ndarray], but: Collection[int] = ()
+) -> None:
+    """Writes a slice into flat tensors, but for some of them."""
+    message, payload, _ = received
+    if not isinstance(payload, memoryview):
+        return  # It was written there when it came.
+    if not payload:
+        for tensor, start, stop in part.spans:
+            flat[tensor][start:stop] = 0
+    elif message.row_elements:
+        packing.scatter(part, payload, flat)
+    elif len(payload) == part.nbytes:
+        packing.copy_out(part, payload, flat, but)
+    else:
+        raise ServiceError(
+            f"Expected {part.nbytes} bytes for slice {part.index} of an exchange. Received: "
+            f"{len(payload)}. Every worker must run the same program with the same versions."
+        )
 
 
 def results_in_place(

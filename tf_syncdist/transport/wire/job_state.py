@@ -5,6 +5,10 @@ from collections.abc import Iterable
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
+# Of each kind of decision. Who was cut off for a while comes back in a pass over the input that the
+# others have left long ago.
+_MOST_DECIDED = 300
+
 
 class JobState:
     """The newest state that is known here, and what follows from it.
@@ -13,8 +17,11 @@ class JobState:
     """
 
     def __init__(self, message: pb.JobState | None = None) -> None:
-        self.message = message or pb.JobState()
-        self.members = frozenset(self.message.members)
+        self._hold(message or pb.JobState())
+
+    def _hold(self, message: pb.JobState) -> None:
+        self.message, self.members = message, frozenset(message.members)
+        self._decided = {(one.kind, one.about): one for one in message.decided}
 
     @property
     def order(self) -> tuple[int, int]:
@@ -25,7 +32,7 @@ class JobState:
         """Takes over a state, unless a newer one is known; returns whether none is."""
         if _order(message) < self.order:
             return False
-        self.message, self.members = message, frozenset(message.members)
+        self._hold(message)
         return True
 
     def term_of(self, shard: int) -> int:
@@ -55,27 +62,24 @@ class JobState:
         return self.message.epoch
 
     @property
-    def job_over(self) -> pb.JobOver | None:
+    def job_over(self) -> pb.FromRun | None:
         """Where the job ends, if a worker's program is done."""
-        return self.message.job_over if self.message.HasField("job_over") else None
+        return self._decided.get((pb.RUNS_END, 0))
 
-    def stop_of(self, fit: int) -> int | None:
-        """Returns after how many runs a training stops, if a worker has wished that."""
-        return next((stop.run for stop in self.message.stops if stop.fit == fit), None)
+    def run_of(self, kind: pb.Change, about: int) -> int | None:
+        """Returns from which run on something holds for a training or a pass, if it is decided."""
+        found = self._decided.get((kind, about))
+        return None if found is None else found.run
 
-    def rates_of(self, fit: int) -> int | None:
-        """Returns from which run of a training on workers agree on learning rates, if they do."""
-        return self.message.rates.run if self.message.rates.fit == fit else None
-
-    def end_of(self, input_pass: int) -> int | None:
-        """Returns the run before which an input pass ends, if that is decided."""
-        # They are in order, and nearly always the last one is asked for.
-        last = next((e for e in reversed(self.message.ends) if e.input_pass <= input_pass), None)
-        return None if last is None or last.input_pass < input_pass else last.run
+    def decided_with(self, entry: pb.FromRun) -> list[pb.FromRun]:
+        """Returns what is decided once an entry is, which replaces one about the same."""
+        entries = self._decided | {(entry.kind, entry.about): entry}
+        too_old = sorted(key for key in entries if key[0] == entry.kind)[:-_MOST_DECIDED]
+        return [entries[key] for key in sorted(entries.keys() - too_old)]
 
     def pass_at(self, run: int) -> int:
         """Returns the newest input pass that is known to have begun by a run."""
-        ends = (end.run for end in self.message.ends)
+        ends = (one.run for one in self.message.decided if one.kind == pb.PASS_ENDS)
         return max((b for b in (self.message.entered_pass, *ends) if b <= run), default=0)
 
     def lacks(self, epoch: pb.EpochBegun) -> bool:
