@@ -9,7 +9,7 @@ pytestmark = pytest.mark.timeout(400)
 
 STRATEGIES = {
     "all_needed": [
-        *("compiled", "uncompiled", "loop"),
+        *("compiled", "uncompiled", "loop", "masked", "masked_uncompiled"),
         *("through_python", "on_worker_1", "afterwards"),
     ],
     "late": ["compiled"],
@@ -39,6 +39,15 @@ def test_compiled_steps_train_as_uncompiled_ones(jobs: Jobs) -> None:
         pairs = zip(job.common("compiled", name), job.common("uncompiled", name), strict=True)
         for value, wanted in pairs:
             np.testing.assert_allclose(value, wanted, rtol=1e-3, atol=1e-4)
+
+
+def test_words_that_are_not_masked_are_counted_in_the_whole_batch(jobs: Jobs) -> None:
+    job = jobs["all_needed"]
+    assert job.common("masked", "compiled") is True and "not masked" not in job.logs["worker 0"]
+    for name in ("weights", "loss"):
+        pairs = zip(job.common("masked", name), job.common("masked_uncompiled", name), strict=True)
+        for value, wanted in pairs:
+            np.testing.assert_allclose(value, wanted, rtol=1e-5, atol=1e-6)
 
 
 def test_in_a_loop_gradients_are_compiled(jobs: Jobs) -> None:

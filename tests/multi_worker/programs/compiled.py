@@ -25,6 +25,10 @@ class Seen(L.Layer):
 
     compiled = False
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.supports_masking = True
+
     def call(self, inputs: tf.Tensor) -> tf.Tensor:
         Seen.compiled = GraphOrParentsInXlaContext(tf.compat.v1.get_default_graph())
         return inputs
@@ -89,6 +93,19 @@ def trained(
     return found
 
 
+def masked(jit_compile: bool) -> dict[str, Any]:
+    """Trains on texts of which the first worker has the longer ones."""
+    keras.utils.set_random_seed(1)
+    words = WORDS * (np.arange(6) < 6 - np.arange(128)[:, None] % 16 // 3)
+    with strategy.scope():
+        layers = [L.Embedding(20, 4, mask_zero=True), Seen(), L.Dense(20, "softmax")]
+        model = keras.Sequential([keras.Input((6,), dtype="int32"), *layers])
+        model.compile("sgd", "sparse_categorical_crossentropy", jit_compile=jit_compile)
+    history = model.fit(words, WORDS[::-1], batch_size=16, shuffle=False, verbose=0).history
+    weights = [w.tolist() for w in model.get_weights()]
+    return {"compiled": Seen.compiled, "weights": weights, "loss": history["loss"]}
+
+
 def loop() -> dict[str, Any]:
     """Trains as docs/gpus.md says, with what computes the gradients compiled."""
     with strategy.scope():
@@ -133,6 +150,8 @@ CASES: dict[str, Callable[[], dict[str, Any]]] = {
     "through_python": lambda: trained(ThroughPython(name="outside")),
     "on_worker_1": lambda: trained(*[ThroughPython()] * strategy.worker_index),
     "loop": loop,
+    "masked": lambda: masked(jit_compile=True),
+    "masked_uncompiled": lambda: masked(jit_compile=False),
     "afterwards": lambda: trained(kind=UsesWeightsAfterwards),
 }
 results: dict[str, Any] = {name: heard(CASES[name]) for name in task.ARGUMENTS["cases"]}

@@ -1,10 +1,12 @@
-"""Takes random training steps on several devices, and compares each with plain Keras.
+"""Takes random training steps on several devices or workers, and compares each with plain Keras.
 
 A step is a loss, perhaps with a regularizer and with a loss that a layer adds; in a `train_step`
 with one or two optimizers, in `compute_loss`, or given to `compile`. To try many of them:
 
     PYTHONPATH=. python tests/multi_worker/programs/loss_steps.py \
         '{"directory": "/tmp", "first": 0, "count": 1000, "devices": 2}'
+
+Under the launcher, further arguments are "xla", "float16" and "backup_workers".
 """
 
 import contextlib
@@ -17,18 +19,21 @@ import numpy as np
 import task
 import tensorflow as tf
 
-import tf_syncdist
-
 # Devices have parts of different sizes, unless they divide the rows.
 ROWS, OUTPUTS = task.ARGUMENTS.get("rows", 12), 3
-DEVICES = task.ARGUMENTS["devices"]
+DEVICES = task.ARGUMENTS.get("devices", 1)
+XLA, FLOAT16 = (task.ARGUMENTS.get(name, False) for name in ("xla", "float16"))
 (cpu,) = tf.config.list_physical_devices("CPU")
 tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * DEVICES)
-strategy = tf_syncdist.SyncReplicasStrategy(print_report=False)
+strategy = task.sync_replicas(print_report=False)
 
 random = np.random.default_rng(0)
 X = random.normal(size=(ROWS, 4)).astype("float32")
 Y = random.normal(size=(ROWS, OUTPUTS)).astype("float32")
+if task.ARGUMENTS.get("backup_workers"):
+    # So it makes no difference whose parts are in time.
+    PARTS = strategy.num_replicas_in_sync
+    X, Y = (np.tile(values[: ROWS // PARTS], (PARTS, 1)) for values in (X, Y))
 # On a busy machine, TensorFlow may wait a minute for the thread that tunes a dataset.
 UNTUNED = tf.data.Options()
 UNTUNED.autotune.enabled = False
@@ -174,7 +179,7 @@ def form_of(seed: int) -> Form:
         one_of((1, 1, 2)) if place == "train_step" else 1,
         one_of((1, 2)),
         one_of(("fit", "train_on_batch")),
-        draw.random() < 0.15,
+        draw.random() < 0.15 and not XLA,
     )
 
 
@@ -210,20 +215,19 @@ class OwnStep(Own):
 
     def train_step(self, data: Any) -> dict[str, Any]:
         x, y = data[:2]
-        variables, losses, tapes = self.trainable_variables, [], []
+        variables, losses, scaled, tapes = self.trainable_variables, [], [], []
         for number in range(self.form.optimizers):
             if number < self.form.tapes:
-                tape = tf.GradientTape(persistent=True)
-                tape.__enter__()
-                p = self(x, training=True)
-                if self.form.tapes == 1 and self.form.optimizers == 2:
-                    losses = [self.loss_of(n, y, p) for n in range(2)]
-                else:
-                    losses.append(self.loss_of(number, y, p))
-                tape.__exit__(None, None, None)
+                with tf.GradientTape(persistent=True) as tape:
+                    p = self(x, training=True)
+                    if self.form.tapes == 1 and self.form.optimizers == 2:
+                        losses = [self.loss_of(n, y, p) for n in range(2)]
+                    else:
+                        losses.append(self.loss_of(number, y, p))
+                    scaled += map(self.optimizer.scale_loss, losses[len(scaled) :])
             tapes.append(tape)
         parts = [variables] if self.form.optimizers == 1 else [variables[:2], variables[2:]]
-        found = [t.gradient(v, of) for t, v, of in zip(tapes, losses, parts, strict=True)]
+        found = [t.gradient(v, of) for t, v, of in zip(tapes, scaled, parts, strict=True)]
         optimizers = (self.optimizer, self.second)
         for optimizer, gradients, of in zip(optimizers, found, parts, strict=False):
             optimizer.apply_gradients(zip(gradients, of, strict=True))
@@ -244,17 +248,25 @@ class OwnLoss(Own):
         return self.loss_of(0, y, y_pred)
 
 
+def new_optimizer() -> keras.optimizers.Optimizer:
+    inner = keras.optimizers.SGD(0.05)
+    return keras.optimizers.LossScaleOptimizer(inner, initial_scale=64.0) if FLOAT16 else inner
+
+
 def train(form: Form) -> tuple[np.ndarray, np.ndarray, float]:
     """Returns the weights before and after one step, and what it has shown."""
     keras.utils.set_random_seed(1)
     kind = {"train_step": OwnStep, "compute_loss": OwnLoss, "compile": keras.Sequential}
-    layers = [keras.Input((4,)), keras.layers.Dense(5, "tanh", kernel_regularizer=form.kernel)]
+    dtype = "mixed_float16" if FLOAT16 else None
+    hidden = keras.layers.Dense(5, "tanh", kernel_regularizer=form.kernel, dtype=dtype)
+    layers = [keras.Input((4,)), hidden]
     added = ADDED[form.added]
     layers += [] if added is None else [Adds(added)]
     model = kind[form.place]([*layers, keras.layers.Dense(OUTPUTS)])
-    model.form, model.second = form, keras.optimizers.SGD(0.05)
+    model.form, model.second = form, new_optimizer()
     loss = (FOLLOWS | OTHERS)[form.losses[0]] if form.place == "compile" else None
-    model.compile(keras.optimizers.SGD(0.05), loss, run_eagerly=form.eagerly)
+    compiles = XLA and not form.eagerly
+    model.compile(new_optimizer(), loss, run_eagerly=form.eagerly, jit_compile=compiles)
     before = weights_of(model)
     if form.method == "train_on_batch":
         shown = [*model.train_on_batch(X, Y, return_dict=True).values()]
@@ -267,27 +279,36 @@ def weights_of(model: keras.Model) -> np.ndarray:
     return np.concatenate([np.ravel(w) for w in model.get_weights()])
 
 
-# Is said of every mean here, since this program asks how many replicas there are.
-SAID = "is taken for a mean over the examples"
+# The first is said of every mean here, since this program asks how many replicas there are. The
+# others are about speed.
+SAID = ("is taken for a mean over the examples", "not compiled by XLA", "executes the whole")
+# A job refuses to train a model that is of no strategy.
+ALONE = contextlib.nullcontext
+if strategy.num_workers > 1:
+    ALONE = tf.distribute.OneDeviceStrategy("/cpu:0").scope
+TOLERANCE = 1e-2 if FLOAT16 else 1e-3
 
 
 def verdict(form: Form) -> str:
     try:
-        # So it takes a tenth of the time.
-        before, plain, shown = train(form._replace(method="train_on_batch", eagerly=True))
+        with ALONE():
+            # So it takes a tenth of the time.
+            before, plain, shown = train(form._replace(method="train_on_batch", eagerly=True))
     except Exception:  # noqa: BLE001 - such as a gradient of None
         return "no step"
     said = io.StringIO()
+    if strategy.num_workers > 1:
+        strategy._controller._said.clear()
     with contextlib.redirect_stderr(said), strategy.scope():
         _, found, displayed = train(form)
-    is_same = np.linalg.norm(found - plain) <= 1e-3 * np.linalg.norm(plain - before)
-    if [
-        line for line in said.getvalue().splitlines() if "tf_syncdist:" in line and SAID not in line
-    ]:
+    is_same = np.linalg.norm(found - plain) <= TOLERANCE * np.linalg.norm(plain - before)
+    notices = [line for line in said.getvalue().splitlines() if "tf_syncdist:" in line]
+    if any(all(text not in line for text in SAID) for line in notices):
         return "told"
     if not is_same:
         return f"wrong by {np.linalg.norm(found - plain) / np.linalg.norm(plain - before):.3g}"
-    return "right" if np.isclose(shown, displayed, rtol=1e-3) else f"{shown}, shown as {displayed}"
+    is_shown = np.isclose(shown, displayed, rtol=TOLERANCE)
+    return "right" if is_shown else f"{shown}, shown as {displayed}"
 
 
 def main() -> None:
@@ -296,9 +317,9 @@ def main() -> None:
     for seed in range(first, first + count):
         form = form_of(seed)
         found[seed] = verdict(form)
-        if found[seed] not in ("no step", "right", "told"):
+        if found[seed] not in ("no step", "right", "told") and strategy.is_chief:
             print(seed, found[seed], form, flush=True)
-    task.write(0, found)
+    task.write(strategy.worker_index, found)
     print({v: [*found.values()].count(v) for v in ("right", "told", "no step")}, flush=True)
 
 

@@ -178,14 +178,17 @@ class EpochExchange:
                 if doubt:
                     self._controller.say_once(doubt)
 
-    def synchronize(self) -> None:
-        """Exchanges now, if there were runs since the last time."""
+    def synchronize(self, compares: bool = True) -> None:
+        """Exchanges now, if there were runs since the last time.
+
+        It `compares` the variables of the workers, which takes too long to be done for each batch.
+        """
         self._controller.settle()
         done, computed = self._controller.runs_done
         if done > self._done:
             self._weight, self._done, self._computed = computed - self._computed, done, computed
-            self._exchange()
-            self._controller.keep_state()
+            self._exchange(compares)
+            self._controller.keep_state(compares)
 
     def agree(self, rates: list[tf.Variable], compares: bool) -> None:
         """Takes over worker 0's learning rates; all workers do so after the same run.
@@ -309,7 +312,7 @@ class EpochExchange:
         for variable, value in zip(metrics, values, strict=True):
             self._sums[id(variable)] = (value, _values(variable))
 
-    def _exchange(self) -> None:
+    def _exchange(self, compares: bool) -> None:
         # Workers that have come later know nothing of models that were trained before.
         trained = self._controller.take_trained()
         metrics, kept = (
@@ -324,7 +327,7 @@ class EpochExchange:
             (unnumbered(v.name), v.shape.as_list(), combination.name)
             for v, (combination, _) in zip(every, said, strict=True)
         ]
-        prints = self._state.fingerprints({*self._kept})
+        prints = self._state.fingerprints({*self._kept}) if compares else []
         common, weights, found = self._gather(
             pb.METRICS, self._done, said, names, self._weight, hashes=_named(prints)
         )

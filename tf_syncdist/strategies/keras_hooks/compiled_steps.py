@@ -18,6 +18,8 @@ import tensorflow as tf
 
 from tf_syncdist.strategies.job.membership import say
 from tf_syncdist.strategies.keras_hooks.method_hooks import optimizers_of, wrap_for_ours
+from tf_syncdist.strategies.losses.counts_ahead import CountsAhead
+from tf_syncdist.strategies.losses.loss_scale import LossScale
 from tf_syncdist.strategies.tf_internals import adapter, graph_effects
 
 # Whether a step compiles does not depend on sizes, so those that are not known may be any.
@@ -88,12 +90,23 @@ def _take_over(model: keras.Model) -> None:
     _asked[model] = False
 
 
-def compiled(model: keras.Model, train_step: Callable) -> Callable:
+def compiled(model: keras.Model, train_step: Callable, scale: LossScale) -> Callable:
+    """Returns a replica's step of which XLA compiles all but exchanges and the update."""
+
     @adapter.own_code
     def step(data: Any) -> Any:
         # Each trace is one of its own, as with steps that are not compiled.
         divided = DividedStep(model, train_step)
-        logs, gradients = divided.backward(data)
+
+        def backward(data: Any, totals: tf.Tensor) -> Any:
+            scale.counts = CountsAhead(data, totals)
+            return divided.backward(data)
+
+        function = tf.function(backward, autograph=False, jit_compile=True)
+        traced = function.get_concrete_function(data, tf.TensorSpec([None]))
+        counts, scale.counts = scale.counts, None
+        assert counts is not None
+        logs, gradients = traced(data, counts.emit(data, scale.add_up))
         divided.update(gradients)
         return logs
 
@@ -108,17 +121,14 @@ class DividedStep:
     """One trace of a `train_step` in two parts, of which the second one is the update.
 
     Attributes:
-        backward: The first part, a tf.function, which XLA compiles unless it is told not to; it
-            returns the logs and the gradients.
         tables: The shape of each gradient that is some rows of a table; `None` for the others.
     """
 
     tables: list[tf.TensorShape | None]
 
-    def __init__(self, model: keras.Model, train_step: Callable, compiles: bool = True) -> None:
+    def __init__(self, model: keras.Model, train_step: Callable) -> None:
         self._train_step = train_step
         self._optimizers = list(optimizers_of(model).values())
-        self.backward = tf.function(self._until_update, autograph=False, jit_compile=compiles)
 
     def update(self, gradients: Sequence) -> None:
         """Emits the second part; what `backward` gives as rows of a table may be all of it."""
@@ -130,7 +140,8 @@ class DividedStep:
         ]
         self._optimizer.apply(given, self._variables)
 
-    def _until_update(self, data: Any) -> tuple[Any, list]:
+    def backward(self, data: Any) -> tuple[Any, list]:
+        """Emits the first part, and returns the logs and the gradients."""
         with _held_back(self._optimizers) as updates:
             logs = self._train_step(data)
         if len(updates) != 1:
@@ -192,7 +203,8 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
 
     def lower() -> None:
         example = tf.nest.map_structure(_example, spec)
-        make = step.backward.experimental_get_compiler_ir(example)
+        function = tf.function(step.backward, autograph=False, jit_compile=True)
+        make = function.experimental_get_compiler_ir(example)
         with warnings.catch_warnings():
             # Without a name TensorFlow draws a random number to find one, which later seeds depend
             # on.

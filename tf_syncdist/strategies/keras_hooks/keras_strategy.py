@@ -222,6 +222,13 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
             return logs
         return own_logs.common(model, logs, self._epochs.combined) if self._fits_together else logs
 
+    def _logs_of_batch(self, model: keras.Model, logs: Any) -> Any:
+        """Returns what `train_on_batch` has made of this worker's part as it is for all parts."""
+        if not (self._runs.exchanges_gradients and isinstance(logs, dict)):
+            return logs
+        self._epochs.synchronize(compares=False)
+        return own_logs.like(logs, own_logs.common(model, logs, self._epochs.combined))
+
     def _results_of_validation(self, model: keras.Model) -> dict[str, Any] | None:
         """Returns what all workers have come to, if each has computed a part."""
         call = method_hooks.current()
@@ -370,14 +377,16 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
 
     def _divided(self, step: Callable, compiles: bool) -> Callable:
         """Returns a step of which this worker computes its part; XLA `compiles` that, if asked."""
-        return compiled_steps.compiled(method_hooks.current().model, step) if compiles else step
+        if not compiles:
+            return step
+        return compiled_steps.compiled(method_hooks.current().model, step, self._runs.loss_scale)
 
     def _batch_like(self, batch: Any) -> Any:
         """Returns what tells how the batch of a replica looks: tensors, or their specs."""
         return adapter.select_replica(0, batch)
 
     def _why_not_compiled(self, model: Any, batch: Any) -> str:
-        with tf.init_scope(), self._runs.at(TracedStep()):
+        with tf.init_scope(), self._runs.at(TracedStep()), self._runs.scaling(None):
             return compiled_steps.why_not(model, batch, self)
 
     def _take_from_batch(self, arguments: dict[str, Any]) -> None:

@@ -181,9 +181,18 @@ def _tell(
     token = _current.set(call)
     try:
         with handler(call):
+            if method == "train_on_batch" and not call.is_legacy:
+                return _train_on_batch(original, model, bound)
             return original(*bound.args, **bound.kwargs)
     finally:
         _current.reset(token)
+
+
+def _train_on_batch(original: Callable, model: keras.Model, bound: inspect.BoundArguments) -> Any:
+    """Returns the logs of the whole batch."""
+    is_dict, bound.arguments["return_dict"] = bound.arguments.get("return_dict"), True
+    logs = model.distribute_strategy._logs_of_batch(model, original(*bound.args, **bound.kwargs))
+    return logs if is_dict else getattr(model, adapter.LOGS_IN_ORDER)(logs)
 
 
 def _look(original: Callable, model: keras.Model, /, *args: Any, **kwargs: Any) -> Any:

@@ -27,6 +27,19 @@ def common(
     return {key: same[key] for key in flat}
 
 
+def like(logs: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns logs with other values, which are arrays or numbers as their own were."""
+
+    def instead(key: str, own: Any) -> Any:
+        if isinstance(own, Mapping):
+            return like(own, values)
+        if isinstance(own, np.ndarray):
+            return np.asarray(values[key], own.dtype)
+        return float(values[key]) if isinstance(own, float) else values[key]
+
+    return {key: instead(key, own) for key, own in logs.items()}
+
+
 def take_in(model: Any, is_known: Callable[[tf.Variable], bool]) -> None:
     """Makes what optimizers and metrics hold anew where it was made outside of the scope.
 

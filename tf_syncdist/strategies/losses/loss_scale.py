@@ -14,6 +14,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.strategies.losses import loss_terms, loss_trial
+from tf_syncdist.strategies.losses.counts_ahead import CountsAhead
 from tf_syncdist.strategies.losses.loss_terms import Found, Term
 from tf_syncdist.strategies.losses.loss_trial import Trial
 from tf_syncdist.strategies.losses.replica_count import counting
@@ -38,6 +39,7 @@ class LossScale:
             differ. 0 stands for a device whose example only stands in.
         is_narrow: Whether gradients are computed in float16, with a loss that is scaled for it.
         graph: That of a replica's step, once it has begun.
+        counts: Those that are exchanged ahead of the step, if XLA compiles it.
         uses: How often the step has needed this scale.
     """
 
@@ -46,6 +48,7 @@ class LossScale:
         self.in_update = in_update
         self.shares: Sequence[tf.Tensor] = ()
         self.graph: tf.Graph | None = None
+        self.counts: CountsAhead | None = None
         self.uses, self.is_narrow = 0, False
         self._found, self.is_tried = found, found is not None
         self.gathers = found is not None and found.gathers
@@ -56,7 +59,7 @@ class LossScale:
         """Returns this scale for a replica that begins its step."""
         scale = LossScale(self.replicas, self.in_update, self._found)
         scale.shares, scale.graph = self.shares, tf.compat.v1.get_default_graph()
-        scale.is_narrow = self.is_narrow
+        scale.is_narrow, scale.counts = self.is_narrow, self.counts
         return scale
 
     @property
@@ -93,6 +96,24 @@ class LossScale:
             return reduce(values)
         own = _times(_with_gradient_times(values, self._num_parts()), self.share > 0)
         return _with_gradient_times(reduce(own), self.share)
+
+    def total_of(self, count: tf.Tensor) -> tf.Tensor | None:
+        """Returns the sum of a count over the replicas; `None` if it cannot be had here."""
+        runs = tf.distribute.get_strategy()._runs
+        # With P3, the exchange would keep the update from waiting for the next step.
+        if runs.leaves_worker() and (runs.watches_variables or not runs.may_exchange):
+            return None
+        if self.counts is not None:
+            return self.counts.total_of(count)
+        is_nested = self.graph is not tf.compat.v1.get_default_graph()
+        return None if is_nested or adapter.is_compiled() else self.add_up(count)
+
+    def add_up(self, counts: tf.Tensor) -> tf.Tensor:
+        """Emits the exchange by which replicas add up counts."""
+        with tf.distribute.get_strategy()._runs.scaling(None):
+            # Narrow values, as with `compression`, could not hold them.
+            own = tf.cast(_times(counts, self.share > 0), tf.float64)
+            return tf.cast(tf.distribute.get_replica_context().all_reduce("SUM", own), tf.float32)
 
     def gradient(
         self,
@@ -273,26 +294,18 @@ def _reduced_loss(
     loss = original(values, sample_weight, mask, reduction, **how)
     if scale.replicas < 2 or scale.graph is None or not values.shape.rank:
         return loss
-    strategy = tf.distribute.get_strategy()
-    runs, is_nested = strategy._runs, scale.graph is not tf.compat.v1.get_default_graph()
-    # With P3, the exchange would keep the update from waiting for the next step.
-    waits = runs.leaves_worker() and (runs.watches_variables or not runs.may_exchange)
-    if waits or is_nested or adapter.is_compiled():
-        strategy._say(
-            "a loss is a mean over what is not masked, or over sample weights, and each worker "
-            'counts these in its own part of a batch; see "Masking" in docs/keras.md'
-        )
-        return loss
     weights = mask
     if by_weights:
         weights = adapter.apply_mask(sample_weight, mask, "float32", reduction)
     own = tf.stop_gradient(tf.reduce_sum(tf.cast(weights, tf.float32)))
-    with runs.scaling(None):
-        context = tf.distribute.get_replica_context()
-        # Narrow values, as with `compression`, could not hold the count.
-        total = context.all_reduce("SUM", tf.cast(_times(own, scale.share > 0), tf.float64))
-    part = tf.math.divide_no_nan(own, tf.cast(total, tf.float32) * scale.share)
-    return loss * tf.cast(part, loss.dtype)
+    total = scale.total_of(own)
+    if total is None:
+        tf.distribute.get_strategy()._say(
+            "a loss is a mean over what is not masked, or over sample weights, and each worker "
+            'counts these in its own part of a batch; see "Masking" in docs/keras.md'
+        )
+        return loss
+    return loss * tf.cast(tf.math.divide_no_nan(own, total * scale.share), loss.dtype)
 
 
 @adapter.own_code

@@ -211,6 +211,8 @@ COMPILED_LOSSES = _private("keras.src.trainers.compile_utils", "CompileLoss")
 
 # After an epoch Keras takes the metrics, or the last step's logs if these have other keys.
 METRICS_OR_LOGS = _seam(keras.Model, "_get_metrics_result_or_logs")
+# What `train_on_batch` makes of its logs without `return_dict`.
+LOGS_IN_ORDER = _seam(keras.Model, "_flatten_metrics_in_order")
 
 
 def convert(fn: Callable) -> Callable:
