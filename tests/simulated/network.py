@@ -139,9 +139,11 @@ class Network:
         self, address: str, seconds: float, _: object, __: object, is_vain: Callable[[], bool]
     ) -> Host:
         """Stands for `reach`: waits for the service."""
-        world, here, host = self.world, self.world.process.host, self.hosts[address]
+        world, here = self.world, self.world.process.host
         end = world.now + seconds
         while True:
+            # Each attempt asks anew where a name leads.
+            host = self.hosts[address]
             world.sleep(2 * self.delay(here, host.index))
             is_there = host.service.is_alive and host.service.suspended_until <= world.now
             if is_there and not self.are_apart(here, host.index):

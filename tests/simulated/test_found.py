@@ -11,6 +11,7 @@ _SUDDEN = (
     *("cut_link", "cut_host", "split", "suspend_host", "suspend_service", "suspend_worker"),
     *("lose_host", "kill_service", "kill_worker", "break_connections"),
 )
+_EARLY = ("kill_worker", "kill_worker", "kill_service", "cut_host")
 _TWO = Settings(("cut_host", "suspend_service"), 4, 4.0, 2, b=1, compute_seconds=0.4, harsh=True)
 _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4, newcomers=2)
 
@@ -128,6 +129,10 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (27008120, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(844003)),
         # A worker that was still where a shard had been gave its state to one at the new place.
         (412, Settings(("cut_in_turn",), 2, 3.0, 3, compute_seconds=0.4)),
+        # A script that was started twice kept the last member of a job from its next service.
+        (29001560, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(906298)),
+        # Workers had given values to a shard before one told it of the job, and were taken for new.
+        (29003673, Settings(_EARLY, 5, 1.0, ps=2, compute_seconds=0.4, harsh=True, latest=7.0)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:
