@@ -98,8 +98,6 @@ def _epochs(
         stack.callback(deadline.cancel)
         gates = [stack.enter_context(open(f"{gate}{w}", "r+b", 0)) for w in range(workers)]
         rates: list[float] = []
-        for one in gates:
-            one.write(b"0")
         for line in job.stdout or ():
             log += line
             if found := re.search(r"(\S+): examples_per_second=([0-9.]+)", line):

@@ -28,6 +28,11 @@ def _take_core() -> None:
     os.sched_setaffinity(0, {cores[_INDEX % len(cores)]})
 
 
+def _await_turn() -> None:
+    with open(f"{_GATE.value}{_INDEX}", "rb", buffering=0) as gate:
+        gate.read(1)
+
+
 def _time(name: str, model: Any, examples: int, **data: Any) -> None:
     """Trains for one epoch, in which TensorFlow traces, then for some that are timed."""
     import keras
@@ -36,8 +41,8 @@ def _time(name: str, model: Any, examples: int, **data: Any) -> None:
 
     def begin(epoch: int, logs: Any) -> None:
         nonlocal began
-        with open(f"{_GATE.value}{_INDEX}", "rb", buffering=0) as gate:
-            gate.read(1)
+        if epoch:
+            _await_turn()
         began = time.monotonic()
 
     def end(epoch: int, logs: Any) -> None:
@@ -46,6 +51,8 @@ def _time(name: str, model: Any, examples: int, **data: Any) -> None:
 
     turns = keras.callbacks.LambdaCallback(on_epoch_begin=begin, on_epoch_end=end)
     model.fit(**data, epochs=1 + _EPOCHS.value, verbose=0, callbacks=[turns])
+    # What follows, also the end of this process, would take a core from the job whose turn it is.
+    _await_turn()
 
 
 def _fine_tune(strategy: Any) -> None:

@@ -33,6 +33,11 @@ def test_it_reads_as_many_elements_as_it_has_parts_and_leaves_a_rest_out() -> No
     assert [values(e) for e in endless] == [[4, 5], [6, 7]]
 
 
+def test_an_input_without_end_is_read_for_any_number_of_epochs() -> None:
+    endless = numbers(100, 1, runs=2)
+    assert [int(number) for _ in range(40) for number in endless] == list(range(80))
+
+
 def test_keras_reads_the_same_for_one_step_at_a_time() -> None:
     iterator = iter(numbers(7, 2, is_for_fit=True))
     assert [values(next(iterator)) for _ in range(3)] == [[0, 1], [2, 3], [4, 5]]

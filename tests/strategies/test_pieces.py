@@ -3,6 +3,7 @@
 import random
 
 import numpy as np
+import pytest
 
 from tf_syncdist.strategies.elastic.elastic_controller import Pieces, shares
 
@@ -62,6 +63,22 @@ def test_gradients_do_not_count_that_are_there_twice_or_in_parts() -> None:
     assert first.take(good, is_even=False) == 0
     assert first.take(good) == 1
     assert not first.missing
+
+
+@pytest.mark.parametrize(("waits_every", "share"), [(1, 8), (5, 12)])
+def test_shares_are_equal_where_the_input_sets_the_pace(waits_every: int, share: int) -> None:
+    """To wait now and then, as where an epoch begins, does not count."""
+    first, second = workers = [Pieces(w, 2, PIECES) for w in range(2)]
+    for run in range(20):
+        for pieces in workers:
+            pieces.begin(run)
+        while first.missing:
+            waited = 9.0 * (run % waits_every == 0)
+            both = first.give(first.mine, len(first.mine), waited)
+            both += second.give(second.mine, 3.0 * len(second.mine))
+            assert first.take(both) == second.take(both)
+    first.begin(20)
+    assert len(first.mine) == share
 
 
 def test_who_was_too_slow_for_any_piece_is_tried_again() -> None:

@@ -73,7 +73,14 @@ def main() -> None:
     data: Any = (x, y + int(os.environ.get("TEST_SHIFT", "0")))
     if os.environ["TEST_INPUT"] != "arrays":
         rows = tf.data.Dataset.range(EXAMPLES).shuffle(EXAMPLES)
-        data = (rows.map(lambda n: (tf.gather(x, n), tf.gather(y, n))).batch(BATCH_SIZE),)
+        seeds = keras.random.SeedGenerator(1)
+
+        def example(number: tf.Tensor) -> tuple:
+            # It draws as augmentation does, and stays as it is.
+            drawn = tf.random.uniform(()) * keras.random.uniform((), seed=seeds)
+            return tf.gather(x, number) + tf.floor(drawn), tf.gather(y, number)
+
+        data = (rows.map(example).batch(BATCH_SIZE),)
     given = {} if len(data) == 1 else {"batch_size": BATCH_SIZE}
     with strategy.scope():
         # Workers that come later know nothing of it, and have not read what it was trained on.

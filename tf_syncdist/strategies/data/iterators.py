@@ -225,13 +225,16 @@ class WorkerDataset(_KnownToKeras):
             is_late = self.missed is not None and self.iterators_per_pass is None
             elements = begin(_late(rest) if is_late else rest)
         else:
-            elements = now = self._now = self._now or begin(
-                self._behind(passes * self.each + batches)
-            )
+            elements = self._now = self._now or begin(self._behind(passes * self.each + batches))
             if self.counts:
-                numbers = tf.data.Dataset.range(self.each - batches)
-                elements = begin(numbers.map(as_it_is(lambda _: now.get_next())))
+                elements = begin(self._going_on.take(self.each - batches))
         return self._for_fit(lambda: elements) if self.is_for_fit else elements
+
+    @functools.cached_property
+    def _going_on(self) -> tf.data.Dataset:
+        """What the iterator that goes on yields; TensorFlow lets it be read in few traces only."""
+        now = self._now
+        return tf.data.Dataset.range(self.each).map(as_it_is(lambda _: now.get_next()))
 
     def _for_fit(self, elements: Callable[[], tf.data.Iterator]) -> WorkerIterator:
         return WorkerIterator(elements, self.parts, self.size, self.on_wait, self.place)

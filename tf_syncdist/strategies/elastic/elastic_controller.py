@@ -21,6 +21,11 @@ _RECENT, _ENOUGH = 5, 3
 _FORGIVEN = 0.99
 # Workers whose speeds are closer to the usual one keep their pieces, which they prepare ahead.
 _ALIKE = 1.15
+# The input sets the pace of a worker that mostly waits for it for so long, and for this part of the
+# time in which it computes. It is taken to do so for so many runs more.
+_WAITING_SECONDS, _WAITING_PART, _READING_RUNS = 0.002, 0.25, 50
+# What such a worker says in place of its speed.
+_READS = -1.0
 # For how many runs ahead the input is prepared.
 _READ_AHEAD = 2
 
@@ -34,6 +39,9 @@ class Pieces:
     missing, as those of a worker that was lost, the others share them out, and exchange their
     gradients in the same run. A worker that does not know the last record computes nothing until it
     has seen one.
+
+    Where the input sets the pace, shares are equal. Each change would waste what was prepared
+    ahead, and the time that this takes would bring about the next change.
 
     Attributes:
         mine: The pieces that this worker is to compute now.
@@ -56,6 +64,8 @@ class Pieces:
         self._filled_before, self._usual = 0, count
         self._next_run = self._measured = 0
         self._recent: list[float] = []
+        self._has_waited: list[bool] = []
+        self._reads_until = 0
 
     def begin(self, run: int) -> None:
         if run != self._next_run:
@@ -71,19 +81,24 @@ class Pieces:
         own = [piece for piece in self.mine if piece < self._usual]
         self.expected = (own[0], own[-1] + 1, self._usual) if own else (0, 0, self._usual)
 
-    def give(self, pieces: Iterable[int], seconds: float) -> np.ndarray:
+    def give(self, pieces: Iterable[int], seconds: float, waited: float = 0.0) -> np.ndarray:
         """Returns this worker's record: it has computed these pieces in so many seconds.
 
-        0 stands for a time that says nothing of its speed.
+        0 stands for a time that says nothing of its speed. Before, it has `waited` for its input.
         """
         done = list(pieces)
         computed = sum(piece < self.filled for piece in done)
         if computed and seconds:
             self._recent = [*self._recent[1 - _RECENT :], seconds / computed]
             self._measured += 1
+            has_waited = waited > max(_WAITING_SECONDS, _WAITING_PART * seconds)
+            self._has_waited = [*self._has_waited[1 - _RECENT :], has_waited]
+            if sum(self._has_waited) >= _ENOUGH:
+                self._reads_until = self._next_run + _READING_RUNS
         elif not done and self._recent:
             self._recent = [statistics.median(self._recent) * _FORGIVEN]
         each = statistics.median(self._recent) if self._measured >= _ENOUGH else 0.0
+        each = _READS if self._next_run < self._reads_until else each
         record = np.zeros(3 * self._num_workers + self._count)
         # The last batch of an epoch may be smaller than the next one.
         filled = max(self.filled, self._filled_before)
@@ -129,8 +144,11 @@ class Pieces:
 def shares(count: int, seconds: Mapping[int, float]) -> dict[int, int]:
     """Returns how many pieces each worker computes, so that all of them are done soonest.
 
-    `seconds` says how long one takes each worker; 0 if that is unknown.
+    `seconds` says how long one takes each worker; 0 if that is unknown. They are taken to be
+    equal if the input sets the pace of any.
     """
+    if any(s < 0 for s in seconds.values()):
+        seconds = dict.fromkeys(seconds, 0.0)
     known = [s for s in seconds.values() if s > 0]
     usual = statistics.median_low(known) if known else 1.0
     each = {
@@ -215,7 +233,7 @@ class ElasticController(RunController):
         """
         with remember_first_error(self):
             seconds = 0.0 if self._since is None else max(self._clock() - self._since, 1e-6)
-            record = self._pieces.give(self._computes, seconds)
+            record = self._pieces.give(self._computes, seconds, self.input.times.last_seconds)
             self._add(self.exchange([*sums, record]))
             return bool(self._pieces.missing) and not self._exchanges.lost
 

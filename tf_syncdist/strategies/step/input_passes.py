@@ -14,13 +14,16 @@ class InputTimes:
     """Measures how long steps take, and how much of that is waiting for their input.
 
     Where a function reads its input itself, nobody sees it wait: it is the time between two runs.
+
+    Attributes:
+        last_seconds: How long the input of the last run was waited for.
     """
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._told: float | None = None
         self._since = self._began = 0.0
-        self._waited = self._all = 0.0
+        self._waited = self._all = self.last_seconds = 0.0
 
     @property
     def share(self) -> float:
@@ -41,6 +44,7 @@ class InputTimes:
         if waited is None:
             between = self._began - self._since if self._since else 0.0
             waited = between if between > _OVERHEAD_SECONDS else 0.0
+        self.last_seconds = waited
         self._waited += waited
         self._all += waited
         self._session.input_seconds += waited

@@ -202,7 +202,7 @@ class Mapped:
         own = {key: _own_state(state, suffix, shift) for key, state in self._states.items()}
         captured = [own[id(t)].handle if id(t) in own else t for t in self._traced.captured_inputs]
         return functools.partial(
-            _call, copies[-1].signature.name, captured, [t.dtype for t in self._traced.outputs], own
+            _call, copies, captured, [t.dtype for t in self._traced.outputs], own
         )
 
 
@@ -227,9 +227,15 @@ def _own_state(state: tf.Variable, suffix: str, shift: int) -> tf.Variable:
 
 
 def _call(
-    name: str, captured: Sequence[tf.Tensor], dtypes: Sequence[tf.DType], held: Any, *args: Any
+    functions: Sequence, captured: Sequence[tf.Tensor], dtypes: Sequence, held: Any, *args: Any
 ) -> Any:
+    """Calls the last one of some functions, which may call the others."""
     del held  # The variables of the captured handles.
+    if not tf.executing_eagerly():
+        # The step of an elastic job prepares examples itself, and its graph is read.
+        library = tf.compat.v1.GraphDef(library={"function": functions})
+        tf.graph_util.import_graph_def(library, name="")
+    name = functions[-1].signature.name
     return tf.raw_ops.StatefulPartitionedCall(args=[*args, *captured], Tout=dtypes, f=name)
 
 
