@@ -123,10 +123,7 @@ def _urgent_first() -> tuple[str, bool]:
 
 
 @PAPER.claim(
-    "f8",
-    "f1 with real sockets and a limited link, on both sides of the hump",
-    is_quick=False,
-    differs="measured only beside other work, where small slices waited for the processor",
+    "f8", "f1 with real sockets and a limited link, on both sides of the hump", is_quick=False
 )
 def _real_sockets() -> tuple[str, bool]:
     gains = jobs.propagation_gains((0.4, 0.85, 3.0))

@@ -176,6 +176,8 @@ class ElasticController(RunController):
         self._since: float | None = None
         self._total: list[np.ndarray] = []
         self._trained: set[int] = set()
+        # Up to which run an input has prepared this worker's pieces ahead.
+        self._prepared_until = -1
 
     def take_trained(self) -> set[int] | None:
         trained, self._trained = self._trained, set()
@@ -208,6 +210,8 @@ class ElasticController(RunController):
         """
         if self._has_just_come or self.replays(self.run + _READ_AHEAD):
             return 0, 0, 1
+        if by_rows:
+            self._prepared_until = self.run + _READ_AHEAD
         return self._pieces.expected if by_rows else (0, 1, 1)
 
     def take_share(self, filled: int, is_timed: bool = True) -> np.ndarray:
@@ -233,7 +237,8 @@ class ElasticController(RunController):
         """
         with remember_first_error(self):
             seconds = 0.0 if self._since is None else max(self._clock() - self._since, 1e-6)
-            record = self._pieces.give(self._computes, seconds, self.input.times.last_seconds)
+            waited = self.input.times.last_seconds if self.run <= self._prepared_until else 0.0
+            record = self._pieces.give(self._computes, seconds, waited)
             self._add(self.exchange([*sums, record]))
             return bool(self._pieces.missing) and not self._exchanges.lost
 
