@@ -18,10 +18,10 @@ FIXED = (
     "adversaries",
     "decorated",
     "masked",
+    "clipped",
 )
 ELASTIC = (
     *(case for case in FIXED if case != "dice_compiled"),
-    "clipped",
     "accumulated",
     "float16",
     "compiled",

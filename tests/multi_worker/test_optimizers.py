@@ -34,6 +34,7 @@ ALL = [
     "embedding_sgd",
     "embedding_accumulation_sgd",
     "clipnorm_sgd",
+    "clipvalue_sgd",
 ]
 # With a slow worker: those that do not update in every run.
 WITH_SLOW_WORKER = ["accumulation_scaled_sgd", "eager_accumulation_sgd"]
@@ -58,8 +59,6 @@ JOBS = {"plain": of(0), "all_needed": of(2), "one_slow": of(2, 1)}
 def test_two_workers_end_as_one_process(
     case: str, plain: dict[str, Any], all_needed: JobResult
 ) -> None:
-    # Where gradients are clipped, one process does by hand what workers do: it clips the gradients
-    # of each one's piece, and then takes their mean.
     for received in all_needed.each(case, "weights"):
         assert _difference(received, plain[case]["weights"]) <= _tolerance(case)
     _check_alike(case, all_needed)

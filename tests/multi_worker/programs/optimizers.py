@@ -7,13 +7,11 @@ from typing import Any
 import keras
 import numpy as np
 import task
-import tensorflow as tf
 
 import tf_syncdist
 
 BATCH_SIZE = 24
 STEPS = 12
-WORKERS = 2
 WORDS = 7
 
 random = np.random.RandomState(3)
@@ -44,7 +42,7 @@ def cases() -> dict[str, dict[str, Any]]:
     return {
         "accumulation_scaled_sgd": {
             "optimizer": lambda: _OPTIMIZERS.LossScaleOptimizer(
-                accumulating(), initial_scale=2.0**10, dynamic_growth_steps=5
+                accumulating(global_clipnorm=0.1), initial_scale=2.0**10, dynamic_growth_steps=5
             )
         },
         "ema_until_the_end_sgd": {"optimizer": lambda: sgd(use_ema=True, ema_momentum=0.5)},
@@ -53,33 +51,14 @@ def cases() -> dict[str, dict[str, Any]]:
         "eager_accumulation_sgd": {"optimizer": accumulating, "eager": True},
         "embedding_sgd": {"optimizer": sgd, "words": True},
         "embedding_accumulation_sgd": {"optimizer": accumulating, "words": True},
-        "clipnorm_sgd": {"optimizer": lambda: sgd(clipnorm=_LIMIT), "clips": True},
+        "clipnorm_sgd": {"optimizer": lambda: sgd(clipnorm=_LIMIT)},
+        "clipvalue_sgd": {"optimizer": lambda: sgd(clipvalue=_LIMIT)},
         "class_Adafactor": {"optimizer": lambda: _OPTIMIZERS.Adafactor(0.01)},
         "class_Muon": {"optimizer": lambda: _OPTIMIZERS.Muon(0.01)},
     }
 
 
-def clipped_by_hand(model: keras.Model) -> None:
-    """Trains as workers do: each one clips the gradients of its own piece of a batch."""
-    optimizer = _OPTIMIZERS.SGD(0.1, momentum=0.9)
-    weights = model.trainable_variables
-    for step in range(STEPS):
-        batch = slice(step * BATCH_SIZE, (step + 1) * BATCH_SIZE)
-        total = [0.0] * len(weights)
-        pieces = zip(np.split(x[batch], WORKERS), np.split(y[batch], WORKERS), strict=True)
-        for piece_x, piece_y in pieces:
-            with tf.GradientTape() as tape:
-                loss = tf.reduce_mean(tf.square(model(piece_x, training=True) - piece_y))
-            gradients = tape.gradient(loss, [w.value for w in weights])
-            assert max(float(tf.norm(g)) for g in gradients) > _LIMIT
-            gradients = [tf.clip_by_norm(g, _LIMIT) for g in gradients]
-            total = [t + g / WORKERS for t, g in zip(total, gradients, strict=True)]
-        optimizer.apply(total, weights)
-
-
-def train(
-    number: int, case: dict[str, Any], strategy: Any, pause: float, by_hand: bool
-) -> dict[str, Any]:
+def train(number: int, case: dict[str, Any], strategy: Any, pause: float) -> dict[str, Any]:
     keras.utils.set_random_seed(number)
     with strategy.scope() if strategy else contextlib.nullcontext():
         keras.config.set_dtype_policy(case.get("policy", "float32"))
@@ -92,9 +71,6 @@ def train(
         model.optimizer.build(model.trainable_variables)
     given = (words if case.get("words") else x, y)
     counts = task.Counts(strategy)
-    if by_hand:
-        clipped_by_hand(model)
-        return {"weights": [w.tolist() for w in model.get_weights()]}
     model.fit(*given, batch_size=BATCH_SIZE, epochs=1, shuffle=False, verbose=0)
     state = model.optimizer.variables
     common = [v for v in state if "gradient_accumulator" not in v.path]
@@ -118,8 +94,7 @@ def main() -> None:
     for number, (name, case) in enumerate(cases().items()):
         if name not in arguments["only"]:
             continue
-        by_hand = arguments["plain"] and "clips" in case
-        results[name] = train(number, case, strategy, pause, by_hand)
+        results[name] = train(number, case, strategy, pause)
         # A slow worker's first run of a model is a part of the test, not its start.
         if strategy:
             task.meet(strategy, f"after_{name}")

@@ -131,6 +131,7 @@ def install(strategy: tf.distribute.Strategy) -> None:
     wrap_for_ours(keras.Model, adapter.METRICS_OR_LOGS, _common_logs)
     wrap_for_ours(keras.callbacks.SwapEMAWeights, adapter.SWAP, adapter.swap_exactly)
     wrap_once(keras.optimizers.Optimizer, "apply", _apply)
+    wrap_once(keras.optimizers.Optimizer, adapter.CLIP, _clip)
     epoch_iterators.shuffle_arrays_anew(lambda: current() is not None)
     epoch_iterators.count_batches_of_shares()
 
@@ -294,6 +295,12 @@ def _checked(optimizer: keras.optimizers.Optimizer, gradients: list) -> list:
         return gradients
     strategy._check_update(optimizer, gradients)
     return strategy._runs.weigh(optimizer, gradients)
+
+
+@adapter.own_code
+def _clip(original: Callable, optimizer: keras.optimizers.Optimizer, /, grads: Any) -> Any:
+    runs = getattr(adapter.strategy_of(optimizer), "_runs", None)
+    return grads if runs is not None and runs.clip_of(optimizer) else original(optimizer, grads)
 
 
 def check_scope(strategy: tf.distribute.Strategy, what: str, always: bool = True) -> None:

@@ -17,6 +17,7 @@ import tensorflow as tf
 
 from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.strategies.losses.loss_scale import LossScale
+from tf_syncdist.strategies.step import clipping
 from tf_syncdist.strategies.step.controller import RunController
 from tf_syncdist.strategies.step.deferred_update_graph import parts, specs_of
 from tf_syncdist.strategies.step.traced_step import TracedStep, TrainingFound, apply_updates
@@ -197,6 +198,16 @@ class Runs:
         if not applies:
             return scale.exchanged(reduce_op, values, reduce)
         return reduce(scale.parts(values, 1 / scale.replicas if self._current.is_weighed else None))
+
+    def clip_of(self, optimizer: Any) -> Callable[[Sequence], list] | None:
+        """Returns what clips an optimizer's gradients once they are added up, unless it does."""
+        scale = self.loss_scale
+        if scale is None or scale.replicas < 2 or self.has_learners or self._current.has_total:
+            return None
+        # P3 updates some variables before the gradients of others have come.
+        if not clipping.clips(optimizer) or (optimizer.global_clipnorm and self.watches_variables):
+            return None
+        return functools.partial(clipping.clipped, optimizer)
 
     def leaves_worker(self) -> bool:
         """Returns whether reductions are over all workers now, and not over one's devices."""

@@ -209,6 +209,9 @@ REDUCE_LOSS = _seam("keras.src.losses.loss", "reduce_weighted_values")
 apply_mask = _private("keras.src.losses.loss", "apply_mask")
 COMPILED_LOSSES = _private("keras.src.trainers.compile_utils", "CompileLoss")
 
+# An optimizer clips a replica's gradients by this, before it adds up those of all.
+CLIP = _seam(keras.optimizers.Optimizer, "_clip_gradients")
+
 # After an epoch Keras takes the metrics, or the last step's logs if these have other keys.
 METRICS_OR_LOGS = _seam(keras.Model, "_get_metrics_result_or_logs")
 # What `train_on_batch` makes of its logs without `return_dict`.

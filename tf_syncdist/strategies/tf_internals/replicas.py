@@ -58,6 +58,8 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
                 self._hooks.on_older_optimizer(older)
             return self._merge(merge_fn, args, kwargs)
 
+        clip = self._hooks.clip_of(optimizer)
+
         # Converted, it would be slow, and so would all that graphs call in Python in each step.
         @adapter.own_code
         def update(strategy: tf.distribute.Strategy, pairs: Any, learning_rate: Any) -> Any:
@@ -66,6 +68,9 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
 
             def apply(gradients: list, learning_rate: Any, numbers: Sequence[int] = ()) -> Any:
                 chosen = [variables[n] for n in numbers] or variables
+                if clip is not None:
+                    totals = adapter.select_replica(0, gradients)
+                    gradients = clip([tf.convert_to_tensor(total) for total in totals])
                 pairs = list(zip(gradients, chosen, strict=True))
                 if self._hooks.exchanges_gradients:
                     # A single worker ends with the bits of plain Keras.
