@@ -151,7 +151,8 @@ def test_workers_join_that_no_cluster_names(tmp_path: Path) -> None:
 
         try:
             status = {"TF_SYNCDIST_STATUS_PORT": str(page)}
-            start("first", TF_CONFIG=json.dumps(cluster), **status)
+            # If the other one were too slow for any piece, it would be given one only now and then.
+            start("first", TF_CONFIG=json.dumps(cluster), TEST_SECONDS="0.025", **status)
             start("slow", TF_SYNCDIST_JOIN=address, TEST_SECONDS="0.2", TEST_STAYS="1")
             wait_for(log("slow"), r"epoch \d+ is over", 3, *processes.values())
             wait_for_page(page, lambda job: 0 < 3 * pieces(job)[1] < pieces(job)[0])

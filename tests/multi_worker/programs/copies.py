@@ -46,7 +46,8 @@ copies: collections.Counter = collections.Counter()
 for function in functions:
     nodes = [node for graph in function.partition_graphs for node in graph.node]
     kinds = collections.Counter(node.op for node in nodes)
-    if not kinds["PyFunc"] or not kinds["MatMul"]:
+    # On some processors, oneDNN has operations of its own for products.
+    if not kinds["PyFunc"] or not any("MatMul" in kind for kind in kinds):
         continue
     copies["all-reduces"] += kinds["CollectiveReduceV2"]
     for node in nodes:
