@@ -85,7 +85,11 @@ def as_one_process(case: Case) -> dict[str, Any]:
     """Trains a model of this worker alone, without tf.data, and returns what `fit` would show."""
     with tf.distribute.OneDeviceStrategy("/cpu:0").scope():
         model = made(**{k: v for k, v in case.options.items() if k != "steps_per_execution"})
-        found = [(len(b[0]), *model.train_on_batch(*b)) for b in twice(case.size)]
+        found = []
+        for batch in twice(case.size):
+            # Older versions of Keras return means over all batches so far.
+            model.reset_metrics()
+            found.append((len(batch[0]), *model.train_on_batch(*batch)))
         epochs = np.array(found).reshape(2, -1, 3)
     means = [np.average(epoch[:, 1:], axis=0, weights=epoch[:, 0]).tolist() for epoch in epochs]
     return {"expected": weights_of(model), "means": means}
