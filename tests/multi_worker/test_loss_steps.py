@@ -16,7 +16,7 @@ _ROWS = 11 if _KERAS >= (3, 16) else 12
 JOBS = {
     "two": {"workers": 0, "arguments": {"devices": 2, "first": 0, "count": 15}},
     "three": {"workers": 0, "arguments": {"devices": 3, "first": 15, "count": 15, "rows": _ROWS}},
-    "workers": {"workers": 2, "arguments": {"xla": True, "first": 1, "count": 4}},
+    "workers": {"workers": 3, "arguments": {"xla": True, "first": 3, "count": 4}},
 }
 
 

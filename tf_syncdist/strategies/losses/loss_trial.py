@@ -206,7 +206,7 @@ class Trial:
     def _rows_like(self, value: Any) -> Any:
         if not hasattr(value, "shape"):
             return value
-        shape = [self._rows, *value.shape[1:]] if value.shape.rank else []
+        shape = [self._rows, *value.shape[1:]] if tf.TensorShape(value.shape).rank else []
         made = self._give(shape, value.dtype)
         if isinstance(value, tf.SparseTensor):
             return tf.sparse.from_dense(made)

@@ -149,8 +149,10 @@ class Runs:
     @contextlib.contextmanager
     def trying(self, trial: Any) -> Iterator[None]:
         """Lets a function see that it is a replica's, although nobody is to execute it."""
-        with self._on_thread(site=None, loss_scale=trial, applies=False):
-            with WorkerReplicaContext(self.strategy, 0, self):
+        # It reads the variables of this worker's first replica, and is told the same id everywhere.
+        first = self.strategy.worker_index * len(self.strategy.extended.worker_devices)
+        with self._on_thread(site=None, loss_scale=trial, applies=False, piece=tf.constant(0)):
+            with WorkerReplicaContext(self.strategy, first, self):
                 yield
 
     def fold_seed(self) -> None:

@@ -358,10 +358,6 @@ def per_replica(values: Sequence[Any]) -> Any:
     return _regroup(tuple(values), always_wrap=True)
 
 
-def per_replica_spec(spec: Any, count: int) -> Any:
-    return tf.nest.map_structure(lambda s: PerReplicaSpec(*[s] * count), spec)
-
-
 def shard_by_files(dataset: tf.data.Dataset, num_workers: int, worker: int) -> tf.data.Dataset:
     return _AutoShardDataset(dataset, num_workers, worker, num_workers)
 
