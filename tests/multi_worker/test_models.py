@@ -16,6 +16,7 @@ FIXED = (
     "annealed",
     "by_itself",
     "adversaries",
+    "pair",
     "decorated",
     "masked",
     "clipped",
@@ -37,7 +38,7 @@ ELASTIC = (
 JOBS = {
     "elastic": {"workers": 2, "seconds": 540.0, "arguments": {"how": "elastic", "cases": ELASTIC}},
     "plain": {"workers": 0, "arguments": {"how": "plain", "cases": sorted({*FIXED, *ELASTIC})}},
-    "fixed": {"workers": 2, "arguments": {"how": "fixed", "cases": FIXED}},
+    "fixed": {"workers": 3, "arguments": {"how": "fixed", "cases": FIXED}},
 }
 
 

@@ -120,6 +120,25 @@ class Adversaries(keras.Model):
         optimizer.apply(tape.gradient(loss, part.trainable_variables), part.trainable_variables)
 
 
+class Pair(keras.Model):
+    """Two networks that know nothing of each other, and make their updates under conditions."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.parts = [network(), network()]
+        self.second = sgd(gradient_accumulation_steps=2)
+
+    def train_step(self, data: Any) -> dict[str, Any]:
+        for number, optimizer in enumerate((self.optimizer, self.second)):
+            # Workers differ in which gradients they have first.
+            is_late = strategy is not None and strategy.worker_index % 2 == number
+            inputs, part = task.slowly(data[0], 0.02 * is_late), self.parts[number]
+            with tf.GradientTape() as tape:
+                loss = tf.reduce_mean(tf.square(part(tf.ensure_shape(inputs, (None, 4))) - data[1]))
+            optimizer.apply(tape.gradient(loss, part.trainable_variables), part.trainable_variables)
+        return {"second": loss}
+
+
 class Decorated(keras.Sequential):
     """Its step is a tf.function, and so is its update."""
 
@@ -203,6 +222,7 @@ CASES: dict[str, Callable[[], tuple[list, dict]]] = {
     "annealed": compiled(None, model=lambda: network(Annealed)),
     "by_itself": compiled(None, model=lambda: network(ByItself)),
     "adversaries": compiled(None, model=Adversaries),
+    "pair": compiled(None, optimizer=lambda: sgd(gradient_accumulation_steps=2), model=Pair),
     "decorated": compiled(None, model=lambda: network(Decorated)),
     "masked": sequences,
     "several_outputs": several_outputs,

@@ -145,7 +145,7 @@ class RunController:
             self._exchanges.gives = mode is Mode.COMPUTE
             # A worker without examples has nothing to compute, and gives zeros.
             self.share = float(sum(shares or [1])) if mode is Mode.COMPUTE else 0.0
-            self._is_idle = mode is Mode.COMPUTE and not self.share and not site.unlike_replay
+            self._is_idle = mode is Mode.COMPUTE and not self.share and site.may_give_zeros
             if self._is_idle:
                 mode = Mode.REPLAY
             elif mode is Mode.COMPUTE:

@@ -414,12 +414,10 @@ class Runs:
         if tf.executing_eagerly():
             return adapter.call_python(fn, inputs, likes)
         # Exchanges of a run are numbered as they are executed, so workers must execute them alike.
-        graph = tf.compat.v1.get_default_graph()
         before = site.last_exchange
-        after = [before] if before is not None and before.graph is graph else []
-        with tf.control_dependencies(after):
+        with tf.control_dependencies([] if before is None else before.awaited()):
             results = adapter.call_python(fn, inputs, likes, graph_effects.EXCHANGE_NAME)
-        site.last_exchange = results[0].op if likes else results
+        site.last_exchange = graph_effects.Emitted(results[0].op if likes else results, site.root)
         return results if likes else []
 
     def _in_run(self, give: Callable[[Sequence[np.ndarray]], Any]) -> Callable:

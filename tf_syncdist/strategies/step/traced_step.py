@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.strategies.step.deferred_update_graph import DeferredUpdate
-from tf_syncdist.strategies.tf_internals import adapter
+from tf_syncdist.strategies.tf_internals import adapter, graph_effects
 from tf_syncdist.strategies.tf_internals.update_rules import UpdateRule
 
 Updates = list[tuple[Any, list[tf.Variable]]]
@@ -102,6 +102,12 @@ class TracedStep:
             self.deferral.begin_trace()
         self._begin(replaying=False)
 
+    @property
+    def may_give_zeros(self) -> bool:
+        """Whether a worker without examples can replay; it may have gradients of earlier steps."""
+        inner = (getattr(one, "inner_optimizer", one) for one, _ in self.updates)
+        return not (self.unlike_replay or any(one.gradient_accumulation_steps for one in inner))
+
     def name_of(self, exchange: int, tensor: int) -> str:
         """Returns the name of the variable that a tensor of an exchange is for, if known."""
         exchanges_each = 2 if self.scalers else 1
@@ -120,6 +126,6 @@ class TracedStep:
 
     def _begin(self, replaying: bool) -> None:
         self.root = tf.compat.v1.get_default_graph()
-        self.last_exchange: tf.Operation | None = None
+        self.last_exchange: graph_effects.Emitted | None = None
         self.num_updates = 0
         self.replaying = replaying

@@ -26,6 +26,10 @@ SUM_DTYPES = {
 }
 
 
+# Operations that execute stateful graphs of their own.
+_CONTAINERS = ("If", "Case", "While", "StatefulPartitionedCall")
+
+
 def count_writes(function: Any) -> Counter[int]:
     """Returns how many operations write each variable, those in called functions included."""
     writes = update_rules.writes_of(function, function.graph.variables)
@@ -62,6 +66,36 @@ def nesting(root: Any) -> tuple[str, ...]:
         kinds.append(type(graph).__name__)
         graph = getattr(graph, "outer_graph", None)
     return tuple(kinds)
+
+
+class Emitted:
+    """An operation that others are to wait for, also across conditions and loops.
+
+    TensorFlow keeps a condition in order only with what uses the same variables.
+
+    Args:
+        root: The graph that it is in, directly or not.
+    """
+
+    def __init__(self, operation: tf.Operation, root: Any) -> None:
+        self._operation = operation
+        # How many operations each graph around it has; what contains it is made next there.
+        self._counts: dict[Any, int] = {}
+        graph = operation.graph
+        while graph is not root and (graph := getattr(graph, "outer_graph", None)) is not None:
+            self._counts[graph] = len(graph.get_operations())
+
+    def awaited(self) -> list[tf.Operation]:
+        """Returns what the current graph has to wait for, so that this operation is done."""
+        graph = tf.compat.v1.get_default_graph()
+        while graph is not self._operation.graph:
+            if graph in self._counts:
+                later = graph.get_operations()[self._counts[graph] :]
+                return [op for op in later if op.type in _CONTAINERS][:1]
+            if not type(graph).__name__.startswith(("CondBranch", "WhileBody")):
+                return []  # A function may be called from other graphs, too.
+            graph = graph.outer_graph
+        return [self._operation]
 
 
 def last_call() -> tf.Operation | None:
