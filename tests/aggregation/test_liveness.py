@@ -43,7 +43,7 @@ class Members(Attendance):
         """Lets a process come; returns whether it was there before."""
         address = f"host:{worker}"
         hello = pb.Hello(worker=worker, incarnation=incarnation, address=address)
-        self.check(hello, knows_job=True)
+        self.check(hello)
         return self.admit(hello)
 
     def look(self, now: float, rounds: int = 0) -> Changes:

@@ -44,7 +44,9 @@ class Checks:
 
     def after_validation(self, worker: int, run: int, members: tuple[int, ...]) -> None:
         """Takes note of who a worker thinks has had a part of a validation."""
-        self._shared[worker] = run, members
+        # Who is cut off may compute all of it alone, whatever the others do.
+        if members != (worker,):
+            self._shared[worker] = run, members
 
     def _compare_members(self, worker: int, run: int, members: tuple[int, ...]) -> None:
         first, expected = self._members.setdefault(run, (worker, members))

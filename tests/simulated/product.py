@@ -5,7 +5,7 @@ import types
 from collections.abc import Iterator, Sequence
 from unittest import mock
 
-from tf_syncdist.aggregation import all_reduce, job, server, streams
+from tf_syncdist.aggregation import all_reduce, attendance, job, server, streams
 from tf_syncdist.aggregation.workers import outbox, part
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection import heartbeat, scout, seat_request
@@ -17,7 +17,7 @@ from .world import Pool, World
 
 _WITH_TIME = (
     *(exchanges, link, reconnection, session, session_shares, state_transfer, heartbeat, scout),
-    *(seat_request, outbox, server),
+    *(seat_request, outbox, server, attendance),
 )
 _WITH_THREADS = (all_reduce, job, part, link, reconnection, session_shares, heartbeat, streams)
 _WITH_QUEUES = (outbox, streams)

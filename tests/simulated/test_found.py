@@ -133,6 +133,10 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (29001560, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(906298)),
         # Workers had given values to a shard before one told it of the job, and were taken for new.
         (29003673, Settings(_EARLY, 5, 1.0, ps=2, compute_seconds=0.4, harsh=True, latest=7.0)),
+        # A shard without a part was given no run to keep, so that all workers asked for a state.
+        (30002175, Settings(("cut_all_shards",), 2, 2.5, 3, b=2, compute_seconds=0.3)),
+        # A script that was started twice and a new process began another job at the next service.
+        (30004375, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(937636)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:

@@ -9,6 +9,7 @@ import heapq
 import queue
 import random
 import threading
+import time
 import types
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -96,7 +97,13 @@ class World:
         self._threads: dict[greenlet.greenlet, None] = {}
         self._is_over = self._is_closed = False
         # What programs find in place of the modules of these names.
-        self.time = types.SimpleNamespace(monotonic=self.monotonic, sleep=self.sleep)
+        self.time = types.SimpleNamespace(
+            monotonic=self.monotonic,
+            sleep=self.sleep,
+            time=lambda: 1e9 + self.now,
+            gmtime=time.gmtime,
+            strftime=time.strftime,
+        )
         self.threading = types.SimpleNamespace(
             Lock=lambda: Condition(self),
             RLock=lambda: Condition(self),

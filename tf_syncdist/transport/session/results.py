@@ -1,6 +1,6 @@
 """Results that have come to a worker: where they stay, and for how long it keeps them."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -94,14 +94,19 @@ class LastRuns:
         return len(counts) == over.exchanges and sum(counts.values()) == len(results)
 
     def add_to_snapshot(
-        self, snapshot: pb.WorkerSnapshot, done: Mapping[int, pb.RunFinished]
+        self,
+        snapshot: pb.WorkerSnapshot,
+        done: Mapping[int, pb.RunFinished],
+        has_part: Callable[[int], bool],
     ) -> None:
+        """Adds the runs of which all is here: nothing, unless the shard `has_part` in one."""
         snapshot.result_term = self.term
         for run in sorted({*self.results, *done}):
             end = done.get(run, pb.RunFinished(outcome=pb.MISSED))
             results = self.results.get(run, {})
             is_done = run < snapshot.run
-            if is_done and (end.outcome == pb.MISSED or (end.exchanges and not results)):
+            is_forgotten = end.exchanges and not results and has_part(run)
+            if is_done and (end.outcome == pb.MISSED or is_forgotten):
                 continue
             held = snapshot.held.add(run=run, done=is_done, exchanges=end.exchanges)
             for exchange, part in results:
