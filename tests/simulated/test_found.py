@@ -135,9 +135,16 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (29003673, Settings(_EARLY, 5, 1.0, ps=2, compute_seconds=0.4, harsh=True, latest=7.0)),
         # A shard without a part was given no run to keep, so that all workers asked for a state.
         (30002175, Settings(("cut_all_shards",), 2, 2.5, 3, b=2, compute_seconds=0.3)),
-        # A script that was started twice and a new process began another job at the next service.
-        (30004375, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(937636)),
+        # A worker waited for a result that only another one had, of where a shard was before.
+        (31007159, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(968973)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:
     assert not Job(seed, settings).run().wrong
+
+
+@pytest.mark.xfail(strict=True, reason="not mended yet; docs/guarantees.md names it")
+def test_workers_hold_the_same_where_one_is_enough_for_a_round_and_links_are_cut() -> None:
+    faults = ("cut_host", "cut_link", "suspend_service")
+    settings = Settings(faults, 3, 3.0, 3, b=2, compute_seconds=0.4, harsh=True)
+    assert not Job(31007546, settings).run().wrong
