@@ -137,6 +137,8 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (30002175, Settings(("cut_all_shards",), 2, 2.5, 3, b=2, compute_seconds=0.3)),
         # A worker waited for a result that only another one had, of where a shard was before.
         (31007159, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(968973)),
+        # Who had taken over a state named the giver's service as its own, which did not know it.
+        (32003295, Settings(("cut_all_shards",), 2, 2.5, 3, b=1, compute_seconds=0.3)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:
