@@ -121,7 +121,7 @@ def closed_slice(machines: Machines) -> DenseSlice:
     machines.offer(0)
     machines.offer(1)
     assert machines.send(0, 1) and machines.send(2) and machines.send(3)
-    slot = DenseSlice(pb.Contribution(dtype=pb.FLOAT32, elements=4), None, False)
+    slot = DenseSlice(pb.Contribution(dtype=pb.FLOAT32, elements=4), 0, None, False)
     slot.added, slot.closed = {0, 2, 3}, Closed(KEY, (0, 1, 2, 3), "", SPEC)
     slot.finish(4)
     machines.told(0)

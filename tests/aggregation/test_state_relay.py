@@ -43,7 +43,7 @@ class Job:
 
     def ask(self, receiver: int, wanted: int | None = None, level: bool = False) -> int | None:
         """Lets a worker ask for a state; returns who is to give it."""
-        self.relay.ask(receiver, wanted, level)
+        self.relay.ask(receiver, pb.StateRequest(giver=wanted, level_will_do=level))
         return next((w for w in self.streams if self.told(w)), None)
 
 
@@ -97,13 +97,24 @@ def test_the_worker_that_is_furthest_gives_its_state() -> None:
 
 def test_only_the_worker_that_was_asked_gives_its_state() -> None:
     job = Job(5, 4, 0)
-    job.relay.ask(2, None, False)
+    job.relay.ask(2, pb.StateRequest())
     (asked,) = job.told(0)
     request = asked.give_state.request
     with pytest.raises(RoundError, match=f"request {request} from worker 0.*worker=1"):
         job.give(1, request)
     job.give(0, request)
     assert len(job.told(2)) == 1 and not job.told(1)
+
+
+def test_who_has_another_lineage_keeps_its_variables_only_if_nobody_can_give_others() -> None:
+    job, asked = Job(3, 3, 4), pb.StateRequest(may_keep=True)
+    job.roster.lose(2)
+    job.relay._on_state_request(0, asked)
+    assert not job.told(0) and not job.told(1), "worker 1 may be about to finish the run"
+    job.relay._on_state_request(1, asked)
+    job.relay.tick()
+    assert [message.state_manifest.keep for message in job.told(1)] == [True]
+    assert not job.told(0), "it is given that worker's"
 
 
 def test_a_wanted_giver_is_asked_unless_it_is_behind_or_gone() -> None:
@@ -122,7 +133,7 @@ def test_a_wanted_giver_is_asked_unless_it_is_behind_or_gone() -> None:
 
 def test_who_gives_a_state_waits_for_a_worker_that_reads_slowly() -> None:
     job = Job(5, 4, 0)
-    job.relay.ask(2, None, False)
+    job.relay.ask(2, pb.StateRequest())
     request = told(job.streams[0])[0].give_state.request
     size = messages.STATE_CREDIT_BYTES
     chunk = pb.StateChunk(run=3, request=request, num_variables=1, total=9 * size)

@@ -15,6 +15,8 @@ from .job import Job, Result, Settings
 
 # So many jobs for each process are begun before the oldest of them has ended.
 _MOST_AHEAD = 3
+# So long a worker may do no run while nothing is at fault.
+_MOST_WAIT_SECONDS = 30.0
 
 
 def run(settings: Settings | None, is_mixed: bool, seed: int) -> Result:
@@ -99,9 +101,10 @@ def main() -> int:
             if args.log:
                 for when, who, text in result.log:
                     print(f"{when:9.4f} {who}: {text}")
-            if result.wrong:
-                wrong[result.wrong[:100]] += 1
-                print(f"seed {seed}, {','.join(result.faults)}: {result.wrong}", flush=True)
+            if result.wrong or result.waited > _MOST_WAIT_SECONDS:
+                why = result.wrong or f"a worker waited {result.waited:.0f} s"
+                wrong[why[:100]] += 1
+                print(f"seed {seed}, {','.join(result.faults)}: {why}", flush=True)
                 if args.stop:
                     pool.shutdown(cancel_futures=True)
                     break

@@ -8,10 +8,18 @@ class Checks:
 
     Args:
         wanted: How many workers a round waits for.
+        workers: How many there are.
     """
 
-    def __init__(self, wanted: int) -> None:
-        self._wanted = wanted
+    def __init__(self, wanted: int, workers: int) -> None:
+        self._wanted, self._are_few = wanted, 2 * wanted <= workers
+        # How many runs each worker was told to be over.
+        self._heard: dict[int, int] = {}
+        # Where few are enough for a round, they are ahead of the results that the others have. If
+        # they are lost, these do such rounds anew, though they have heard that they are over.
+        self._undone: set[int] = set()
+        # What was held before each result.
+        self._before: dict[tuple[int, bytes], bytes] = {}
         self._weights: dict[int, tuple[int, bytes]] = {}
         self._members: dict[int, tuple[int, tuple[int, ...]]] = {}
         # Who is cut off may be the only one that has the result of its last round. The others do
@@ -20,6 +28,10 @@ class Checks:
         self._last: dict[int, tuple[int, bytes]] = {}
         # The same for the workers with which it has shared out a validation since.
         self._shared: dict[int, tuple[int, tuple[int, ...]]] = {}
+
+    def hear(self, worker: int, run: int) -> None:
+        """Takes note that the first shard has told a worker that a run is over."""
+        self._heard[worker] = max(run + 1, self._heard.get(worker, 0))
 
     def after_run(self, worker: int, program: Program) -> None:
         """Looks at a worker that has done a run."""
@@ -35,6 +47,11 @@ class Checks:
             return
         if shared is not None:
             self._compare_members(worker, *shared)
+        held = self._before.setdefault((run, program.result.tobytes()), before[1])
+        assert held == before[1], f"worker {worker} applies result {run - 1} to other variables"
+        if self._are_few and before[0] not in self._weights:
+            if any(heard >= before[0] for w, heard in self._heard.items() if w != worker):
+                self._undone.add(before[0])
         if self._look(worker, *before) == worker:
             used = program.contributors(self._wanted)
             assert all(used), (
@@ -44,9 +61,7 @@ class Checks:
 
     def after_validation(self, worker: int, run: int, members: tuple[int, ...]) -> None:
         """Takes note of who a worker thinks has had a part of a validation."""
-        # Who is cut off may compute all of it alone, whatever the others do.
-        if members != (worker,):
-            self._shared[worker] = run, members
+        self._shared[worker] = run, members
 
     def _compare_members(self, worker: int, run: int, members: tuple[int, ...]) -> None:
         first, expected = self._members.setdefault(run, (worker, members))
@@ -62,12 +77,13 @@ class Checks:
     def at_the_end(self, done: dict[int, int | None], expected: int) -> None:
         """Looks at how many rounds each worker has done, and at what it holds."""
         assert set(done.values()) == {expected}, f"expected {expected} rounds, did {done}"
+        self._undone.clear()
         for worker in done:
             self._look(worker, *self._last[worker])
 
     def _look(self, worker: int, run: int, weights: bytes) -> int:
         first, expected = self._weights.setdefault(run, (worker, weights))
-        assert weights == expected, (
+        assert weights == expected or run in self._undone, (
             f"after {run} rounds, workers {first} and {worker} hold different variables"
         )
         return first

@@ -145,7 +145,7 @@ class Job:
         self._named = named
         numbers = range(settings.workers, settings.workers + settings.newcomers)
         self.hosts = [*named, *(Newcomer(self, number) for number in numbers)]
-        self._checks = Checks(settings.workers - settings.b)
+        self._checks = Checks(settings.workers - settings.b, settings.workers)
         self.faults = Faults(self, settings)
         self._waited = 0.0
 
@@ -215,12 +215,17 @@ class Job:
 
     def open_session(self, host: Host, say: Callable[[str], None]) -> Session:
         """Connects a worker to the job."""
-        network = self.network
+        network, checks = self.network, self._checks
 
         class Known(Session):
             def _connect(self) -> None:
                 network.sessions[self.incarnation] = network.world.process, self
                 super()._connect()
+
+            def _receive(self, shard: Any, header: Any, payload: Any) -> None:
+                if shard.is_first and header.HasField("run_over"):
+                    checks.hear(host.index, header.run_over.run)
+                super()._receive(shard, header, payload)
 
         return Known(self.config(host), say)
 

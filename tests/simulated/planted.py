@@ -92,14 +92,14 @@ BUGS = (
     Bug(
         "a worker keeps results that were computed anew",
         "transport/session/exchanges.py",
-        "if welcome.has_other_results",
-        "if False",
+        "if welcome.is_void:",
+        "if False:",
     ),
     Bug(
-        "a state is believed wherever its giver has been",
-        "strategies/step/controller.py",
-        "max(0, missed), state.origins)",
-        "max(0, missed))",
+        "a worker goes on with other variables than the contributors to a result had",
+        "transport/session/exchanges.py",
+        'self.differs |= result.HasField("lineage") and',
+        "self.differs |= False and",
     ),
     Bug(
         "a stored result is that of another round",

@@ -48,9 +48,11 @@ def inside(world: World, network: Network) -> Iterator[None]:
         yield
 
 
-def _ask_all(addresses: Sequence[str], network: Network) -> Iterator[tuple[str, pb.Cluster]]:
+def _ask_all(
+    addresses: Sequence[str], network: Network, request: pb.BeatRequest
+) -> Iterator[tuple[str, pb.BeatReply]]:
     """Asks one after the other; each name stands for one machine."""
     for address in addresses:
-        found = seat_request._ask(address, address, network)
+        found = seat_request._ask(address, address, network, request)
         if found is not None:
             yield address, found

@@ -131,7 +131,7 @@ class Program:
         """Shares out a validation, as `fit` does after an epoch; returns who had a part of it.
 
         What has come of it must be the parts of those that are said to be in it. `None` says that
-        they have thought of other parts, so that this worker computes all of it.
+        this worker computes all of it: nobody else is in it, or they have thought of other parts.
         """
         run, me = self.controller.run, self._session.config.worker
         members = sorted(self._session.gather(pb.METRICS, run, run).contributors)
@@ -149,7 +149,7 @@ class Program:
         assert {*np.flatnonzero(parts == 1)} == there and parts.sum() == len(there), (
             f"of {members}, {there} are in the validation after run {run}: {parts}"
         )
-        return tuple(members)
+        return tuple(members) if there - {me} else None
 
     def finish(self) -> None:
         """Compares variables with the others, as `fit` does after an epoch."""

@@ -2,6 +2,7 @@
 
 import pytest
 
+from .drawn import drawn
 from .faults import KINDS, STRANGE_KINDS
 from .job import Job, Settings
 
@@ -145,8 +146,31 @@ def test_jobs_end_well(seed: int, settings: Settings) -> None:
     assert not Job(seed, settings).run().wrong
 
 
-@pytest.mark.xfail(strict=True, reason="not mended yet; docs/guarantees.md names it")
-def test_workers_hold_the_same_where_one_is_enough_for_a_round_and_links_are_cut() -> None:
-    faults = ("cut_host", "cut_link", "suspend_service")
-    settings = Settings(faults, 3, 3.0, 3, b=2, compute_seconds=0.4, harsh=True)
-    assert not Job(31007546, settings).run().wrong
+@pytest.mark.parametrize(
+    "seed",
+    [
+        # Workers went on with different results of a shard that had been at two places.
+        *(31007546, 31006463, 32003967, 34002751, 64003130, 64003743, 64005887),
+        # Who alone had the lineage of a result was gone, or followed by another process.
+        *(96000699, 96003483, 99201627),
+        # A script that was started twice began a job with the next machine of worker 0.
+        *(30004375, 31004087),
+        # A new process stood still after it was refused, and did not try again.
+        34002072,
+        # A service that was started again gave a newcomer the seat of a member.
+        99205720,
+        # All workers were there, and waited for the vote of a process that had been replaced.
+        99210936,
+        # A pass was to end after a run for which nobody had input.
+        96004567,
+        # A process that was no member any more woke up, and drove the next one away.
+        96005464,
+        # A machine's successor knew a worker by one shard, so another stream stayed where it was.
+        102404919,
+        # Only one worker had heard that the job has begun, and the others waited elsewhere.
+        102428152,
+    ],
+)
+def test_drawn_jobs_end_well(seed: int) -> None:
+    result = Job(seed, drawn(seed)).run()
+    assert not result.wrong and result.waited <= 30

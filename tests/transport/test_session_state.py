@@ -170,7 +170,7 @@ def test_a_worker_too_far_behind_gets_the_state_of_one_that_is_not(serve: Serve)
     received = receiver.receive_variables(specs_of(values))
     assert received.run == 9 and same(received.values, values)
     # Both go on from there.
-    receiver.resume(9, 5)
+    receiver.resume(9, 5, received.told)
     assert do_run(giver, 9)
     service.until(lambda: receiver.exchanges_of(9) is not None)
     assert do_run(receiver, 9, Outcome.REPLAYED)

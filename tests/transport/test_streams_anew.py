@@ -33,10 +33,10 @@ def test_the_silence_of_a_service_that_is_gone_breaks_no_stream_to_the_next_one(
     service.until(times_connected_again)
     (address,) = service.config.addresses
     # A heartbeat that was sent to the former one, and is given up now.
-    session._on_silence(address)
+    session._leave_unknown(address, ())
     assert session.connections[0]._call.is_active()
     session.first.open_since -= 60.0
-    session._on_silence(address)
+    session._leave_unknown(address, ())
     service.until(lambda: times_connected_again() == 2)
 
 

@@ -178,7 +178,7 @@ class AllReduce(JobPart):
             )
             slot = None
             if receipt.verdict is Verdict.ADD:
-                slot = delivery.claim(key, message)
+                slot = delivery.claim(worker, key, message)
             elif receipt.verdict is Verdict.DEFER:
                 again = functools.partial(
                     self._on_contribution, worker, message, payload, outbox, is_new=False

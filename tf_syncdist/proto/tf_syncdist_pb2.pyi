@@ -342,12 +342,12 @@ class Partner(_message.Message):
     def __init__(self, worker: _Optional[int] = ..., address: _Optional[str] = ..., is_done: bool = ...) -> None: ...
 
 class WorkerSnapshot(_message.Message):
-    __slots__ = ("service", "run", "state", "term", "result_term", "held", "contributed", "late", "replayed", "missed", "variables", "nonfinite", "center_version", "center_fit", "center_revision")
+    __slots__ = ("service", "run", "state", "term", "is_void", "held", "contributed", "late", "replayed", "missed", "variables", "nonfinite", "center_version", "center_fit", "center_revision")
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
-    RESULT_TERM_FIELD_NUMBER: _ClassVar[int]
+    IS_VOID_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTED_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -362,7 +362,7 @@ class WorkerSnapshot(_message.Message):
     run: int
     state: JobState
     term: int
-    result_term: int
+    is_void: bool
     held: _containers.RepeatedCompositeFieldContainer[HeldRun]
     contributed: int
     late: int
@@ -373,7 +373,7 @@ class WorkerSnapshot(_message.Message):
     center_version: int
     center_fit: int
     center_revision: int
-    def __init__(self, service: _Optional[int] = ..., run: _Optional[int] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., term: _Optional[int] = ..., result_term: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldRun, _Mapping]]] = ..., contributed: _Optional[int] = ..., late: _Optional[int] = ..., replayed: _Optional[int] = ..., missed: _Optional[int] = ..., variables: _Optional[_Iterable[int]] = ..., nonfinite: _Optional[int] = ..., center_version: _Optional[int] = ..., center_fit: _Optional[int] = ..., center_revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, service: _Optional[int] = ..., run: _Optional[int] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., term: _Optional[int] = ..., is_void: bool = ..., held: _Optional[_Iterable[_Union[HeldRun, _Mapping]]] = ..., contributed: _Optional[int] = ..., late: _Optional[int] = ..., replayed: _Optional[int] = ..., missed: _Optional[int] = ..., variables: _Optional[_Iterable[int]] = ..., nonfinite: _Optional[int] = ..., center_version: _Optional[int] = ..., center_fit: _Optional[int] = ..., center_revision: _Optional[int] = ...) -> None: ...
 
 class HeldRun(_message.Message):
     __slots__ = ("run", "done", "exchanges", "slices")
@@ -406,12 +406,12 @@ class WantResult(_message.Message):
     def __init__(self, run: _Optional[int] = ..., exchange: _Optional[int] = ..., slice: _Optional[int] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("window_runs", "host", "run", "service", "has_other_results", "again", "term", "state")
+    __slots__ = ("window_runs", "host", "run", "service", "is_void", "again", "term", "state")
     WINDOW_RUNS_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     SERVICE_FIELD_NUMBER: _ClassVar[int]
-    HAS_OTHER_RESULTS_FIELD_NUMBER: _ClassVar[int]
+    IS_VOID_FIELD_NUMBER: _ClassVar[int]
     AGAIN_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -419,11 +419,11 @@ class Welcome(_message.Message):
     host: str
     run: int
     service: int
-    has_other_results: bool
+    is_void: bool
     again: bool
     term: int
     state: JobState
-    def __init__(self, window_runs: _Optional[int] = ..., host: _Optional[str] = ..., run: _Optional[int] = ..., service: _Optional[int] = ..., has_other_results: bool = ..., again: bool = ..., term: _Optional[int] = ..., state: _Optional[_Union[JobState, _Mapping]] = ...) -> None: ...
+    def __init__(self, window_runs: _Optional[int] = ..., host: _Optional[str] = ..., run: _Optional[int] = ..., service: _Optional[int] = ..., is_void: bool = ..., again: bool = ..., term: _Optional[int] = ..., state: _Optional[_Union[JobState, _Mapping]] = ...) -> None: ...
 
 class SocketOffer(_message.Message):
     __slots__ = ("port", "key")
@@ -500,26 +500,22 @@ class Resume(_message.Message):
     def __init__(self, run: _Optional[int] = ..., missed: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StateManifest(_message.Message):
-    __slots__ = ("request", "run", "rounds", "variables", "origins")
+    __slots__ = ("request", "run", "rounds", "variables", "lineage", "is_void", "keep")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     VARIABLES_FIELD_NUMBER: _ClassVar[int]
-    ORIGINS_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    IS_VOID_FIELD_NUMBER: _ClassVar[int]
+    KEEP_FIELD_NUMBER: _ClassVar[int]
     request: int
     run: int
     rounds: int
     variables: _containers.RepeatedCompositeFieldContainer[VariableSpec]
-    origins: _containers.RepeatedCompositeFieldContainer[Origin]
-    def __init__(self, request: _Optional[int] = ..., run: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., origins: _Optional[_Iterable[_Union[Origin, _Mapping]]] = ...) -> None: ...
-
-class Origin(_message.Message):
-    __slots__ = ("service", "term")
-    SERVICE_FIELD_NUMBER: _ClassVar[int]
-    TERM_FIELD_NUMBER: _ClassVar[int]
-    service: int
-    term: int
-    def __init__(self, service: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
+    lineage: int
+    is_void: bool
+    keep: bool
+    def __init__(self, request: _Optional[int] = ..., run: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., lineage: _Optional[int] = ..., is_void: bool = ..., keep: bool = ...) -> None: ...
 
 class BeatRequest(_message.Message):
     __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_seat")
@@ -538,34 +534,38 @@ class BeatRequest(_message.Message):
     def __init__(self, worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., padding: _Optional[bytes] = ..., lost: _Optional[_Iterable[int]] = ..., is_over: bool = ..., wants_seat: bool = ...) -> None: ...
 
 class BeatReply(_message.Message):
-    __slots__ = ("next_seconds", "stranger", "served", "expected", "cluster")
+    __slots__ = ("next_seconds", "known", "served", "expected", "cluster", "refusal")
     NEXT_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    STRANGER_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
     next_seconds: float
-    stranger: bool
+    known: _containers.RepeatedScalarFieldContainer[int]
     served: _containers.RepeatedCompositeFieldContainer[ServedShard]
     expected: _containers.RepeatedCompositeFieldContainer[ServedShard]
     cluster: Cluster
-    def __init__(self, next_seconds: _Optional[float] = ..., stranger: bool = ..., served: _Optional[_Iterable[_Union[ServedShard, _Mapping]]] = ..., expected: _Optional[_Iterable[_Union[ServedShard, _Mapping]]] = ..., cluster: _Optional[_Union[Cluster, _Mapping]] = ...) -> None: ...
+    refusal: str
+    def __init__(self, next_seconds: _Optional[float] = ..., known: _Optional[_Iterable[int]] = ..., served: _Optional[_Iterable[_Union[ServedShard, _Mapping]]] = ..., expected: _Optional[_Iterable[_Union[ServedShard, _Mapping]]] = ..., cluster: _Optional[_Union[Cluster, _Mapping]] = ..., refusal: _Optional[str] = ...) -> None: ...
 
 class Cluster(_message.Message):
-    __slots__ = ("workers", "ps", "num_workers", "seat", "is_over", "elastic")
+    __slots__ = ("workers", "ps", "num_workers", "seat", "is_over", "elastic", "has_begun")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     PS_FIELD_NUMBER: _ClassVar[int]
     NUM_WORKERS_FIELD_NUMBER: _ClassVar[int]
     SEAT_FIELD_NUMBER: _ClassVar[int]
     IS_OVER_FIELD_NUMBER: _ClassVar[int]
     ELASTIC_FIELD_NUMBER: _ClassVar[int]
+    HAS_BEGUN_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedScalarFieldContainer[str]
     ps: _containers.RepeatedScalarFieldContainer[str]
     num_workers: int
     seat: int
     is_over: bool
     elastic: bool
-    def __init__(self, workers: _Optional[_Iterable[str]] = ..., ps: _Optional[_Iterable[str]] = ..., num_workers: _Optional[int] = ..., seat: _Optional[int] = ..., is_over: bool = ..., elastic: bool = ...) -> None: ...
+    has_begun: bool
+    def __init__(self, workers: _Optional[_Iterable[str]] = ..., ps: _Optional[_Iterable[str]] = ..., num_workers: _Optional[int] = ..., seat: _Optional[int] = ..., is_over: bool = ..., elastic: bool = ..., has_begun: bool = ...) -> None: ...
 
 class ServedShard(_message.Message):
     __slots__ = ("shard", "term")
@@ -606,7 +606,7 @@ class Location(_message.Message):
     def __init__(self, segment: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("run", "exchange", "slice", "num_slices", "dtype", "elements", "layout", "location", "row_elements", "priority", "elapsed_seconds", "withheld", "memory", "others", "offset", "buffer_bytes")
+    __slots__ = ("run", "exchange", "slice", "num_slices", "dtype", "elements", "layout", "location", "row_elements", "priority", "elapsed_seconds", "withheld", "memory", "others", "offset", "buffer_bytes", "lineage")
     RUN_FIELD_NUMBER: _ClassVar[int]
     EXCHANGE_FIELD_NUMBER: _ClassVar[int]
     SLICE_FIELD_NUMBER: _ClassVar[int]
@@ -623,6 +623,7 @@ class Contribution(_message.Message):
     OTHERS_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     BUFFER_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
     run: int
     exchange: int
     slice: int
@@ -639,7 +640,8 @@ class Contribution(_message.Message):
     others: _containers.RepeatedScalarFieldContainer[int]
     offset: int
     buffer_bytes: int
-    def __init__(self, run: _Optional[int] = ..., exchange: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., row_elements: _Optional[int] = ..., priority: _Optional[int] = ..., elapsed_seconds: _Optional[float] = ..., withheld: bool = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., others: _Optional[_Iterable[int]] = ..., offset: _Optional[int] = ..., buffer_bytes: _Optional[int] = ...) -> None: ...
+    lineage: int
+    def __init__(self, run: _Optional[int] = ..., exchange: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., row_elements: _Optional[int] = ..., priority: _Optional[int] = ..., elapsed_seconds: _Optional[float] = ..., withheld: bool = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., others: _Optional[_Iterable[int]] = ..., offset: _Optional[int] = ..., buffer_bytes: _Optional[int] = ..., lineage: _Optional[int] = ...) -> None: ...
 
 class LocalSum(_message.Message):
     __slots__ = ("run", "exchange", "slice", "others")
@@ -788,14 +790,16 @@ class ManifestVerdict(_message.Message):
     def __init__(self, run: _Optional[int] = ..., error: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., differing: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StateRequest(_message.Message):
-    __slots__ = ("run", "giver", "level_will_do")
+    __slots__ = ("run", "giver", "level_will_do", "may_keep")
     RUN_FIELD_NUMBER: _ClassVar[int]
     GIVER_FIELD_NUMBER: _ClassVar[int]
     LEVEL_WILL_DO_FIELD_NUMBER: _ClassVar[int]
+    MAY_KEEP_FIELD_NUMBER: _ClassVar[int]
     run: int
     giver: int
     level_will_do: bool
-    def __init__(self, run: _Optional[int] = ..., giver: _Optional[int] = ..., level_will_do: bool = ...) -> None: ...
+    may_keep: bool
+    def __init__(self, run: _Optional[int] = ..., giver: _Optional[int] = ..., level_will_do: bool = ..., may_keep: bool = ...) -> None: ...
 
 class GiveState(_message.Message):
     __slots__ = ("request",)
@@ -894,7 +898,7 @@ class CenterValue(_message.Message):
     def __init__(self, slice: _Optional[int] = ..., serial: _Optional[int] = ..., version: _Optional[int] = ..., staleness: _Optional[int] = ..., verdict: _Optional[_Union[CenterVerdict, str]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("run", "exchange", "slice", "num_slices", "contributors", "location", "bytes", "row_elements", "dtype", "elements", "layout", "priority", "sum_seconds", "memory", "term")
+    __slots__ = ("run", "exchange", "slice", "num_slices", "contributors", "location", "bytes", "row_elements", "dtype", "elements", "layout", "priority", "sum_seconds", "memory", "service", "lineage")
     RUN_FIELD_NUMBER: _ClassVar[int]
     EXCHANGE_FIELD_NUMBER: _ClassVar[int]
     SLICE_FIELD_NUMBER: _ClassVar[int]
@@ -909,7 +913,8 @@ class Result(_message.Message):
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     SUM_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MEMORY_FIELD_NUMBER: _ClassVar[int]
-    TERM_FIELD_NUMBER: _ClassVar[int]
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
     run: int
     exchange: int
     slice: int
@@ -924,8 +929,9 @@ class Result(_message.Message):
     priority: int
     sum_seconds: float
     memory: Segment
-    term: int
-    def __init__(self, run: _Optional[int] = ..., exchange: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., bytes: _Optional[int] = ..., row_elements: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., priority: _Optional[int] = ..., sum_seconds: _Optional[float] = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., term: _Optional[int] = ...) -> None: ...
+    service: int
+    lineage: int
+    def __init__(self, run: _Optional[int] = ..., exchange: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., bytes: _Optional[int] = ..., row_elements: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., priority: _Optional[int] = ..., sum_seconds: _Optional[float] = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., service: _Optional[int] = ..., lineage: _Optional[int] = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("bytes", "state_bytes")

@@ -87,6 +87,11 @@ class Ends(JobPart):
         elif self._run_of(pb.PASS_ENDS, input_pass) is None:
             # Whoever is in a newer pass has not been in this run.
             self._write(pb.PASS_ENDS, input_pass, said.end)
+        elif all(self._is_past(w, said) for w in self._roster.counted):
+            # It was to end later, with runs for which nobody has input.
+            last = max(said.end, self._rounds.open_run, self._rounds.furthest)
+            if last < (self._run_of(pb.PASS_ENDS, input_pass) or 0):
+                self._write(pb.PASS_ENDS, input_pass, last)
         return self._rounds.tick(self._clock())
 
     def decide(self) -> None:
@@ -125,6 +130,12 @@ class Ends(JobPart):
                 if end is None or run < end:
                     told = pb.RunOver(run=run, exchanges=0, sent=True)
                     self._streams.tell(worker, pb.ToWorker(run_over=told))
+
+    def _is_past(self, worker: int, other: pb.EnterPass) -> bool:
+        """Returns whether a worker has no input in a pass from where another one has none."""
+        said = self._said.get(worker, pb.EnterPass())
+        is_without = said.input_pass == other.input_pass and said.HasField("end")
+        return said.input_pass > other.input_pass or (is_without and said.end <= other.end)
 
     def _without_input(self) -> dict[int, int]:
         """Returns from which run of the newest pass on a worker has no input, if any has none."""

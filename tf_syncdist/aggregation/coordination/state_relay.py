@@ -32,7 +32,7 @@ class Request(NamedTuple):
 
     receiver: int
     giver: int
-    level_will_do: bool
+    asked: pb.StateRequest
 
 
 class _Start:
@@ -67,7 +67,7 @@ class StateRelay(JobPart):
         self._requests: dict[int, Request] = {}
         self._ids = itertools.count(1)
         # Requests for which there is nobody to ask at the moment, and when they came.
-        self._pending: dict[int, tuple[int | None, bool, float]] = {}
+        self._pending: dict[int, tuple[pb.StateRequest, float]] = {}
         # By giver, how many bytes it has sent without being told that it may send more.
         self._unsaid: Counter[int] = Counter()
 
@@ -213,41 +213,39 @@ class StateRelay(JobPart):
         # A giver can answer between two runs only, so no round may wait for the receiver.
         self._roster.suspend(worker)
         if not self._rounds.follows:
-            named = message.HasField("giver")
-            level = named or message.level_will_do
-            self.ask(worker, message.giver if named else None, level)
+            self.ask(worker, message)
 
-    def ask(self, receiver: int, wanted: int | None, level_will_do: bool) -> None:
-        """Asks an up-to-date worker for its state, now or when there is one.
-
-        Args:
-            wanted: The worker that is to give it, unless it cannot be asked or is behind.
-            level_will_do: Whether a worker that is no further than the receiver may give its own
-                where nobody is further.
-        """
+    def ask(self, receiver: int, asked: pb.StateRequest) -> None:
+        """Asks an up-to-date worker for its state, now or when there is one."""
         mine = [i for i, r in self._requests.items() if r.receiver == receiver]
         _check_waiting(receiver, mine, _MOST_REQUESTS)
         at, position = self._rounds.position(receiver), self._rounds.position
         able = [w for w in self._roster.givers if w != receiver and position(w) >= at]
         further = [w for w in able if position(w) > at]
-        if wanted in able:
-            giver = wanted
-        elif further or (able and level_will_do):
+        _, since = self._pending.pop(receiver, (asked, self._clock()))
+        is_named = asked.HasField("giver")
+        if is_named and asked.giver in able:
+            giver = asked.giver
+        elif further or (able and (is_named or asked.level_will_do)):
             giver = max(further or able, key=lambda w: (position(w), -w))
-        else:
-            since = self._pending.get(receiver, (wanted, level_will_do, self._clock()))[2]
-            self._pending[receiver] = (wanted, level_will_do, since)
+        elif asked.may_keep and not able:
+            self._log(f"worker {receiver} keeps its variables: nobody is left to give others")
+            self._roster.resume(receiver)
+            keep = pb.StateManifest(run=at, keep=True)
+            self._streams.tell(receiver, pb.ToWorker(state_manifest=keep))
             return
-        self._pending.pop(receiver, None)
+        else:
+            self._pending[receiver] = (asked, since)
+            return
         request = next(self._ids)
-        self._requests[request] = Request(receiver, giver, level_will_do)
+        self._requests[request] = Request(receiver, giver, asked)
         self._log(f"worker {giver} gives its state to worker {receiver}")
         self._streams.tell(giver, pb.ToWorker(give_state=pb.GiveState(request=request)))
 
     def tick(self) -> None:
         """Asks again for the workers that could be given nothing before."""
         self._let_more_come()
-        for receiver, (wanted, level_will_do, since) in list(self._pending.items()):
+        for receiver, (asked, since) in list(self._pending.items()):
             if self._clock() - since > _NOBODY_SECONDS and receiver in self._streams:
                 del self._pending[receiver]
                 text = (
@@ -258,7 +256,7 @@ class StateRelay(JobPart):
                 )
                 self._streams[receiver].close(Refused(grpc.StatusCode.FAILED_PRECONDITION, text))
                 continue
-            self.ask(receiver, wanted, level_will_do)
+            self.ask(receiver, asked)
 
     # Who comes and goes.
 
@@ -277,7 +275,7 @@ class StateRelay(JobPart):
         self._requests = {i: r for i, r in self._requests.items() if i not in gone}
         for request in gone.values():
             if request.receiver != worker:
-                self.ask(request.receiver, None, request.level_will_do)
+                self.ask(request.receiver, request.asked)
 
     def _hold(self, fingerprints: Iterable[int]) -> None:
         """Lets everybody know of more variables that workers train in common."""

@@ -61,18 +61,22 @@ class Delivery(JobPart):
                 f"{worker}. Build the same model on every worker."
             )
 
-    def claim(self, key: SliceKey, message: pb.Contribution) -> DenseSlice | SparseSlice:
+    def claim(
+        self, worker: int, key: SliceKey, message: pb.Contribution
+    ) -> DenseSlice | SparseSlice:
         """Returns where values are to be added that were accepted for a slice."""
         slot = self._slots.get(key)
         if slot is None:
             if message.row_elements:
-                slot = SparseSlice(message)
+                slot = SparseSlice(message, self.shard.service)
             else:
                 shares = any(outbox.opened is not None for outbox in self._streams.values())
                 block = self._block(key, message) if shares else None
-                slot = DenseSlice(message, block, self._in_order)
+                slot = DenseSlice(message, self.shard.service, block, self._in_order)
             self._slots[key] = slot
         slot.claims += 1
+        if message.HasField("lineage"):
+            slot.lineages[worker] = message.lineage
         return slot
 
     def is_turn(self, worker: int, key: SliceKey) -> bool:
@@ -98,6 +102,10 @@ class Delivery(JobPart):
                 self.publish(StoredSlice(told_of(one), memoryview(b"")))
                 continue
             slot.closed = one
+            if slot.lineages:
+                # Who has another one asks for a state, which a worker that is gone cannot give.
+                there = (n for w, n in slot.lineages.items() if w in self._roster.settled)
+                slot.lineage = next(there, None)
             if not slot.claims:
                 self.ready.append(slot)
 

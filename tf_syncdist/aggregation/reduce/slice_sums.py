@@ -29,14 +29,18 @@ class SliceSum:
         claims: How many contributions are accepted and not yet added. Guarded by the job's lock.
         added: The workers whose values have been added. Guarded by the job's lock.
         closed: Set when no more are accepted. Guarded by the job's lock.
+        lineages: Those of its contributors, if they have named them. Guarded by the job's lock.
+        lineage: The one of them that the result names.
         nbytes: Size of the values if all of them travel.
         row_elements: Size of a row, if workers may send some rows only; else 0.
     """
 
-    def __init__(self, message: pb.Contribution) -> None:
-        self.claims = 0
+    def __init__(self, message: pb.Contribution, service: int) -> None:
+        self.claims, self._service = 0, service
         self.added: set[int] = set()
         self.closed: Closed | None = None
+        self.lineages: dict[int, int] = {}
+        self.lineage: int | None = None
         self.row_elements = message.row_elements
         self._message = message
         self._opened_at = time.monotonic()
@@ -51,8 +55,8 @@ class SliceSum:
         return Urgency(self.closed.key.run, self.closed.key.exchange, self._message.priority)
 
     def _header(self, nbytes: int, **more: Any) -> pb.ToWorker:
-        priority, took = self._message.priority, self._sum_seconds
-        result = told_of(self.closed, bytes=nbytes, priority=priority, sum_seconds=took, **more)
+        more.update(service=self._service, lineage=self.lineage, sum_seconds=self._sum_seconds)
+        result = told_of(self.closed, bytes=nbytes, priority=self._message.priority, **more)
         return pb.ToWorker(result=result)
 
 
@@ -64,8 +68,10 @@ class DenseSlice(SliceSum):
         in_order: Whether values are added in the order of the workers.
     """
 
-    def __init__(self, message: pb.Contribution, block: Block | None, in_order: bool) -> None:
-        super().__init__(message)
+    def __init__(
+        self, message: pb.Contribution, service: int, block: Block | None, in_order: bool
+    ) -> None:
+        super().__init__(message, service)
         self._in_order = in_order
         self._block = block
         self._data = np.empty(self.nbytes, np.uint8) if block is None else block.data
@@ -147,8 +153,8 @@ class DenseSlice(SliceSum):
 class SparseSlice(SliceSum):
     """The sum of one slice of a table, of which most rows are zero; see `DenseSlice`."""
 
-    def __init__(self, message: pb.Contribution) -> None:
-        super().__init__(message)
+    def __init__(self, message: pb.Contribution, service: int) -> None:
+        super().__init__(message, service)
         self._num_rows = message.elements // message.row_elements
         self._parts: dict[int, Rows] = {}
         self._result = b""

@@ -50,12 +50,14 @@ class Run:
         timer: Takes note of when its values come, until the run is over; `None` if nobody asks.
         arrivals: When each worker was first heard of in it.
         began_at: When the first one was.
+        abstained: Who has said that nothing more comes from it, until the run is over.
     """
 
     timer: RoundTimer | None
     slices: dict[SliceKey, SliceState] = dataclasses.field(default_factory=dict)
     arrivals: dict[int, float] = dataclasses.field(default_factory=dict)
     began_at: float = 0.0
+    abstained: set[int] = dataclasses.field(default_factory=set)
 
 
 class GuardedCutoff:
@@ -156,7 +158,6 @@ class RoundState:
         self._runs: dict[int, Run] = {}
         self.runs_over = 0
         self.runs_announced = 0
-        self._abstained: dict[int, set[int]] = {}
         self.without_input: dict[int, int] = {}
         # Changes whenever others can contribute than before, if the roster does not.
         self._version = 0
@@ -221,7 +222,7 @@ class RoundState:
         return self.roster.needed - absent if absent else self.roster.needed
 
     def _not_to_come(self, run: int) -> set[int]:
-        absent = self._abstained.get(run, set())
+        absent = self._runs[run].abstained if run in self._runs else set()
         return absent | {w for w, first in self.without_input.items() if first <= run}
 
     def expected(self, key: SliceKey) -> frozenset[int]:

@@ -250,13 +250,15 @@ class RunController:
             self._timeline.applied()
             if self._is_past_end:
                 return
-            if self._exchanges.lost:
+            if self._exchanges.lost or self._session.exchanges.is_void:
                 self._refresh()
                 while self._resume_at <= self.run:
                     # Only the run before is in that state. This one is left to the others.
                     self._session.send_late(self.run)
                     self._session.wait_over(self.run)
                     self._refresh()
+            elif self._session.exchanges.differs and not self.is_ahead:
+                self._take_over(may_keep=True)
             if self.run < self._resume_at:
                 self.run += 1
                 return
@@ -481,14 +483,14 @@ class RunController:
             f"taken over the state of round {self._resume_at} and skips the rounds between"
         )
 
-    def _take_over(self, giver: int | None = None, level_will_do: bool = False) -> None:
+    def _take_over(self, giver: int | None = None, **how: bool) -> None:
         """Takes over another worker's state; runs before it are skipped."""
-        self._session.request_variables(self.run, giver, level_will_do)
+        self._session.request_variables(self.run, giver, **how)
         state = self._session.receive_variables(self._store.specs())
-        # The state has the pending update.
-        self._pending = None
-        self._kept = None
-        self._store.assign(state.values)
-        self._resume_at = state.run
+        if not state.told.keep:
+            # The state has the pending update.
+            self._pending = self._kept = None
+            self._store.assign(state.values)
+            self._resume_at = state.run
         missed = state.rounds - sum(self._session.counts.values())
-        self._session.resume(state.run, max(0, missed), state.origins)
+        self._session.resume(state.run, max(0, missed), state.told)

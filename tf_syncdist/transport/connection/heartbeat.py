@@ -7,7 +7,7 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import grpc
@@ -59,8 +59,8 @@ class Heartbeat:
     bulk data in front of them.
 
     Args:
-        on_silence: Called with the address when the shard has not answered for long, or when
-            another process has answered in its place, again and again.
+        on_heard: Called with the address and the shards that know this worker there, after each
+            answer; with none when there has been no answer for long.
         on_lost: Called with the address when the shard's machine has stopped to answer, where
             another one can take over.
         lost: Returns the workers on machines that have just been lost, which the shard is told.
@@ -71,12 +71,12 @@ class Heartbeat:
         address: str,
         config: SessionConfig,
         incarnation: int,
-        on_silence: Callable[[str], None],
+        on_heard: Callable[[str, Collection[int]], None],
         on_lost: Callable[[str], None],
         lost: Callable[[], Iterable[int]],
     ) -> None:
         self._address, self._config, self._incarnation = address, config, incarnation
-        self._on_silence, self._on_lost, self._lost = on_silence, on_lost, lost
+        self._on_heard, self._on_lost, self._lost = on_heard, on_lost, lost
         detection_seconds = config.detection_seconds
         self._timeout = self._first_timeout = max(detection_seconds, 1.0)
         self._pause = self._timeout / 4
@@ -146,9 +146,8 @@ class Heartbeat:
                 pause = min(self._pause, max(0.05, reply.next_seconds))
                 failures, answered = 0, time.monotonic()
                 self._learn_machine()
-                if reply.stranger and not self._closed.is_set():
-                    # The name in the address leads elsewhere by now, and the stream does not.
-                    self._on_silence(self._address)
+                if not self._closed.is_set():
+                    self._on_heard(self._address, reply.known)
             except Exception:  # noqa: BLE001 - a channel was closed, files or threads are scarce
                 failures += 1
                 self._look_at_machine()
@@ -156,7 +155,7 @@ class Heartbeat:
                 if failures > 2 and time.monotonic() - answered > self._patience:
                     answered = time.monotonic()
                     if not self._closed.is_set():
-                        self._on_silence(self._address)
+                        self._on_heard(self._address, ())
 
 
 def endpoint_of(address: str) -> Endpoint | None:

@@ -9,14 +9,17 @@ from typing import TypeVar
 
 import grpc
 
+from tf_syncdist.errors import ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection import heartbeat
 from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.heartbeat import beat
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
+from tf_syncdist.transport.connection.standby import WaitingTime
 
 # A machine that is gone answers nothing, and a new worker asks all of them before it begins.
 _ANSWER_SECONDS = 1.0
+_PAUSE_SECONDS = 0.25
 _MOST_AT_ONCE = 32
 # Enough to tell a thin link from a quick one, and little beside a step's gradients.
 _PADDING = bytes(2**19)
@@ -36,7 +39,9 @@ class Scout:
 
     def __init__(self, config: SessionConfig) -> None:
         self.addresses = [standby.address for standby in config.standbys]
-        self._credentials = config.credentials
+        self._credentials, self._worker = config.credentials, config.worker
+        # Why no new process of this worker may join, by the last look; empty if one may.
+        self._refusal = ""
         # Where nothing serves, or nothing is reached.
         self._refusing: set[str] = set()
 
@@ -51,9 +56,28 @@ class Scout:
         """
         ask = functools.partial(self._ask, is_over=is_over)
         replies = [reply for reply in _at_once(ask, addresses) if reply is not None]
+        self._refusal = max((reply.refusal for reply in replies), default="")
         served = _newest_terms(one for reply in replies for one in reply.served)
         expected = _newest_terms(one for reply in replies for one in reply.expected)
         return served, {shard: term for shard, term in expected.items() if shard not in served}
+
+    def look_first(self, seconds: float) -> dict[int, int]:
+        """Returns the terms of the shards, once no other process of this worker is heard of.
+
+        Else this one could begin another job, together with a machine that replaces another.
+
+        Raises:
+            ServiceError: If one is still heard of after so many seconds.
+        """
+        waited = WaitingTime(time.monotonic())
+        while True:
+            served, expected = self.look(self.addresses)
+            if not self._refusal:
+                return expected | served
+            if waited.counted > seconds:
+                raise ServiceError(self._refusal)
+            time.sleep(_PAUSE_SECONDS)
+            waited.seconds(time.monotonic())
 
     def is_deserted(self) -> bool:
         """Returns whether at least half of the machines are there without a process that serves."""
@@ -79,7 +103,7 @@ class Scout:
 
     def _ask(self, address: str, is_over: bool) -> pb.BeatReply | None:
         # It has no incarnation, so it is no sign of life of any process.
-        request = pb.BeatRequest(is_over=is_over)
+        request = pb.BeatRequest(worker=self._worker, is_over=is_over)
         self._refusing.discard(address)
         try:
             with self._credentials.channel(address) as channel:

@@ -41,8 +41,9 @@ def ask_for_seat(
     known = dict.fromkeys(addresses)
     while True:
         count = len(known)
-        for address, found in _ask_all(list(known), credentials):
-            if found.HasField("seat"):
+        for address, reply in _ask_all(list(known), credentials, pb.BeatRequest(wants_seat=True)):
+            found = reply.cluster
+            if found.HasField("seat") and (found.has_begun or _is_free(found, credentials)):
                 return found
             _check(found, address)
             # Another service of the job decides.
@@ -56,6 +57,12 @@ def ask_for_seat(
                 "Name worker 0 or a `ps` task in TF_SYNCDIST_JOIN."
             )
         time.sleep(_DICE.uniform(0.5, 1.5) * _PAUSE_SECONDS)
+
+
+def _is_free(found: pb.Cluster, credentials: Credentials) -> bool:
+    """Returns whether no service hears of a process that has the seat."""
+    replies = _ask_all([*found.ps, *found.workers], credentials, pb.BeatRequest(worker=found.seat))
+    return not any(reply.refusal for _, reply in replies)
 
 
 def _check(found: pb.Cluster, address: str) -> None:
@@ -72,8 +79,8 @@ def _check(found: pb.Cluster, address: str) -> None:
 
 
 def _ask_all(
-    addresses: Sequence[str], credentials: Credentials
-) -> Iterator[tuple[str, pb.Cluster]]:
+    addresses: Sequence[str], credentials: Credentials, request: pb.BeatRequest
+) -> Iterator[tuple[str, pb.BeatReply]]:
     """Asks all machines that some addresses stand for, and yields the answers as they come.
 
     A machine may be gone, and a name server may not know that yet.
@@ -81,7 +88,7 @@ def _ask_all(
     pool = futures.ThreadPoolExecutor(_MOST_CALLS)
     try:
         calls = {
-            pool.submit(_ask, machine, address, credentials): address
+            pool.submit(_ask, machine, address, credentials, request): address
             for address in addresses
             for machine in _machines(address)
         }
@@ -103,15 +110,16 @@ def _machines(address: str) -> list[str]:
     return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in hosts]
 
 
-def _ask(machine: str, address: str, credentials: Credentials) -> pb.Cluster | None:
+def _ask(
+    machine: str, address: str, credentials: Credentials, request: pb.BeatRequest
+) -> pb.BeatReply | None:
     """Returns what a machine's service says of its job; `None` if it does not answer.
 
     Its certificate is for the name in `address`.
     """
-    request = pb.BeatRequest(wants_seat=True)
     try:
         with credentials.channel(machine, name=host_of(address)) as channel:
-            return beat(channel, credentials, request, _ANSWER_SECONDS).cluster
+            return beat(channel, credentials, request, _ANSWER_SECONDS)
     except grpc.RpcError as e:
         if e.code() in _REFUSED:
             raise CredentialsError(

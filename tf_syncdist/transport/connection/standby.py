@@ -110,14 +110,14 @@ class Terms:
 
 
 class WaitingTime:
-    """Counts for how long something has been waited for."""
+    """Counts for how long something has been waited for; `counted` is as of the last look."""
 
     def __init__(self, now: float) -> None:
-        self._seconds = 0.0
+        self.counted = 0.0
         self._looked_at = now
 
     def seconds(self, now: float) -> float:
         """Returns for how long; to be asked every few seconds."""
-        self._seconds += min(now - self._looked_at, _MOST_SECONDS)
+        self.counted += min(now - self._looked_at, _MOST_SECONDS)
         self._looked_at = now
-        return self._seconds
+        return self.counted

@@ -62,14 +62,12 @@ class LastRuns:
         over: What the shard has said of runs that are over.
         results: By run, and then by exchange and slice, those of the run in progress and the last.
         offered: What was sent to it in the run in progress.
-        term: In which of its terms this worker has got its last results, or another's state.
     """
 
     def __init__(self) -> None:
         self.over: dict[int, pb.RunOver] = {}
         self.results: dict[int, dict[tuple[int, int], Received]] = {}
         self.offered: list[SliceMessage] = []
-        self.term = 0
 
     def forget(self, run: int) -> None:
         """Forgets the runs before one, but for the results of the last."""
@@ -77,13 +75,10 @@ class LastRuns:
         self.over = {r: over for r, over in self.over.items() if r >= run}
         self.results = {r: found for r, found in self.results.items() if r >= run - 1}
 
-    def keep(self, received: Received, term: int, members: frozenset[int]) -> None:
-        """Keeps a result that has come from the shard in one of its terms."""
+    def keep(self, received: Received, members: frozenset[int]) -> None:
+        """Keeps a result that has come from the shard."""
         message = received.message
-        of_run, part = self.results.setdefault(message.run, {}), (message.exchange, message.slice)
-        if part not in of_run:
-            self.term = message.term if message.HasField("term") else term
-        of_run[part] = received
+        self.results.setdefault(message.run, {})[message.exchange, message.slice] = received
         if members.issubset(message.contributors):
             # All have done the last run, so nobody can miss its results any more.
             self.results = {r: found for r, found in self.results.items() if r >= message.run}
@@ -100,7 +95,6 @@ class LastRuns:
         has_part: Callable[[int], bool],
     ) -> None:
         """Adds the runs of which all is here: nothing, unless the shard `has_part` in one."""
-        snapshot.result_term = self.term
         for run in sorted({*self.results, *done}):
             end = done.get(run, pb.RunFinished(outcome=pb.MISSED))
             results = self.results.get(run, {})
@@ -120,7 +114,6 @@ class LastRuns:
         result = pb.Result()
         result.CopyFrom(found.message)
         result.ClearField("location")
-        result.term = self.term
         buffers = [found.payload] if isinstance(found.payload, memoryview) else found.payload
         return messages.encode(pb.ToAggregator(stored_result=result), *buffers)
 

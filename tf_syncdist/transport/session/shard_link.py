@@ -21,7 +21,6 @@ class ShardLink:
         is_ready: Whether the worker was let in on that stream, and it has not broken.
         open_since: When that stream was opened or let in; infinite once it has broken.
         welcome: The last one.
-        origin: Whose results are in this worker's variables. It goes with them to other workers.
         down: For how long the shard has been looked for since.
         life: Shows the service that this worker has not ended. Nothing is said there while it is
             open. If the process is killed the system closes it, unlike a network that is cut.
@@ -36,7 +35,6 @@ class ShardLink:
         self.index, self.is_first, self.terms = index, index == 0, terms
         self.is_opened = self.is_ready = self.has_neighbours = False
         self.welcome: pb.Welcome | None = None
-        self.origin = pb.Origin()
         self.open_since = math.inf
         self.down: WaitingTime | None = None
         self.life: MessageSocket | None = None

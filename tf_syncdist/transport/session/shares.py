@@ -46,9 +46,13 @@ class SharesClient(SessionPart):
         self._idle_at_first = pb.IdleShards()
         self._plans: dict[tuple[int, frozenset[int]], tuple[ExchangePlan, ExchangePlan]] = {}
 
+    def idle_in(self, run: int) -> frozenset[int]:
+        """Returns the shards that have no part of the gradients in a run."""
+        return frozenset((self._link.job_state.idle_shards(run) or self._idle_at_first).shards)
+
     def shared_out(self, run: int, plan: ExchangePlan) -> ExchangePlan:
         """Returns how an exchange is cut in a run, in which some shards may have no part of it."""
-        idle = frozenset((self._link.job_state.idle_shards(run) or self._idle_at_first).shards)
+        idle = self.idle_in(run)
         if not idle:
             return plan
         key = (id(plan), idle)

@@ -41,14 +41,14 @@ class GivenVariables(NamedTuple):
         values: `None` for those that all workers held alike at the start.
         rounds: How many rounds the other worker has taken part in; 0 at the start of a job.
         names: At the start, what worker 0 calls the variables.
-        origins: For each shard, whose results are in them.
+        told: What the other worker has said of them, but at the start.
     """
 
     run: int
     values: list[np.ndarray | None]
     rounds: int = 0
     names: Sequence[str] = ()
-    origins: Sequence[pb.Origin] = ()
+    told: pb.StateManifest | None = None
 
 
 class _Incoming:
@@ -63,7 +63,7 @@ class _Incoming:
         self.manifest = manifest
         self.buffers: dict[int, bytearray] = {}
         self.nbytes = 0
-        self.is_complete = False
+        self.is_complete = manifest.keep
 
     def add(self, chunk: pb.StateChunk, payload: memoryview) -> None:
         buffer = self.buffers.setdefault(chunk.variable, bytearray())
@@ -191,7 +191,8 @@ class StateTransfer(SessionPart):
         if variables:
             specs = [pb.VariableSpec(name=n, dtype=d, shape=s) for n, d, s in variables]
             manifest = pb.StateManifest(request=request, run=run, rounds=rounds, variables=specs)
-            manifest.origins.extend(shard.origin for shard in self._link.shards)
+            exchanges = self._link.exchanges
+            manifest.lineage, manifest.is_void = exchanges.lineage, exchanges.is_void
             self._send(stream, pb.ToAggregator(state_manifest=manifest))
         state = {"request": request, "run": run, "num_variables": len(values)}
         for index, value in enumerate(values):
@@ -235,7 +236,8 @@ class StateTransfer(SessionPart):
             self._changed.notify_all()
             if not start:
                 told = state.manifest
-                return GivenVariables(state.run, state.take(specs), told.rounds, (), told.origins)
+                values = [] if told.keep else state.take(specs)
+                return GivenVariables(state.run, values, told.rounds, (), told)
             self.hold(start)
         values = state.take([specs[number] for number in self._differing])
         for number, value in zip(self._differing, values, strict=True):
@@ -243,7 +245,11 @@ class StateTransfer(SessionPart):
         return GivenVariables(state.run, given, names=names)
 
     def request_variables(
-        self, run: int, giver: int | None = None, level_will_do: bool = False
+        self,
+        run: int,
+        giver: int | None = None,
+        level_will_do: bool = False,
+        may_keep: bool = False,
     ) -> None:
         """Asks for the state of another worker; `receive_variables` waits for it.
 
@@ -253,11 +259,14 @@ class StateTransfer(SessionPart):
                 its own, as far as this worker at least. Without it any worker that is further is
                 asked, at most every 30 s.
             level_will_do: Whether one that is as far as this worker may give its own, too.
+            may_keep: Whether this worker's own variables will do if nobody is left to give others.
         """
-        request = pb.StateRequest(run=run, giver=giver, level_will_do=level_will_do)
+        request = pb.StateRequest(
+            run=run, giver=giver, level_will_do=level_will_do, may_keep=may_keep
+        )
         with self._changed:
             self._start = ()
-            if giver is not None or level_will_do:
+            if giver is not None or level_will_do or may_keep:
                 what = "the state that was asked for before"
                 self._link.wait(lambda: "state" not in self._link.said, what)
             else:

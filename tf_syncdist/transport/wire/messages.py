@@ -14,7 +14,7 @@ from google.protobuf.message import Message as AnyMessage
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-PROTOCOL = 31
+PROTOCOL = 32
 
 # How much of a state a worker sends before it hears that it has been handed on.
 STATE_CREDIT_BYTES = 4 * 2**20
