@@ -79,6 +79,7 @@ class Host:
         run: Which run the worker is in; -1 while it has not begun.
         has_come: Whether its worker was started.
         runs_done: How many runs it had done when it was done; `None` before.
+        rival: A process that knows nothing of the job, and may take the worker's place.
     """
 
     def __init__(self, job: Director, index: int) -> None:
@@ -96,7 +97,7 @@ class Host:
         self.worker.end()
         self.server: Server | None = None
         self.session: Session | None = None
-        self._has_rival = False
+        self.rival: Process | None = None
 
     @property
     def is_suspended(self) -> bool:
@@ -141,7 +142,7 @@ class Host:
             intruder.end()
             self.kill_worker()
 
-        intruder.may_fail = self._has_rival = True
+        intruder.may_fail, self.rival = True, intruder
         self._world.start(work, intruder)
 
     def kill_service(self) -> None:
@@ -189,10 +190,11 @@ class Host:
         try:
             self._train()
         except ServiceError as e:
-            # The script that was started twice has come first, or while this one was away.
+            # The other process has come first, or while this one was away.
             is_second = self.session is before and "to connect once" in str(e)
-            if not (self._has_rival and (is_second or "followed by another" in str(e))):
+            if not (self.rival and (is_second or "followed by another" in str(e))):
                 raise
+            self.rival.end()
             self.kill_worker()
 
     def _train(self) -> None:

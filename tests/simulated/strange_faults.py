@@ -108,13 +108,15 @@ def replace_host(job: FaultyJob, host: Host) -> None:
     """A machine stands still, and another one takes its place. Then it wakes up."""
     if type(host) is not Host:
         return
-    world = job.world
+    world, known = job.world, job.network.sessions.values()
     until = world.now + world.random.uniform(8.0, 30.0)
     for process in (host.worker, host.service):
         process.suspended_until, process.may_fail = until, True
     host.is_lost = True
     new = Host(host.job, max(one.index for one in (*job.hosts, *job.tasks)) + 1)
     new.number, new.address = host.number, host.address
+    if not any(process is host.worker and one.started for process, one in known):
+        new.rival = host.worker
     job.network.hosts[new.address] = new
     job.hosts.append(new)
     new.start_in(world.random.uniform(0.3, 3.0))

@@ -169,6 +169,10 @@ def test_jobs_end_well(seed: int, settings: Settings) -> None:
         102404919,
         # Only one worker had heard that the job has begun, and the others waited elsewhere.
         102428152,
+        # A worker that was done did not come back to a service that began anew for the last one.
+        102428442,
+        # Two workers were to take the state of a third one, which was cut off just then.
+        35209724,
     ],
 )
 def test_drawn_jobs_end_well(seed: int) -> None:

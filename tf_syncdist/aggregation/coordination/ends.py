@@ -30,6 +30,8 @@ class Ends(JobPart):
         # The newest input pass, and what each worker has said last of its own.
         self._pass = 0
         self._said: dict[int, pb.EnterPass] = {}
+        # The last run that each worker was let pass since.
+        self._passed: dict[int, int] = {}
 
     @property
     def is_over(self) -> bool:
@@ -67,7 +69,7 @@ class Ends(JobPart):
         have some again.
         """
         input_pass = said.input_pass
-        self._said[worker] = said
+        self._said[worker], self._passed[worker] = said, -1
         if not self._rounds.follows and input_pass > self._quorum.state.message.entered_pass:
             there = {w for w, one in self._said.items() if one.input_pass >= input_pass}
             if self._quorum.allows(there):
@@ -127,7 +129,8 @@ class Ends(JobPart):
             run, is_without = rounds.position(worker), said.HasField("end")
             if is_without and max(said.end, rounds.runs_announced) <= run < rounds.runs_over:
                 end = self._run_of(pb.PASS_ENDS, said.input_pass)
-                if end is None or run < end:
+                if (end is None or run < end) and run != self._passed[worker]:
+                    self._passed[worker] = run
                     told = pb.RunOver(run=run, exchanges=0, sent=True)
                     self._streams.tell(worker, pb.ToWorker(run_over=told))
 

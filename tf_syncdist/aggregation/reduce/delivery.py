@@ -104,8 +104,8 @@ class Delivery(JobPart):
             slot.closed = one
             if slot.lineages:
                 # Who has another one asks for a state, which a worker that is gone cannot give.
-                there = (n for w, n in slot.lineages.items() if w in self._roster.settled)
-                slot.lineage = next(there, None)
+                there = [n for w, n in slot.lineages.items() if w in self._roster.settled]
+                slot.lineage = max({*there}, key=there.count, default=None)
             if not slot.claims:
                 self.ready.append(slot)
 

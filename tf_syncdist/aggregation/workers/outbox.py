@@ -29,6 +29,7 @@ _REASONS = {
     grpc.StatusCode.INVALID_ARGUMENT: "message that no correct worker sends",
     grpc.StatusCode.ALREADY_EXISTS: "worker that is there already",
     grpc.StatusCode.DEADLINE_EXCEEDED: "stream without Hello in time",
+    grpc.StatusCode.DATA_LOSS: "stream to a job that begins anew",
     grpc.StatusCode.INTERNAL: "message on which the service failed",
     grpc.StatusCode.RESOURCE_EXHAUSTED: "too much of something",
 }
