@@ -173,6 +173,10 @@ def test_jobs_end_well(seed: int, settings: Settings) -> None:
         102428442,
         # Two workers were to take the state of a third one, which was cut off just then.
         35209724,
+        # The next process of a worker did not find the service that had no majority without it.
+        38402743,
+        # A worker waited for its first welcome from a machine that had been replaced.
+        38409464,
     ],
 )
 def test_drawn_jobs_end_well(seed: int) -> None:
