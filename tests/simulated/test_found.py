@@ -13,6 +13,11 @@ _SUDDEN = (
     *("lose_host", "kill_service", "kill_worker", "break_connections"),
 )
 _EARLY = ("kill_worker", "kill_worker", "kill_service", "cut_host")
+_REPLACED = (
+    *["replace_host"] * 4,
+    *("thin_link", "slow_down", "cut_host", "split", "kill_worker", "start_twice", "cut_one_way"),
+    *("suspend_service", "break_connections", "kill_service"),
+)
 _TWO = Settings(("cut_host", "suspend_service"), 4, 4.0, 2, b=1, compute_seconds=0.4, harsh=True)
 _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4, newcomers=2)
 
@@ -140,6 +145,10 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (31007159, Settings((*_STRANGE, "thin_link"), 4, 1.5).harsher(968973)),
         # Who had taken over a state named the giver's service as its own, which did not know it.
         (32003295, Settings(("cut_all_shards",), 2, 2.5, 3, b=1, compute_seconds=0.3)),
+        # A worker was replaced while it was to give its state, and nobody else was asked.
+        (701059, Settings(_REPLACED, 3, 1.5).harsher(701059)),
+        # Connections broke while a stream waited for that to the first shard.
+        (702054, Settings(_REPLACED, 3, 1.5).harsher(702054)),
     ],
 )
 def test_jobs_end_well(seed: int, settings: Settings) -> None:
