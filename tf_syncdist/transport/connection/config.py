@@ -88,6 +88,11 @@ class SessionConfig(NamedTuple):
         """Whether workers train in rounds, and not each at its own pace."""
         return not (self.center or self.serves)
 
+    @property
+    def former_seconds(self) -> float:
+        """How long services may take to notice that this worker's former process is gone."""
+        return 2 * self.detection_seconds + 1.0
+
     def hello(self, shard: int, incarnation: int) -> pb.Hello:
         # What has the same name there is said as it is.
         names = pb.Hello.DESCRIPTOR.fields_by_name

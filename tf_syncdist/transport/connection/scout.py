@@ -9,7 +9,6 @@ from typing import TypeVar
 
 import grpc
 
-from tf_syncdist.errors import ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection import heartbeat
 from tf_syncdist.transport.connection.config import SessionConfig
@@ -61,21 +60,17 @@ class Scout:
         expected = _newest_terms(one for reply in replies for one in reply.expected)
         return served, {shard: term for shard, term in expected.items() if shard not in served}
 
-    def look_first(self, seconds: float) -> dict[int, int]:
+    def look_first(self, seconds: float) -> tuple[dict[int, int], str]:
         """Returns the terms of the shards, once no other process of this worker is heard of.
 
-        Else this one could begin another job, together with a machine that replaces another.
-
-        Raises:
-            ServiceError: If one is still heard of after so many seconds.
+        Else this one could begin another job, together with a machine that replaces another. If
+        one is still heard of after so many seconds, what the services say of it is returned, too.
         """
         waited = WaitingTime(time.monotonic())
         while True:
             served, expected = self.look(self.addresses)
-            if not self._refusal:
-                return expected | served
-            if waited.counted > seconds:
-                raise ServiceError(self._refusal)
+            if not self._refusal or waited.counted > seconds:
+                return expected | served, self._refusal
             time.sleep(_PAUSE_SECONDS)
             waited.seconds(time.monotonic())
 
