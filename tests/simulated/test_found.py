@@ -188,6 +188,8 @@ def test_jobs_end_well(seed: int, settings: Settings) -> None:
         38402743,
         # A worker waited for its first welcome from a machine that had been replaced.
         38409464,
+        # A service went on in a later term than workers had confirmed, and the next in an earlier.
+        40007612,
     ],
 )
 def test_drawn_jobs_end_well(seed: int) -> None:

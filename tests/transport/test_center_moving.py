@@ -92,7 +92,7 @@ def test_a_center_that_is_cut_off_does_not_go_on_beside_the_next_one(serve: Serv
             # Worker 0 reaches its own service all the time, and comes to the others in the end.
             old, new = (server.shards for server in service.servers[:2])
             service.until(lambda: list(new.terms()) == [(0, 1, True)])
-            service.until(lambda: not list(old.terms()))
+            service.until(lambda: not any(goes_on for *_, goes_on in old.terms()))
             service.until(lambda: 0 in service.servers[1].job._streams)  # noqa: SLF001
             before = list(counts)
             service.until(lambda: all(c > b for c, b in zip(counts, before, strict=True)))

@@ -4,6 +4,8 @@ from tf_syncdist.errors import ServiceError
 
 # A service ends after so many errors within a minute. If the next one fails as often, the job does.
 END_FAILURES, MOST_FAILURES, _MINUTE = 3, 6, 60.0
+# So long another service is waited for after one has ended by its errors.
+FAILED_SECONDS = 5.0
 
 
 class Failures:
