@@ -190,6 +190,8 @@ def test_jobs_end_well(seed: int, settings: Settings) -> None:
         38409464,
         # A service went on in a later term than workers had confirmed, and the next in an earlier.
         40007612,
+        # Workers wanted one more exchange in a run that another had ended, which was sent away.
+        41007349,
     ],
 )
 def test_drawn_jobs_end_well(seed: int) -> None:
