@@ -93,12 +93,12 @@ def test_workers_that_leave_make_too_few() -> None:
     assert job.lack(3, 5) == 0
 
 
-def test_a_run_with_results_takes_place_though_who_has_computed_for_it_is_gone() -> None:
+def test_a_pass_ends_before_a_run_that_nobody_is_left_to_finish() -> None:
     job = Job(2, needed=1)
     job.lack(0, 5)
     assert send(job.rounds, 1, run=5).closed
     job.leave(1)
-    assert job.ended == {0: 6}
+    assert job.ended == {0: 5}
 
 
 def test_who_waits_in_a_pass_that_others_have_left_is_released() -> None:

@@ -192,6 +192,8 @@ def test_jobs_end_well(seed: int, settings: Settings) -> None:
         40007612,
         # Workers wanted one more exchange in a run that another had ended, which was sent away.
         41007349,
+        # The only worker with input was lost when only some shards had closed its round.
+        42004056,
     ],
 )
 def test_drawn_jobs_end_well(seed: int) -> None:

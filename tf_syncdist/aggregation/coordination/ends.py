@@ -91,7 +91,7 @@ class Ends(JobPart):
             self._write(pb.PASS_ENDS, input_pass, said.end)
         elif all(self._is_past(w, said) for w in self._roster.counted):
             # It was to end later, with runs for which nobody has input.
-            last = max(said.end, self._rounds.open_run, self._rounds.furthest)
+            last = max(said.end, self._rounds.furthest)
             if last < (self._run_of(pb.PASS_ENDS, input_pass) or 0):
                 self._write(pb.PASS_ENDS, input_pass, last)
         return self._rounds.tick(self._clock())
@@ -112,7 +112,8 @@ class Ends(JobPart):
             left -= {w for w in left if rounds.position(w) < first}
         if not left:
             # Also if the end was to be later: whoever had begun a run after this one is gone.
-            last = max(rounds.open_run, *(without_input.get(w, first) for w in counted))
+            # Slices that it has closed count for the first run of the next pass.
+            last = max(rounds.runs_over, *(without_input.get(w, first) for w in counted))
             if end is None or last < end:
                 self._write(pb.PASS_ENDS, self._pass, last)
         elif end is None and (is_common or len(left) < rounds.replicas_to_aggregate):
