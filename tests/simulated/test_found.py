@@ -194,6 +194,8 @@ def test_jobs_end_well(seed: int, settings: Settings) -> None:
         41007349,
         # The only worker with input was lost when only some shards had closed its round.
         42004056,
+        # A worker was a member again before it had caught up, and went on alone from where it was.
+        43009527,
     ],
 )
 def test_drawn_jobs_end_well(seed: int) -> None:

@@ -26,6 +26,7 @@ class Roster:
         here: Of these, those that are not silent.
         live: The present ones that are not silent.
         settled: Of the live ones, those that are not new processes without a state.
+        behind: Those that have come back with an old state, and have not caught up or got another.
         counted: The live ones, and the members without whom most others have not agreed to go on.
         awaited: Of the live ones, those that a round can count on.
         needed: Of the counted ones, those that a round waits for.
@@ -47,6 +48,7 @@ class Roster:
         self._suspended: set[int] = set()
         self._stateless: set[int] = set()
         self._asking: set[int] = set()
+        self.behind: set[int] = set()
         self._change()
 
     # Coming and going.
@@ -95,6 +97,7 @@ class Roster:
         """
         if is_new or is_behind:
             self._suspended.add(worker)
+            self.behind.add(worker)
         if is_new:
             # It may have asked already, while the service collected what the others know.
             self._stateless.add(worker)
@@ -112,6 +115,7 @@ class Roster:
     def resume(self, worker: int) -> None:
         """Takes note that a worker has another's state, and catches up with the others."""
         self._stateless.discard(worker)
+        self.behind.discard(worker)
         self._asking.discard(worker)
         self._change()
 
