@@ -26,7 +26,7 @@ class Roster:
         here: Of these, those that are not silent.
         live: The present ones that are not silent.
         settled: Of the live ones, those that are not new processes without a state.
-        behind: Those that have come back with an old state, and have not caught up or got another.
+        behind: Those that have come back late, until they take part in a run or get a state.
         counted: The live ones, and the members without whom most others have not agreed to go on.
         awaited: Of the live ones, those that a round can count on.
         needed: Of the counted ones, those that a round waits for.
