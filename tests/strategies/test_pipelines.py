@@ -24,7 +24,7 @@ def _counted(value: tf.Tensor) -> tf.Tensor:
     """Returns a value as it is, and notes that it was prepared. Calls may come in any order."""
 
     def note(value: np.ndarray) -> np.ndarray:
-        _prepared.append(1)
+        _prepared.append(int(value.flat[0]))
         return value
 
     same = tf.numpy_function(note, [value], value.dtype, stateful=False)
@@ -261,13 +261,14 @@ def _check_reads(make: Callable[[], Data]) -> None:
 def test_pieces_that_are_dealt_out_are_prepared_once(pieces: int, workers: int) -> None:
     """With backup workers, or where each learner has whole batches."""
     _prepared.clear()
-    found = []
+    # So many that it does not matter how far tf.data reads ahead.
+    found, rows = [], 2400
     for worker in range(workers):
-        data = Data.range(96).map(_prepare).batch(6).prefetch(1)
+        data = Data.range(rows).map(_prepare).batch(6).prefetch(1)
         found += [x for b in sharding.divide(data, pieces, worker, workers) for x in b.numpy()]
     # As many passes over the data as the workers have runs for.
-    assert len(found) == 96 * workers // pieces
-    assert np.ptp(np.bincount([x // 10 for x in found], minlength=96)) <= 1
+    assert len(found) == rows * workers // pieces
+    assert np.ptp(np.bincount([x // 10 for x in found], minlength=rows)) <= 1
     assert len(_prepared) <= 1.3 * len(found)
 
 
@@ -318,16 +319,16 @@ def test_a_cache_in_a_file_holds_all_examples() -> None:
 def test_what_the_others_have_trained_on_is_not_prepared(repeats: bool) -> None:
     """A worker that comes later reads its input from where the others are."""
     preparation, runs = Preparation(), [0]
-    data = Data.range(480).shuffle(50, SEED).map(_prepare).batch(6).prefetch(1)
-    whole = [batch.numpy().tolist() for batch in data]
-    make = Data.range(480).shuffle(50, SEED).map(_prepare).batch(6).prefetch(1)
-    mine = sharding.divide(make, 2, 1, 2, goes_on=repeats, has_shares=True, preparation=preparation)
-    place = InputPosition(preparation, lambda: 2 <= runs[0] < 70)
-    elements = iter(mine)
+    whole = [b.numpy().tolist() for b in Data.range(6000).shuffle(50, SEED).batch(6)]
+    data = Data.range(6000).shuffle(50, SEED).map(_prepare).batch(6).prefetch(1)
+    mine = sharding.divide(data, 2, 1, 2, goes_on=repeats, has_shares=True, preparation=preparation)
+    place = InputPosition(preparation, lambda: 2 <= runs[0] < 490)
     _prepared.clear()
-    found = []
-    for runs[0] in range(80):
-        found.append(place.read(elements).batch.numpy().tolist())
-    assert found[:2] + found[70:] == [batch[3:] for batch in whole[:2] + whole[70:]]
-    # It has read some batches ahead, before it knew.
-    assert len(_prepared) <= 3 * (12 + 8)
+    elements, found = iter(mine), []
+    for runs[0] in range(500):
+        found.append((place.read(elements).batch // 10).numpy().tolist())
+    assert found[:2] + found[490:] == [batch[3:] for batch in whole[:2] + whole[490:500]]
+    # Before it knew, tf.data has read ahead: as far as it likes, which depends on time and cores.
+    prepared = {*_prepared}
+    assert prepared.issuperset(sum(found, []))
+    assert prepared.isdisjoint(sum(whole[250:490], []))
