@@ -336,6 +336,10 @@ class Connection:
             self._end()
             self._receive(Ended(grpc.StatusCode.CANCELLED, "abandoned"))
 
+    def stall(self) -> None:
+        """Lets nothing arrive any more but its end, as where the sender's queue is long."""
+        self._on_message = lambda *_: None
+
     def close(self) -> None:
         if not self._is_closed:
             self.flush()

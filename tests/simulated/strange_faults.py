@@ -209,6 +209,23 @@ def cut_all_shards(job: FaultyJob, host: Host) -> None:
     heal()
 
 
+def lose_who_is_ahead(job: FaultyJob, host: Host) -> None:
+    """The first shard's machine fails when its worker alone has results, and has ended a run."""
+    world, there = job.world, [one for one in job.hosts if one.run > 0 and not one.is_lost]
+    address = max(there, key=lambda one: one.run).session.first.terms.address
+    first = job.network.hosts[address]
+    if first not in there or len(there) < 3:
+        return
+    for one in there:
+        if one is not first:
+            one.session.first.connection.stall()
+    before, end = first.run, world.now + 3.0
+    while first.run == before and world.now < end:
+        world.sleep(0.001)
+    world.sleep(world.random.uniform(0.0, 0.02))
+    first.kill_worker()
+
+
 # Each is timed for one kind of job, and is too much on top of others.
 COMBINED_KINDS: dict[str, Callable[[Any, Host], None]] = {
     fault.__name__: fault
@@ -218,6 +235,7 @@ COMBINED_KINDS: dict[str, Callable[[Any, Host], None]] = {
         break_while_waiting,
         kill_while_telling,
         cut_all_shards,
+        lose_who_is_ahead,
     )
 }
 

@@ -149,6 +149,8 @@ _NEWCOMERS = Settings((*_ALL, "leave"), 3, 1.5, 3, first=2, compute_seconds=0.4,
         (701059, Settings(_REPLACED, 3, 1.5).harsher(701059)),
         # Connections broke while a stream waited for that to the first shard.
         (702054, Settings(_REPLACED, 3, 1.5).harsher(702054)),
+        # One shard had heard a lost worker end an elastic run, which the others had to go on with.
+        *((seed, Settings(("lose_who_is_ahead",), 1, 14.0, 3, first=2)) for seed in (0, 2, 37)),
         # A script was started twice before the job began, and tried on until a machine was gone.
         (713512, Settings(_REPLACED, 3, 1.5).harsher(713512)),
     ],

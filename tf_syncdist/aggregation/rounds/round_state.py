@@ -154,6 +154,8 @@ class RoundState:
         self.follows = follows
         self._is_timed = is_timed
         self._elastic = elastic
+        # The last run that was over when a worker wanted one more exchange in it.
+        self._too_short: int | None = None
         self._chosen: dict[int, frozenset[int]] = {}
         self._runs: dict[int, Run] = {}
         self.runs_over = 0
@@ -186,6 +188,11 @@ class RoundState:
     def furthest(self) -> int:
         """The run that the worker is in that is furthest."""
         return max(self._positions)
+
+    @property
+    def has_ended_early(self) -> bool:
+        """Whether workers need more exchanges in a run that only those have ended who are lost."""
+        return self._too_short == max(map(self.position, self.roster.givers), default=-1)
 
     @property
     def last_plan(self) -> Plan | None:
