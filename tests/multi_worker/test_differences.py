@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from .harness import JobResult
+from .harness import JobResult, Jobs
 
 pytestmark = pytest.mark.timeout(560)
 
@@ -15,10 +15,11 @@ CHANGED = {
     "last_epoch": "model/first/kernel",
     "loop_of_1": "model/first/kernel",
 }
-
+RESULTS = ["result_of_1", "result_of_all"]
 
 GIVEN = {
-    "all_needed": {"backup_workers": 0, "only": [*CHANGED, "rates", "nobody"]},
+    "all_needed": {"backup_workers": 0, "only": [*CHANGED, *RESULTS, "rates", "nobody"]},
+    "by_priority": {"backup_workers": 0, "priority": True, "only": RESULTS},
     "one_slow": {
         "backup_workers": 1,
         "pause_seconds": 0.05,
@@ -70,6 +71,18 @@ def test_a_slow_worker_is_mended_or_followed(one_slow: JobResult) -> None:
     assert variable.endswith(CHANGED[case])
     one_slow.common(case, "weights_sha256")
     one_slow.common(case, "optimizer_sha256")
+
+
+@pytest.mark.parametrize("case", RESULTS)
+@pytest.mark.parametrize("name", ["all_needed", "by_priority"])
+def test_other_results_are_mended_before_the_epoch_ends(name: str, case: str, jobs: Jobs) -> None:
+    job = jobs[name]
+    assert _notices(job, case) == []
+    assert job.common(case, "updates") == 8
+    job.common(case, "weights_sha256")
+    job.common(case, "optimizer_sha256")
+    # One of two has kept its own variables.
+    assert case != "result_of_all" or job.common(case, "largest") > 2
 
 
 def test_nothing_is_said_if_nothing_differs(all_needed: JobResult) -> None:

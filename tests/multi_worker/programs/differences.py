@@ -10,6 +10,7 @@ import task
 import tensorflow as tf
 
 import tf_syncdist
+from tf_syncdist.propagation import FifoPropagation, PriorityPropagation
 
 BATCH_SIZE = 8
 STEPS = 8
@@ -19,7 +20,8 @@ random = np.random.RandomState(4)
 x = random.randn(BATCH_SIZE * STEPS, 5).astype("float32")
 y = x[:, :2] * x[:, 2:4]
 
-strategy = task.sync_replicas()
+propagation = PriorityPropagation if task.ARGUMENTS.get("priority") else FifoPropagation
+strategy = task.sync_replicas(propagation=propagation())
 worker = strategy.worker_index
 pause = task.ARGUMENTS.get("pause_seconds", 0.0) if worker == 1 else 0.0
 
@@ -73,6 +75,30 @@ class ByHand(keras.callbacks.Callback):
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
         if (worker, self.epoch, batch) == (self.who, 0, self.batch):
             change(self.which(self.model))
+
+
+class OtherResult(keras.callbacks.Callback):
+    """Lets some workers be as if they had been given another result in one step.
+
+    If all are, each believes that the others have the right one, and nobody has a state to give.
+    """
+
+    def __init__(self, who: tuple[int, ...]) -> None:
+        super().__init__()
+        self.who = who
+
+    def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
+        if batch == 2 and worker in self.who:
+            kernel(self.model).assign(kernel(self.model).value + CHANGE * (1 + worker))
+            exchanges = strategy._member.session.exchanges
+            exchanges.lineage ^= 1 + worker
+            exchanges.differs = len(self.who) > 1
+
+
+def with_other_result(*who: int) -> dict[str, Any]:
+    model = build()
+    model.fit(x, y, batch_size=BATCH_SIZE, verbose=0, callbacks=[OtherResult(who)])
+    return {"updates": int(model.optimizer.iterations), **ended(model)}
 
 
 class ByOwnLogs(keras.callbacks.Callback):
@@ -149,6 +175,8 @@ def main() -> None:
         "last_epoch": lambda: in_fit(1, kernel, epochs=1),
         "loop_of_1": in_loop,
         "rates": rates,
+        "result_of_1": lambda: with_other_result(1),
+        "result_of_all": lambda: with_other_result(0, 1),
         "nobody": lambda: in_fit(-1, kernel),
     }
     results = {}
