@@ -7,7 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from tf_syncdist.aggregation import server
-from tf_syncdist.errors import ServiceError
+from tf_syncdist.cluster.roles import ClusterRole
+from tf_syncdist.errors import AggregatorUnreachableError, ServiceError
+from tf_syncdist.strategies.job.membership import Membership
 
 from .conftest import hosts
 
@@ -54,9 +56,14 @@ def test_a_second_process_of_a_worker_comes_to_no_service(
     workers = service.workers()
     sites = [worker.site() for worker in workers]
     train(service, workers, sites, 2)
-    service.until(lambda: any(one.shards.refusal(1) for one in service.servers))
-    with pytest.raises(ServiceError, match="connect once.*2 workers runs here since.*other ports"):
+    service.until(lambda: all(map(service.servers[0].shards.refusal, (0, 1))))
+    told = "connect once.*2 workers runs here since.*other ports"
+    with pytest.raises(ServiceError, match=told):
         service.session(1, detection_seconds=0.1)
+    # Worker 0 does not get so far: it has a service to start.
+    role = ClusterRole("worker", 0, tuple(one.address for one in service.config.standbys), ())
+    with pytest.raises(AggregatorUnreachableError, match=f"in use.*{told}"):
+        Membership(role, service.config, print_report=False)
     train(service, workers, sites, 4)
     assert workers[0].bytes == workers[1].bytes
     assert workers[1].counts == (4, 0, 0, 0)

@@ -17,6 +17,7 @@ from tf_syncdist.errors import AggregatorUnreachableError, SyncDistError
 from tf_syncdist.observability.lines import unfailing
 from tf_syncdist.observability.reports import CutoffReport, Report, WorkerReport
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.transport.connection.scout import Scout
 from tf_syncdist.transport.session.session import Session, SessionConfig
 
 # How long a worker that is done stays for those that are behind it; see "Replays" in
@@ -87,7 +88,7 @@ class Membership:
         self._interrupts = InterruptWatcher(self._interrupted)
         try:
             if not role.aggregators and role.task_index == 0:
-                self._child = self._start_service(say)
+                self._child = self._start_first_service()
                 if status_port:
                     scheme = "https" if config.credentials.uses_tls else "http"
                     host = role.address.rpartition(":")[0]
@@ -156,6 +157,17 @@ class Membership:
                 self._child = child
                 return
         child.close()
+
+    def _start_first_service(self) -> ChildAggregator:
+        """Starts worker 0's service; if a job has its port, the error says which."""
+        try:
+            return self._start_service(say)
+        except AggregatorUnreachableError:
+            address = self.role.address
+            refusal = Scout(self._config).refusal_at(address)
+            if not refusal:
+                raise
+        raise AggregatorUnreachableError(f"The port of {address} is in use. {refusal}")
 
     def _start_service(self, on_event: Callable[[str], None]) -> ChildAggregator:
         credentials = self._config.credentials

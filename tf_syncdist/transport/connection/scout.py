@@ -74,6 +74,11 @@ class Scout:
             time.sleep(_PAUSE_SECONDS)
             waited.seconds(time.monotonic())
 
+    def refusal_at(self, address: str) -> str:
+        """Returns what a service says of another process of this worker, if it hears of one."""
+        self.look([address])
+        return self._refusal
+
     def is_deserted(self) -> bool:
         """Returns whether at least half of the machines are there without a process that serves."""
         there = _at_once(_is_machine_there, list(self._refusing))
