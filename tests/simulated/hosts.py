@@ -1,5 +1,6 @@
 """The machines of a simulated job, with a worker and its service, or with a `ps` task."""
 
+import functools
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -178,8 +179,13 @@ class Host:
     def _serve(self) -> None:
         self._world.sleep(self._world.random.uniform(0.2, 0.6))
         process = Process(f"service {self.index}", self.index, self.clock_offset)
-        self.server = Server(self.job.network, process)
+        self.server = Server(self.job.network, process, functools.partial(self._done, process))
         self.service = process
+
+    def _done(self, service: Process, is_unfinished: bool) -> None:
+        """Ends a service that is done. It is started again after errors, or as a `ps` task."""
+        again = self.server.shards.failure or (is_unfinished and type(self) is Task)
+        self._world.at(0.0, self.kill_service if again and service is self.service else service.end)
 
     def _join(self) -> None:
         """Does what a worker does before it connects to the job."""

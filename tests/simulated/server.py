@@ -19,6 +19,7 @@ from .watch import WatchedJob
 from .world import Process
 
 _WORKER_BYTES = 2**30
+_LOOK_SECONDS = 0.2
 
 
 class Server(AggregatorServer):
@@ -27,9 +28,10 @@ class Server(AggregatorServer):
     Args:
         network: The network.
         process: Its process.
+        on_end: Ends that when the service is done; is told whether a job is left unfinished.
     """
 
-    def __init__(self, network: Network, process: Process) -> None:
+    def __init__(self, network: Network, process: Process, on_end: Callable[[bool], None]) -> None:
         world = network.world
         self._network, self._process = network, process
         say = world.printer(process)
@@ -45,6 +47,14 @@ class Server(AggregatorServer):
         self.streams = set()
         self.sockets = Port()
         world.start(self._tick, process)
+        world.start(functools.partial(self._main, on_end), process)
+
+    def _main(self, on_end: Callable[[bool], None]) -> None:
+        """Does what the main thread of `tf_syncdist.aggregator` does."""
+        while not self.shards.failure and not self.shards.wait(_LOOK_SECONDS):
+            pass
+        self._network.world.say(self._process.name, "ends")
+        on_end(not self.shards.is_over and any(job.is_unfinished for job in self.shards))
 
     def beat(self, request: pb.BeatRequest) -> pb.BeatReply:
         """Answers a heartbeat."""

@@ -12,9 +12,6 @@ from .network import Network
 from .watch import PLANNED
 from .world import World
 
-# An error of the service may be found out so much later.
-_LOOKS = (0.3, 1.0, 3.0, 6.0)
-
 
 class FaultyJob(Protocol):
     """What faults need of their job."""
@@ -95,13 +92,7 @@ def fail_service(job: FaultyJob, host: Host) -> None:
         job.world.say("FAULT", f"{type(part).__name__}.{name} fails")
         raise MemoryError(PLANNED)
 
-    def look() -> None:
-        if host.server is server and server.shards.failure:
-            host.kill_service()
-
     setattr(part, name, fail)
-    for seconds in _LOOKS:
-        job.world.at(seconds, look)
 
 
 def replace_host(job: FaultyJob, host: Host) -> None:
