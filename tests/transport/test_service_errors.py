@@ -1,18 +1,25 @@
 """Errors that nobody expects, in the service and in a worker's threads."""
 
+import contextlib
+import functools
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
+from tf_syncdist import cutoff
 from tf_syncdist.aggregation.coordination.gathers import Gathers
 from tf_syncdist.aggregation.notices import Notices
 from tf_syncdist.aggregation.reduce.slice_sums import DenseSlice
 from tf_syncdist.aggregation.rounds.rounds import Rounds
+from tf_syncdist.cluster.ports import reserve_ports
+from tf_syncdist.cluster.service_process import ChildAggregator
 from tf_syncdist.errors import ServiceError
 from tf_syncdist.transport.session import reconnection
+from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.transport.wire import message_socket
 
-from .conftest import Service, hosts
+from .conftest import Service, Worker, hosts
 
 Serve = Callable[..., Service]
 
@@ -96,6 +103,63 @@ def test_a_service_that_fails_again_and_again_ends_the_job_with_the_reason(
 
     service.together(lambda: fail(0), lambda: fail(1))
     assert "MemoryError: of the test" in service.servers[0].shards.failure
+
+
+def test_a_service_waits_for_the_workers_of_a_job_that_begins_anew(serve: Serve) -> None:
+    service = serve(2)
+    for session in service.sessions():
+        session.cancel(ServiceError("It does not come back so soon."))
+    service.servers[0].job.fail(MemoryError("of the test"))
+    assert not service.servers[0].shards.wait(0.01)
+
+
+# Lets a method of the service's process fail as long as a file is there.
+_FAILING = """
+import os
+from tf_syncdist.aggregation.job import Job
+from tf_syncdist.transport.wire.message_socket import MessageSocket
+
+def fail(*args, method={place}, **kwargs):
+    if not os.path.exists({flag!r}):
+        return method(*args, **kwargs)
+    if {once}:
+        os.remove({flag!r})
+    raise MemoryError("of the test")
+
+{place} = fail
+"""
+
+
+@pytest.mark.parametrize("once", [True, False])
+@pytest.mark.parametrize("place", ["Job._after", "MessageSocket.receive"])
+def test_errors_of_a_service_that_is_a_process(place: str, once: bool, tmp_path: Path) -> None:
+    flag = tmp_path / "flag"
+    failing = _FAILING.format(place=place, flag=str(flag), once=once)
+    (tmp_path / "sitecustomize.py").write_text(failing)
+
+    def train(worker: Worker) -> None:
+        site = worker.site()
+        worker.do_runs(site, 2)
+        if not worker.session.config.worker:
+            flag.touch()
+        ends = pytest.raises(ServiceError, match="MemoryError: of the test")
+        with contextlib.nullcontext() if once else ends:
+            worker.do_runs(site, RUNS)
+
+    with contextlib.ExitStack() as stack:
+        address = f"127.0.0.1:{stack.enter_context(reserve_ports(1))[0]}"
+        events: list[str] = []
+        variables = {"PYTHONPATH": str(tmp_path)}
+        child = ChildAggregator(address, False, variables=variables, on_event=events.append)
+        stack.callback(child.close)
+        policy = cutoff.serialize(cutoff.FullSync())
+        config = SessionConfig((address,), 0, 2, policy, transport="tcp", min_workers=2)
+        sessions = [Session(config._replace(worker=w), print) for w in range(2)]
+        workers = [Worker(stack.enter_context(contextlib.closing(one))) for one in sessions]
+        Service.together(*(functools.partial(train, worker) for worker in workers))
+    if once:
+        assert not flag.exists() and not events
+        assert workers[0].bytes == workers[1].bytes
 
 
 def test_an_error_in_a_thread_of_a_worker_reaches_its_program(

@@ -81,6 +81,9 @@ class TrainStream:
         except Refused as e:
             self._count(e)
             self._context.abort(e.code, e.details)
+        except MemoryError as e:
+            refusal = self._fail(e)
+            self._context.abort(refusal.code, refusal.details)
         finally:
             self._server.streams.discard(self)
             self._close_sockets()
@@ -152,9 +155,7 @@ class TrainStream:
             self._why = "it sent what the service refuses"
             refusal = e if isinstance(e, Refused) else invalid(str(e))
         except Exception as e:  # noqa: BLE001 - the worker must not take it for an orderly end
-            _log.exception("while reading what a worker sent")
-            self._why = f"the service has failed: {type(e).__name__}"
-            refusal = Refused(grpc.StatusCode.INTERNAL, f"{self._why}: {e}")
+            refusal = self._fail(e)
         if self._outbox is None:
             self._admitted.put(refusal)
         else:
@@ -163,11 +164,21 @@ class TrainStream:
             self._job.lost(worker, self._why, self._outbox)
         self._is_lost.set()
 
+    def _fail(self, error: Exception) -> Refused:
+        """Returns with what the stream ends after an error that nobody expected."""
+        self._why = f"the service has failed: {type(error).__name__}"
+        if isinstance(error, MemoryError) and self._job is not None:
+            # The same message comes again, so this counts among the errors of the service.
+            self._job.fail(error)
+        else:
+            _log.error("in the stream of a worker", exc_info=error)
+        return Refused(grpc.StatusCode.INTERNAL, f"{self._why}: {error}")
+
     def _next(self) -> bytes | memoryview | None:
         """Returns the next message, or `None` at the end of the stream."""
         try:
             data = self._sockets[0].receive() if self._is_on_sockets else next(self._requests, None)
-        except messages.WireError:
+        except (messages.WireError, MemoryError):
             raise
         except Exception as e:  # noqa: BLE001 - gRPC raises a bare Exception when a stream breaks
             self._why = f"its connection broke: {type(e).__name__}"
