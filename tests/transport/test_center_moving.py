@@ -51,6 +51,17 @@ def test_the_next_machine_gets_the_newest_center(serve: Serve) -> None:
         sessions = left
 
 
+def test_a_center_goes_with_a_job_that_has_begun_anew(serve: Serve) -> None:
+    service = with_center(serve, 2)
+    sessions = service.sessions()
+    opened(service, sessions, cut())
+    before = service.servers[0].job
+    assert before.report().center_bytes
+    before.fail(MemoryError("of the test"))
+    assert same(sessions[1].mix(ONE)[0], [v + 1 for v in model(0)])
+    service.until(lambda: not before.report().center_bytes)
+
+
 def test_who_comes_back_begins_with_the_center_of_the_others(serve: Serve) -> None:
     service = with_center(serve, 3)
     sessions = service.sessions()

@@ -271,6 +271,9 @@ class Centers(JobPart):
             if self._streams.get(worker) is outbox:
                 outbox.put(answer)
 
+    def clear(self) -> None:
+        self._centers = {}
+
     def report(self, reply: pb.ReportReply) -> None:
         reply.center_bytes = sum(center.nbytes for center in self._centers.values())
         for worker, mixer in zip(reply.workers, self._mixers, strict=True):
