@@ -50,6 +50,18 @@ def spare(faults: tuple[str, ...], seed: int) -> Settings:
     return Settings(faults, 2, 2.5, 3, b=1 + seed % 2, compute_seconds=0.3)
 
 
+# What can fail where all tasks are on one machine.
+_AT_HOME = (
+    *("kill_worker", "kill_service", "suspend_worker", "suspend_service", "break_connections"),
+    *("start_twice", "leave_over", "fill_disk", "fail_service", "fail_service"),
+)
+
+
+def at_home(seed: int) -> Settings:
+    """Returns a job whose tasks are on one machine, so that nobody votes and nothing moves."""
+    return Settings(_AT_HOME, 4, 1.5, can_move=False).mixed(seed)
+
+
 DRAWS = (
     *((fixed, faults) for faults in (*zip(_ALL), _ALL)),
     *((elastic, faults) for faults in (("kill_worker",), tuple(ALL_KINDS), ("leave",))),

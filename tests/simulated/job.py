@@ -55,6 +55,7 @@ class Settings(NamedTuple):
         harsh: Whether faults come before the start, too, and while only a few are left.
         alike: Whether all workers begin with the same values, so that none have to be sent.
         latest: Within how many seconds the last worker is started; the others are within one.
+        can_move: Whether other services stand by, unlike where all tasks are on one machine.
     """
 
     faults: tuple[str, ...]
@@ -71,6 +72,7 @@ class Settings(NamedTuple):
     alike: bool = False
     harsh: bool = False
     latest: float = 1.0
+    can_move: bool = True
 
     def mixed(self, seed: int) -> "Settings":
         """Returns settings with the same faults, and the rest as chance has it."""
@@ -231,15 +233,16 @@ class Job:
 
     def config(self, host: Host) -> SessionConfig:
         """Returns what a worker is told of the job."""
+        standbys = (
+            *(Standby(task.address, (), is_ps=True) for task in self.tasks),
+            *(Standby(host.address, (host.index,)) for host in self._named),
+        )
         return SessionConfig(
             addresses=tuple(host.address for host in self.tasks or self._named[:1]),
             worker=host.number,
             num_workers=self.settings.workers + self.settings.newcomers,
             transport="tcp",
-            standbys=(
-                *(Standby(task.address, (), is_ps=True) for task in self.tasks),
-                *(Standby(host.address, (host.index,)) for host in self._named),
-            ),
+            standbys=standbys if self.settings.can_move else (),
             address=host.address,
             runs_ahead=self.settings.period - 1,
             cluster=(tuple(host.address for host in self._named), ()),

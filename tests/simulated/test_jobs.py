@@ -1,8 +1,10 @@
 """Simulated jobs of the kinds of faults that the package has to bear."""
 
+from collections.abc import Iterable
+
 import pytest
 
-from .drawn import DRAWS, drawn
+from .drawn import DRAWS, at_home, drawn
 from .job import Job
 
 # So many of each kind.
@@ -18,3 +20,17 @@ def test_jobs_end_well(kind: int) -> None:
         result = Job(seed, drawn(seed)).run()
         repeat = f"python -m tests.simulated --drawn --first={seed} --count=1 --log"
         assert not result.wrong, f"{result.wrong}\nTo repeat it with its log: {repeat}"
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        # In 14, the process of a service ended while its job began anew.
+        range(2 * _JOBS),
+        # A script that was started twice came first to a service that began anew.
+        [2749],
+    ],
+)
+def test_jobs_on_one_machine_end_well(seeds: Iterable[int]) -> None:
+    for seed in seeds:
+        assert not Job(seed, at_home(seed)).run().wrong, seed
