@@ -48,7 +48,7 @@ _REPEATS = flags.DEFINE_integer(
 _TIMEOUT_SECONDS = flags.DEFINE_float("timeout_seconds", 120, "Deadline of one repeat.")
 _JSON_OUT = flags.DEFINE_string("json_out", None, "File for the rows, if given.")
 
-_WARMUP_ROUNDS = 20
+_WARMUP_ROUNDS, _LAST_ROUNDS = 20, 10
 # A round that begins later than this after a fault is not one that the fault has held up.
 _BEGUN_SECONDS = 5.0
 _COLUMNS = {
@@ -149,7 +149,10 @@ class _Job:
 
     def finish(self) -> None:
         """Ends training and checks that all workers hold the same variables."""
-        self._stop_file.touch()
+        # Workers see the file at different times, and have to end with the same round.
+        unfinished = self._stop_file.with_suffix(".tmp")
+        unfinished.write_text(str(len(self.ends_of_runs()) + _LAST_ROUNDS))
+        unfinished.replace(self._stop_file)
         names = [n for n in self._tasks if n.startswith("worker")]
         self.until(lambda: all(self._tasks[n].poll() for n in names), "all workers to end")
         results = [json.loads(self._tasks[n].result_file.read_text()) for n in names]

@@ -1,6 +1,6 @@
 """One worker process of the recovery benchmark, started by benchmarks.recovery.
 
-It trains a small model in a custom loop whose step sleeps for a fixed time, until a file appears.
+It trains a small model in a custom loop whose step sleeps for a fixed time, up to a given round.
 Next to the model stand frozen variables, which a worker that comes back has to be given too, while
 gradients stay small. It notes the time of everything that the benchmark looks at.
 """
@@ -25,7 +25,7 @@ _BACKUP_WORKERS = flags.DEFINE_integer("backup_workers", 0, "Backup workers.")
 _STEP_SECONDS = flags.DEFINE_float("step_seconds", 0.05, "Sleep of a step.")
 _STATE_MEGABYTES = flags.DEFINE_float("state_megabytes", 100.0, "Size of the state.")
 _EVENTS_FILE = flags.DEFINE_string("events_file", None, "Where events go.", required=True)
-_STOP_FILE = flags.DEFINE_string("stop_file", None, "Its existence ends training.", required=True)
+_STOP_FILE = flags.DEFINE_string("stop_file", None, "Names the last round.", required=True)
 _GIVE_UP_AT = flags.DEFINE_float(
     "give_up_at", None, "time.time() when the process prints its stacks and exits.", required=True
 )
@@ -86,7 +86,8 @@ def _train(events: _Events) -> dict[str, Any]:
 
     generator = np.random.default_rng(strategy.worker_index)
     features = tf.constant(generator.standard_normal((32, _FEATURES)).astype(np.float32))
-    while not pathlib.Path(_STOP_FILE.value).exists():
+    stop_file, rounds = pathlib.Path(_STOP_FILE.value), 0
+    while not stop_file.exists() or rounds < int(stop_file.read_text()):
         train_step(features)
         report = strategy.local_report()
         rounds = int(optimizer.iterations.numpy())
