@@ -10,7 +10,7 @@ import tensorflow as tf
 
 import tf_syncdist
 
-BATCHES, BATCH_SIZE = 20, 4
+BATCHES, BATCH_SIZE = 60, 4
 
 made: list[int] = []
 seen: list[int] = []
