@@ -17,14 +17,14 @@ from tf_syncdist.strategies.data.pipelines import Preparation
 Data = tf.data.Dataset
 SEED = 3
 
-_prepared: list[int] = []
+_prepared: list[Any] = []
 
 
 def _counted(value: tf.Tensor) -> tf.Tensor:
     """Returns a value as it is, and notes that it was prepared. Calls may come in any order."""
 
     def note(value: np.ndarray) -> np.ndarray:
-        _prepared.append(int(value.flat[0]))
+        _prepared.append(value)
         return value
 
     same = tf.numpy_function(note, [value], value.dtype, stateful=False)
@@ -329,6 +329,6 @@ def test_what_the_others_have_trained_on_is_not_prepared(repeats: bool) -> None:
         found.append((place.read(elements).batch // 10).numpy().tolist())
     assert found[:2] + found[490:] == [batch[3:] for batch in whole[:2] + whole[490:500]]
     # Before it knew, tf.data has read ahead: as far as it likes, which depends on time and cores.
-    prepared = {*_prepared}
+    prepared = {*map(int, _prepared)}
     assert prepared.issuperset(sum(found, []))
     assert prepared.isdisjoint(sum(whole[250:490], []))
