@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -136,12 +137,12 @@ def test_errors_of_a_service_that_is_a_process(place: str, once: bool, tmp_path:
     flag = tmp_path / "flag"
     failing = _FAILING.format(place=place, flag=str(flag), once=once)
     (tmp_path / "sitecustomize.py").write_text(failing)
+    have_begun = threading.Barrier(2, flag.touch, timeout=60)
 
     def train(worker: Worker) -> None:
         site = worker.site()
         worker.do_runs(site, 2)
-        if not worker.session.config.worker:
-            flag.touch()
+        have_begun.wait()
         ends = pytest.raises(ServiceError, match="MemoryError: of the test")
         with contextlib.nullcontext() if once else ends:
             worker.do_runs(site, RUNS)

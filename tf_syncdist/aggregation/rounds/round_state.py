@@ -191,7 +191,7 @@ class RoundState:
 
     @property
     def has_ended_early(self) -> bool:
-        """Whether workers need more exchanges in a run that only those have ended who are lost."""
+        """Whether workers need more exchanges in a run that only lost workers have ended."""
         return self._too_short == max(map(self.position, self.roster.givers), default=-1)
 
     @property
