@@ -58,4 +58,11 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
+def _eager_generator() -> _common_seed.PythonGenerator:
+    from tf_syncdist.strategies.tf_internals.datasets.eager_seeds import EagerGenerator
+
+    return EagerGenerator()
+
+
+_common_seed.common_seed.factories["tensorflow"] = _eager_generator
 _common_seed.begin()

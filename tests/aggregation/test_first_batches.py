@@ -78,3 +78,36 @@ def test_it_is_said_once_and_each_input_is_compared_with_itself() -> None:
     assert not any(batches.compare(1, batch([words(n)], n, 1, 0)) for n in range(20))
     found = [batches.compare(w, batch([words(w)], 20, 1, 0)) for w in range(4)]
     assert [text is not None for text in found] == [False, True, False, False]
+
+
+@pytest.mark.parametrize(
+    "common, differing, cause",
+    [
+        ({}, {"seeds": 1, "sources": 1}, "different seeds"),
+        ({}, {"arguments": 1}, "different arguments"),
+        ({"has_cache": True}, {"sources": 1}, "arrays or lists of files differ"),
+        ({"has_cache": True}, {}, "`cache` was filled"),
+        ({"calls_python": True}, {}, "Python code"),
+        ({}, {}, "different contents"),
+    ],
+)
+def test_the_likely_cause_is_named(common, differing, cause):
+    batches = Batches()
+    batches.compare(0, pb.FirstBatch(tensors=[words(1)], summary=common))
+    said = batches.compare(1, pb.FirstBatch(tensors=[words(2)], summary=common | differing))
+    assert cause in said
+
+
+@pytest.mark.parametrize("sources", [0, 1])
+def test_pipelines_are_compared_if_augmentation_changes_every_tensor(sources):
+    batches = Batches()
+    batches.compare(0, pb.FirstBatch())
+    assert bool(batches.compare(1, pb.FirstBatch(summary={"sources": sources}))) == bool(sources)
+
+
+@pytest.mark.parametrize("other, warns", [(words(1), True), (words(2), False)])
+def test_workers_with_data_of_their_own_must_differ(other, warns):
+    batches, own = Batches(), {"is_per_worker": True}
+    batches.compare(0, pb.FirstBatch(tensors=[words(1)], summary=own))
+    said = batches.compare(1, pb.FirstBatch(tensors=[other], summary=own))
+    assert ("read identical batches" in said) if warns else said is None

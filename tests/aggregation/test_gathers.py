@@ -224,3 +224,25 @@ def test_a_slow_part_of_a_validation_is_left_to_the_others(waits_for_all: bool) 
     assert job.close() == []
     now = 140.0
     assert job.close() == ([] if waits_for_all else [(1,)])
+
+
+def test_the_order_of_an_input_waits_for_worker_0_while_it_may_still_send_it():
+    job = Job(3, FullSync())
+    assert job.come(2, 0, kind=pb.ORDER_OF_CHIEF, serial=9, hashes=[2]) == []
+    job.say(0, 0, pb.ORDER_OF_CHIEF, serial=9, hashes=[7])
+    assert [list(result.hashes) for result in job.results()] == [[7]]
+    assert list(job.quorum.state.choice(pb.ORDER_OF_CHIEF, 9)[0].hashes) == [7]
+    # Worker 0 begins its next step without this input.
+    assert job.come(1, 4, kind=pb.ORDER_OF_CHIEF, serial=3) == []
+    job.at[0] = 5
+    assert job.close() == [(1,)]
+    # Worker 0 is lost.
+    assert job.come(1, 5, kind=pb.ORDER_OF_CHIEF, serial=4) == []
+    job.there = {1, 2}
+    assert job.close() == [(1,)]
+
+
+def test_workers_that_never_wait_take_the_order_of_the_first_one():
+    job = Job(3, FullSync())
+    assert job.come(2, 0, kind=pb.ORDER_OF_FIRST, serial=1, hashes=[2]) == [(2,)]
+    assert list(job.quorum.state.choice(pb.ORDER_OF_FIRST, 1)[0].hashes) == [2]

@@ -37,7 +37,10 @@ CASES = (*DIVIDED, *WHOLE, "shuffled")
 FEW = ("arrays", "largest")
 JOBS: dict[str, dict[str, Any]] = {
     "plain": {"workers": 0, "arguments": {"plain": True, "cases": CASES}},
-    "workers": {"workers": 2, "arguments": {"cases": (*CASES, "doubled", "on_chief")}},
+    "workers": {
+        "workers": 2,
+        "arguments": {"cases": (*CASES, "other_seeds", "doubled", "on_chief")},
+    },
     "devices": {"workers": 2, "arguments": {"devices": 2, "cases": FEW}},
     "elastic": {"workers": 2, "arguments": {"options": {"elastic": True}, "cases": FEW}},
     "averaging": {
@@ -87,10 +90,12 @@ def test_what_cannot_be_divided_is_computed_by_each_and_named_once(case: str, jo
     assert WHOLE[case] not in job.logs["worker 1"]
 
 
+def test_the_order_stays_common_after_worker_0_alone_has_evaluated(jobs: Jobs) -> None:
+    assert max(map(max, jobs["workers"].each("shuffled", "batches"))) <= 6 * 2
+
+
 def test_another_order_on_each_worker_is_noticed(jobs: Jobs) -> None:
-    """After the first fit worker 0 alone has evaluated."""
-    for same, other in jobs["workers"].each("shuffled", "batches"):
-        assert same <= 6 * 2 and other >= 11 * 2
+    assert all(first >= 11 * 2 for first, *_ in jobs["workers"].each("other_seeds", "batches"))
     assert jobs["workers"].logs["worker 0"].count("its order differs between workers") == 1
 
 

@@ -4,9 +4,16 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.data.common_input import FirstBatch
+from tf_syncdist.strategies.data.division import elastic_batches
+from tf_syncdist.strategies.data.division.streams import RandomStreams
 from tf_syncdist.strategies.data.iterators import position
-from tf_syncdist.strategies.data.pieces import PiecesOfBatch, preparer_of
+from tf_syncdist.strategies.data.pieces import PiecesOfBatch
+
+from .dividing import rules_of
+
+
+def preparer_of(dataset, worker):
+    return elastic_batches.preparer_of(rules_of(dataset), RandomStreams(worker), dataset)
 
 
 def counted(prepared: list[int], parallel: bool) -> tf.data.Dataset:
@@ -26,7 +33,7 @@ def read(dataset: tf.data.Dataset, expected: tuple, numbers: list[int]) -> list[
     """Returns the pieces with some numbers of all batches, of four each."""
     preparer = preparer_of(dataset, worker=0)
     found = []
-    for batch in preparer.dataset(lambda _: expected, FirstBatch(0, lambda _: None), False):
+    for batch in preparer.dataset(lambda _: expected, lambda number, *_: number, False):
         pieces = PiecesOfBatch(((batch,), {}), 4, preparer=preparer, is_of_keras=True)
         piece_of = pieces.for_share(tf.constant(numbers, tf.int32))
         found += [piece_of(tf.constant(n)).rows[0].numpy().tolist() for n in numbers]
@@ -41,27 +48,30 @@ def test_only_the_rows_of_its_pieces_are_prepared_and_once(expected: tuple) -> N
     assert sorted(prepared) == [4, 5, 6, 7, 12, 13, 14, 15]
 
 
+def test_python_that_is_called_in_order_is_not_deferred() -> None:
+    assert preparer_of(counted([], parallel=False), 0) is None
+
+
 @pytest.mark.parametrize("expected", [(0, 1, 1), (0, 0, 1)])
-def test_python_that_is_called_in_order_sees_whole_batches_in_order(expected: tuple) -> None:
-    prepared: list[int] = []
-    assert read(counted(prepared, parallel=False), expected, [1]) == [[4, 6], [20, 22]]
-    assert prepared == list(range(16))
+def test_a_map_that_mixes_rows_is_given_whole_batches(expected: tuple) -> None:
+    reversed_rows = counted([], parallel=True).map(lambda rows: rows[::-1])
+    assert read(reversed_rows, expected, [1]) == [[10, 8], [26, 24]]
 
 
 def test_who_is_behind_prepares_nothing() -> None:
     prepared: list[int] = []
-    read(counted(prepared, parallel=False), (0, 0, 1), [])
+    read(counted(prepared, parallel=True), (0, 0, 1), [])
     assert not prepared
 
 
 def test_a_trace_for_one_dataset_is_not_used_for_another() -> None:
-    one, other = counted([], True), counted([], True)
+    one, other = (tf.data.Dataset.range(16).map(tf.negative).batch(8) for _ in range(2))
     assert preparer_of(one, 0).name == preparer_of(one, 0).name != preparer_of(other, 0).name
 
 
 @pytest.mark.parametrize(("size", "count"), [(10, 1), (40, 2), (1000, 8)])
 def test_pieces_are_not_smaller_than_batch_normalization_needs(size: int, count: int) -> None:
-    assert PiecesOfBatch(((tf.zeros(size),), {}), 8, least_rows=16).count == count
+    assert PiecesOfBatch(((tf.zeros(size),), {}), 8, min_rows=16).count == count
 
 
 def test_a_custom_loop_is_told_of_tensors_that_have_no_row_for_each_example() -> None:

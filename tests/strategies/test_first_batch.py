@@ -5,13 +5,14 @@ import pytest
 import tensorflow as tf
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.strategies.data import sharding
-from tf_syncdist.strategies.data.common_input import FirstBatch, describe
+from tf_syncdist.strategies.data.batches.fingerprints import InputCheck, describe
+
+from .dividing import divide
 
 
 @pytest.mark.parametrize("workers", [2, 3])
 @pytest.mark.parametrize("length_is_known", [True, False])
-def test_some_batches_of_some_passes_are_said_and_batches_stay(
+def test_some_batches_of_every_pass_are_said_and_batches_stay(
     workers: int, length_is_known: bool
 ) -> None:
     starts = []
@@ -31,10 +32,10 @@ def test_some_batches_of_some_passes_are_said_and_batches_stay(
     said: list[list[pb.FirstBatch]] = []
     for worker in range(workers):
         said.append([])
-        first = FirstBatch(5, said[-1].append)
-        plain, seen = (sharding.divide(data, 2, worker, workers, *a) for a in ((), (first,)))
-        for _ in range(4):
-            first.begin_pass()
+        first = InputCheck(0, said[-1].append, pb.InputSummary())
+        plain, seen = (divide(data, 2, worker, workers, *a) for a in ((), (first,)))
+        for number in range(4):
+            first.begin_pass(number)
             starts.clear()
             found = [tf.nest.map_structure(lambda t: t.numpy(), b["a"]) for b in seen]
             if workers == 2 or not length_is_known:
@@ -45,8 +46,8 @@ def test_some_batches_of_some_passes_are_said_and_batches_stay(
     if workers == 2:
         assert all(each == said[0] for each in said)
         places = [(message.input_pass, message.batch) for message in said[0]]
-        assert places == [(k, i) for k in (1, 2, 4) for i in (0, 1, 2, 4)]
-    assert all(m.input == 5 and len(m.tensors) == 2 for each in said for m in each)
+        assert places == [(k, i) for k in range(4) for i in (0, 1, 2, 4)]
+    assert all(len(m.tensors) == 2 for each in said for m in each)
 
 
 @pytest.mark.parametrize("adapted_alike", [True, False])
@@ -56,9 +57,8 @@ def test_workers_compare_what_they_prepare_but_not_what_they_draw(adapted_alike:
         shift = 0 if adapted_alike else worker
         data = tf.data.Dataset.range(32).map(lambda n, shift=shift: n + shift)
         data = data.map(lambda n: n + tf.random.uniform((), 0, 99, tf.int64, seed=1)).batch(16)
-        first = FirstBatch(0, said[worker].append)
-        first.begin_pass()
-        list(sharding.divide(data, 2, worker, 2, first))
+        first = InputCheck(0, said[worker].append, pb.InputSummary())
+        list(divide(data, 2, worker, 2, first))
     assert len(said[0]) == 2 and (said[0] == said[1]) is adapted_alike
 
 
@@ -75,3 +75,35 @@ def test_other_examples_have_other_hashes_and_some_tensors_tell_them() -> None:
     for value in (np.zeros(32), np.tile(np.arange(50), (32, 1)), labels[:4] % 2, np.float32(3)):
         assert not describe(value).is_telling
     assert describe(np.zeros((0, 3))) != describe(np.zeros((0, 4)))
+
+
+def _fingerprints(data, worker, batches=4, **options):
+    said = []
+    check = InputCheck(0, said.append, pb.InputSummary(), **options)
+    list(divide(data, 2, worker, 2, check).take(batches))
+    return [message for message in said if message.batch < batches]
+
+
+@pytest.mark.parametrize(
+    "finish",
+    [
+        lambda data: data.batch(8).map(lambda x: x + x[::-1]),
+        lambda data: data.batch(8).cache(),
+        lambda data: data.concatenate(data).batch(8),
+        lambda data: tf.data.Dataset.zip(tf.data.Dataset.range(64).batch(8), data.batch(8)),
+    ],
+)
+def test_different_orders_are_found_however_the_pipeline_is_divided(finish):
+    def data(seed):
+        return finish(tf.data.Dataset.range(64).shuffle(64, seed).map(lambda x: x * 2))
+
+    def hashes(seed, worker):
+        return sorted(t.hash for m in _fingerprints(data(seed), worker) for t in m.tensors)
+
+    assert hashes(1, 0) == hashes(1, 1) != hashes(2, 1)
+
+
+def test_every_epoch_of_an_endless_input_has_a_compared_batch():
+    data = tf.data.Dataset.range(40).map(lambda x: x * 2).batch(8).repeat()
+    epochs = {message.batch // 5 for message in _fingerprints(data, 0, 40, steps_per_epoch=5)}
+    assert epochs == set(range(8))

@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.data.iterators import WorkerDataset, begin
+from tf_syncdist.strategies.data.iterators import WorkerDataset
 from tf_syncdist.strategies.tf_internals import adapter
+from tf_syncdist.strategies.tf_internals.datasets.lifetime import iterate
 
 pytestmark = pytest.mark.timeout(280)
 
@@ -109,7 +110,7 @@ def test_nobody_waits_for_threads_of_an_iterator_that_is_dropped() -> None:
         return number
 
     data = tf.data.Dataset.range(9).map(lambda n: tf.numpy_function(read, [n], tf.int64))
-    iterator = begin(data.prefetch(1))
+    iterator = iterate(data.prefetch(1))
     assert int(next(iterator)) == 0
     is_reading.wait()
     # TensorFlow waits here for the thread that reads the next element.

@@ -11,8 +11,9 @@ import pytest
 import tensorflow as tf
 
 from tf_syncdist.strategies.data import sharding
-from tf_syncdist.strategies.data.iterators import InputPosition
-from tf_syncdist.strategies.data.pipelines import Preparation
+from tf_syncdist.strategies.data.division.skip_control import SkipControl
+
+from .dividing import divide, divided
 
 Data = tf.data.Dataset
 SEED = 3
@@ -109,8 +110,9 @@ FORMS: dict[str, tuple[Callable[[], Data], bool]] = {
     "shuffle": (lambda: _range().map(_prepare).shuffle(9, SEED).batch(6), True),
     "shuffle_by_global_seed": (lambda: _range().map(_prepare).shuffle(9).batch(6), True),
     "shuffled_batches": (lambda: _range().map(_prepare).batch(6).shuffle(9, SEED), True),
-    "cache": (lambda: _range().map(_prepare).cache().batch(6), True),
-    "cached_batches": (lambda: _range().map(_prepare).batch(6).cache(), True),
+    "cache": (lambda: _range().map(_prepare).cache().batch(6), False),
+    "map_after_cache": (lambda: _range().cache().map(_prepare).batch(6), True),
+    "cached_batches": (lambda: _range().map(_prepare).batch(6).cache(), False),
     "cache_then_shuffle": (lambda: _range().map(_prepare).cache().shuffle(9, SEED).batch(6), False),
     "enumerate": (
         lambda: _range().map(_prepare).enumerate().map(lambda i, x: (i, x + i)).batch(6),
@@ -197,7 +199,7 @@ def _check(make: Callable[[], Data], workers: int) -> list[float]:
     examples = len(_prepared)
     for worker in range(workers):
         tf.random.set_seed(5)
-        data = sharding.divide(make(), workers, worker, workers)
+        data = divide(make(), workers, worker, workers)
         assert data.cardinality() == original.cardinality()
         _prepared.clear()
         expected = [[[_own(leaf, worker, workers) for leaf in b] for b in epoch] for epoch in whole]
@@ -227,7 +229,7 @@ def test_a_pass_follows_on_the_last_one(name: str, pieces: int, workers: int) ->
     passes = [batch[0] for epoch in _epochs(make()) for batch in epoch]
     found: dict[int, list] = {}
     for worker in range(workers):
-        parts = sharding.divide(make(), pieces, worker, workers, goes_on=True, has_shares=True)
+        parts = divide(make(), pieces, worker, workers, repeats=True, with_shares=True)
         for part in parts.take(2 * len(passes)):
             if part.share and int(part.number) < len(passes):
                 found.setdefault(int(part.number), []).extend(part.batch.numpy().tolist())
@@ -265,7 +267,7 @@ def test_pieces_that_are_dealt_out_are_prepared_once(pieces: int, workers: int) 
     found, rows = [], 2400
     for worker in range(workers):
         data = Data.range(rows).map(_prepare).batch(6).prefetch(1)
-        found += [x for b in sharding.divide(data, pieces, worker, workers) for x in b.numpy()]
+        found += [x for b in divide(data, pieces, worker, workers) for x in b.numpy()]
     # As many passes over the data as the workers have runs for.
     assert len(found) == rows * workers // pieces
     assert np.ptp(np.bincount([x // 10 for x in found], minlength=rows)) <= 1
@@ -297,7 +299,7 @@ def test_random_numbers_are_each_examples_own(kind: int) -> None:
         for worker in range(3):
             tf.random.set_seed(5)
             data = Data.range(24).map(list(_random_maps())[kind]).batch(6)
-            mine = sharding.divide(data, 3, worker, 3, goes_on=True)
+            mine = divide(data, 3, worker, 3, repeats=True)
             found += [float(x) for batch in mine.take(8) for x in batch]
         return found
 
@@ -318,17 +320,93 @@ def test_a_cache_in_a_file_holds_all_examples() -> None:
 @pytest.mark.parametrize("repeats", [False, True])
 def test_what_the_others_have_trained_on_is_not_prepared(repeats: bool) -> None:
     """A worker that comes later reads its input from where the others are."""
-    preparation, runs = Preparation(), [0]
+    runs = [0]
+    control = SkipControl(lambda: 2 <= runs[0] < 490)
     whole = [b.numpy().tolist() for b in Data.range(6000).shuffle(50, SEED).batch(6)]
     data = Data.range(6000).shuffle(50, SEED).map(_prepare).batch(6).prefetch(1)
-    mine = sharding.divide(data, 2, 1, 2, goes_on=repeats, has_shares=True, preparation=preparation)
-    place = InputPosition(preparation, lambda: 2 <= runs[0] < 490)
+    mine = divide(data, 2, 1, 2, repeats=repeats, with_shares=True, skip_control=control)
     _prepared.clear()
     elements, found = iter(mine), []
     for runs[0] in range(500):
-        found.append((place.read(elements).batch // 10).numpy().tolist())
+        found.append((control.read(elements).batch // 10).numpy().tolist())
     assert found[:2] + found[490:] == [batch[3:] for batch in whole[:2] + whole[490:500]]
     # Before it knew, tf.data has read ahead: as far as it likes, which depends on time and cores.
     prepared = {*map(int, _prepared)}
     assert prepared.issuperset(sum(found, []))
     assert prepared.isdisjoint(sum(whole[250:490], []))
+
+
+def _through_python(function, parallel_calls):
+    def call(x):
+        return tf.ensure_shape(tf.numpy_function(function, [x], tf.int64), ())
+
+    return _range().map(call, parallel_calls).batch(6)
+
+
+class _Augmenter:
+    def __init__(self, generator):
+        self.settings = {"generator": generator}
+
+    def __call__(self, x):
+        return x + self.settings["generator"].integers(9)
+
+
+@pytest.mark.parametrize(
+    ("function", "parallel_calls", "is_divided"),
+    [
+        (lambda x: x + np.random.randint(9), 2, True),
+        (lambda x: x + np.random.randint(9), 1, False),
+        (lambda x: x + np.random.randint(9), None, False),
+        (_Augmenter(np.random.default_rng()), 2, True),
+        # Every worker would draw the same numbers for its rows.
+        (_Augmenter(np.random.default_rng(0)), 2, False),
+    ],
+)
+def test_python_is_divided_if_its_calls_are_independent(function, parallel_calls, is_divided):
+    found = divided(_through_python(function, parallel_calls), 2, 0, 2)
+    assert found.prepares_all is not is_divided
+
+
+def test_records_that_are_larger_than_their_result_are_parsed_before_the_buffer():
+    def parse(record):
+        return _number(tf.strings.strip(tf.strings.substr(record, 0, 2)))
+
+    def records():
+        for number in range(24):
+            yield f"{number:<{1_000_000 if number >= 20 else 2}}"
+
+    def make():
+        data = Data.from_generator(records, output_signature=tf.TensorSpec((), tf.string))
+        return data.map(parse).shuffle(1000, SEED).batch(6)
+
+    _check(make, 2)
+    own = {int(number) // 10 for batch in divide(make(), 2, 0, 2) for number in batch}
+    _prepared.clear()
+    list(divide(make(), 2, 0, 2))
+    assert set(map(int, _prepared)) == own | {20, 21, 22, 23}
+
+
+def test_a_map_that_shrinks_large_elements_stays_before_the_buffers():
+    series = Data.from_tensors(np.zeros((1_000_000, 2))).repeat(22)
+    assert divided(series.map(lambda x: x[:4]).batch(6), 2, 0, 2).prepares_all
+    assert not divided(series.map(lambda x: x + 1).batch(6), 2, 0, 2).prepares_all
+
+
+@pytest.mark.parametrize("barrier", [lambda d: d, lambda d: d.filter(lambda _: True), Data.cache])
+def test_functions_that_share_a_seed_stay_paired(barrier):
+    def views():
+        generator = keras.random.SeedGenerator(7)
+        decoded = _range(240).map(_prepare, 4)
+        return decoded.map(lambda _: keras.random.uniform((), seed=generator))
+
+    for worker in range(2):
+        for one, other in divide(Data.zip(barrier(views()), views()).batch(6), 2, worker, 2):
+            assert one.numpy().tolist() == other.numpy().tolist()
+
+
+def test_a_pipeline_of_many_concatenations_is_read_whole():
+    data = _range(1).map(_prepare)
+    for number in range(1, 300):
+        data = data.concatenate(Data.from_tensors(np.int64(10 * number)))
+    found = [int(x) for batch in divide(data.batch(6), 2, 1, 2) for x in batch]
+    assert found == [10 * number for number in range(300) if number % 6 >= 3]

@@ -49,12 +49,12 @@ def test_what_has_moved_is_named(name: str, tmp_path: Path) -> None:
     assert re.search(expected, last), last
 
 
-def test_only_one_file_touches_private_modules() -> None:
+def test_only_the_adapters_touch_private_modules() -> None:
     private = re.compile(r"tensorflow\.python|keras\.src")
     found = {
         path.name for path in _STRATEGIES.parent.rglob("*.py") if private.search(path.read_text())
     }
-    assert found == {"adapter.py"}
+    assert found == {"adapter.py", "early_adapter.py"}
 
 
 def test_threads_without_work_sleep_where_workers_share_a_machine(tmp_path: Path) -> None:

@@ -9,9 +9,12 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.data import rows, sharding
-from tf_syncdist.strategies.data.common_input import CommonOrder
+from tf_syncdist.strategies.data import peeking, sharding
+from tf_syncdist.strategies.data.batches import rows
+from tf_syncdist.strategies.data.py_datasets import OrderedPyDataset
 from tf_syncdist.strategies.data.skipping import SkippingInput
+
+from .dividing import divide
 
 
 def _batches(count: int, size: int, last: int = 0) -> tf.data.Dataset:
@@ -23,7 +26,7 @@ def _batches(count: int, size: int, last: int = 0) -> tf.data.Dataset:
 
 def _shares(dataset: tf.data.Dataset, pieces: int, workers: int) -> list[list[list[int]]]:
     return [
-        [batch["a"].numpy().tolist() for batch in sharding.divide(dataset, pieces, w, workers)]
+        [batch["a"].numpy().tolist() for batch in divide(dataset, pieces, w, workers)]
         for w in range(workers)
     ]
 
@@ -61,7 +64,7 @@ def test_backup_workers_get_as_many_batches_and_no_piece_twice(pieces: int, work
 
 @pytest.mark.parametrize(("pieces", "workers"), [(2, 2), (2, 3)])
 def test_an_endless_dataset_stays_endless(pieces: int, workers: int) -> None:
-    share = sharding.divide(_batches(2, 4).repeat(), pieces, 0, workers)
+    share = divide(_batches(2, 4).repeat(), pieces, 0, workers)
     assert share.cardinality() == tf.data.INFINITE_CARDINALITY or workers > pieces
     assert len(list(share.take(50))) == 50
 
@@ -78,7 +81,7 @@ def test_sparse_and_ragged_batches_are_cut_like_dense_ones() -> None:
     ragged = tf.ragged.constant([[1], [2, 2], [], [4]])
     sparse = tf.sparse.from_dense([[1, 0], [0, 2], [3, 0], [0, 4]])
     dataset = tf.data.Dataset.from_tensors((ragged, sparse, tf.range(4)))
-    (share,) = sharding.divide(dataset, 2, 1, 2)
+    (share,) = divide(dataset, 2, 1, 2)
     assert share[0].to_list() == [[], [4]]
     assert tf.sparse.to_dense(share[1]).numpy().tolist() == [[3, 0], [0, 4]]
     assert share[2].numpy().tolist() == [2, 3]
@@ -88,7 +91,7 @@ def test_sparse_and_ragged_batches_are_cut_like_dense_ones() -> None:
 def test_parts_of_a_batch_count_by_their_examples(size: int) -> None:
     """If there are fewer than workers, one stands in for none, and counts nothing."""
     dataset = tf.data.Dataset.range(2 * size).batch(size)
-    parts = [list(sharding.divide(dataset, 3, w, 3, has_shares=True)) for w in range(3)]
+    parts = [list(divide(dataset, 3, w, 3, with_shares=True)) for w in range(3)]
     for number, whole in enumerate(dataset):
         mine = [of_worker[number] for of_worker in parts]
         counts = [len(part.batch) if part.share else 0 for part in mine]
@@ -105,14 +108,14 @@ def _zipped() -> tf.data.Dataset:
 
 
 def test_what_was_batched_by_itself_is_cut_by_its_own_length() -> None:
-    shares = [list(sharding.divide(_zipped(), 2, worker, 2)) for worker in range(2)]
+    shares = [list(divide(_zipped(), 2, worker, 2)) for worker in range(2)]
     few = [[int(i) for i in batch[0]] for steps in zip(*shares, strict=True) for batch in steps]
     assert few == [[0, 1], [2, 3], [4, 5], [6, 7], [8], [9]]
     many = [batch[1]["many"] for steps in zip(*shares, strict=True) for batch in steps]
     for part in range(2):
         assert np.concatenate([both[part] for both in many]).tolist() == list(range(36))
         assert {len(both[part]) for both in many} == {6}
-    for devices in rows.split(sharding.divide(_zipped(), 1, 0, 1), 2).take(1):
+    for devices in rows.split(divide(_zipped(), 1, 0, 1), 2).take(1):
         assert [len(v) for v in devices[1]["many"][0].values] == [6, 6]
 
 
@@ -120,12 +123,12 @@ def test_tensors_without_common_examples_are_refused() -> None:
     refused = "one row for each example.*tensors of different lengths.*make its own batches"
     dataset = tf.data.Dataset.from_tensors((tf.zeros((8, 2)), tf.zeros((2, 30)), tf.constant(1)))
     with pytest.raises(ValueError, match=refused):
-        sharding.divide(dataset, 2, 0, 2)
-    assert len(list(sharding.divide(dataset, 1, 0, 1))) == 1
+        divide(dataset, 2, 0, 2)
+    assert len(list(divide(dataset, 1, 0, 1))) == 1
     # As graphs that are merged: nobody knows which of the nodes are whose.
     merged = tf.data.Dataset.range(12).batch(4).map(lambda i: (tf.repeat(i, i), i))
     with pytest.raises(tf.errors.InvalidArgumentError, match=refused):
-        list(sharding.divide(merged, 2, 0, 2))
+        list(divide(merged, 2, 0, 2))
 
 
 def test_input_without_labels_stays_a_tuple_of_one() -> None:
@@ -151,7 +154,7 @@ def test_what_is_left_out_stays_out() -> None:
         sharding.without_optionals(dataset),
         tf.data.Dataset.from_tensors({"a": tf.range(4), "b": None}),
     ):
-        (share,) = sharding.divide(given, 2, 1, 2)
+        (share,) = divide(given, 2, 1, 2)
         assert share["a"].numpy().tolist() == [2, 3]
         assert share["b"] is None
 
@@ -176,7 +179,7 @@ def test_a_pass_that_goes_on_is_in_order_if_any_order_would_do() -> None:
     given = tf.data.Dataset.range(8).map(
         lambda number: tf.numpy_function(late, [number], tf.int64), num_parallel_calls=4
     )
-    _, dataset = sharding.read_first(given.with_options(options))
+    _, dataset = peeking.read_first(given.with_options(options))
     assert [int(number) for number in dataset] == list(range(8))
 
 
@@ -194,7 +197,7 @@ class Numbers(keras.utils.PyDataset):
 
 
 def test_a_common_order_is_new_in_each_epoch_and_alike_on_all_workers() -> None:
-    workers = [CommonOrder(Numbers(), (5, 1)) for _ in range(2)]
+    workers = [OrderedPyDataset(Numbers(), 5) for _ in range(2)]
     seen = []
     for epoch in range(3):
         for worker in workers:
@@ -204,7 +207,7 @@ def test_a_common_order_is_new_in_each_epoch_and_alike_on_all_workers() -> None:
         assert sorted(first) == list(range(30))
         seen.append(first)
     assert seen[0] != seen[1] != seen[2]
-    other_fit = CommonOrder(Numbers(), (5, 2))
+    other_fit = OrderedPyDataset(Numbers(), 6)
     other_fit.begin_epoch(0)
     assert list(other_fit) != seen[0]
 
@@ -225,7 +228,7 @@ def test_whole_batches_are_prepared_by_one_worker_and_used_by_all() -> None:
     shares = []
     for worker in range(2):
         data = tf.data.Dataset.range(2400).batch(4).map(mix, 1).prefetch(1)
-        mine = sharding.divide(data, 2, worker, 2, whole_batches=True)
+        mine = divide(data, 2, worker, 2, whole_batches=True)
         shares.append([batch.numpy().tolist() for batch in mine])
     assert sorted(sum(sum(shares, []), [])) == list(range(2400))
     assert {len(piece) for share in shares for piece in share} == {2}

@@ -1,8 +1,8 @@
-"""A seed that the workers of a job have in common before they know of each other.
+"""Seeds the global random generators of all workers alike, before the workers have connected.
 
-Programs shuffle and split their data before there is a strategy, and workers divide data by its
-position. So a worker seeds its random generators where it imports this package, in whichever order
-the imports come. What the program seeds by itself stays as it is.
+Programs shuffle and split their data before they create a strategy, and workers divide the data by
+position. So importing this package seeds the generators of Python, NumPy and TensorFlow's eager
+operations, in whichever order the imports come. A seed that the program has set is kept.
 """
 
 import hashlib
@@ -14,101 +14,105 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
+from typing import Any
 
 from tf_syncdist.cluster.roles import JOIN_VARIABLE, role_of
 from tf_syncdist.errors import ClusterConfigError
 
 SEED_VARIABLE = "TF_SYNCDIST_SEED"
-"""Environment variable with the seed of one start of a job: any text, alike for all workers."""
+"""Environment variable with the seed of one start of a job: any text, the same on all workers."""
 
 LIMIT = 2**31 - 1
-"""Seeds are smaller than this; TensorFlow takes the rest of larger ones."""
+"""Seeds are smaller than this, because TensorFlow reduces larger ones modulo this number."""
 
-# What TensorFlow names in the place of a global seed if there is none.
-_NO_SEED = 87654321
-# Python's and NumPy's generators make as many numbers of 32 bits at a time.
+# The Mersenne Twister of Python and NumPy generates this many 32-bit words at a time.
 _BLOCK = 624
-# Beyond that nobody looks any more for the seed that a generator has begun with.
-_MOST_BLOCKS = 1000
+# Limits the search in `follows`. A generator that has advanced further counts as the program's.
+_MAX_BLOCKS = 1000
 
 
 class PythonGenerator:
-    """That of `random`, from which Keras takes the seeds of layers and initializers."""
+    """The generator of `random`, from which Keras takes the seeds of layers and initializers."""
 
-    # It does not tell.
-    is_seeded = False
+    _last_seed: int | None = None
+
+    @property
+    def _random(self) -> Any:
+        return random
+
+    @property
+    def is_seeded(self) -> bool:
+        """Whether the program is known to have seeded it; Python's generator does not tell."""
+        return False
 
     def seed(self, seed: int) -> None:
-        random.seed(seed)
+        """Seeds the generator on behalf of a program that has set no seed."""
+        self._last_seed = seed
+        self._random.seed(seed)
 
-    def follows(self, seed: int) -> bool:
-        """Returns whether it draws by a seed that it was given some time ago."""
-        now, twin = random.getstate()[1][:_BLOCK], random.Random(seed)
-        for _ in range(_MOST_BLOCKS):
-            if twin.getstate()[1][:_BLOCK] == now:
+    def continue_from(self, seed: int) -> None:
+        """Seeds the generator with a value that derives from the program's own seed."""
+        self._random.seed(seed)
+
+    def follows_last_seed(self) -> bool:
+        """Returns whether its state still derives from the last call of `seed`."""
+        if self._last_seed is None:
+            return False
+        words, twin = tuple(self.get_state()[:_BLOCK]), self._twin(self._last_seed)
+        for _ in range(_MAX_BLOCKS):
+            if twin.getstate()[1][:_BLOCK] == words:
                 return True
             twin.getrandbits(32 * _BLOCK)
         return False
 
+    def _twin(self, seed: int) -> random.Random:
+        """Returns a separate generator in the state that `seed` leads to."""
+        return random.Random(seed)
 
-class NumpyGenerator:
-    """That of `numpy.random`, by which Keras shuffles the files of a directory."""
+    def get_state(self) -> list[int]:
+        """Returns the words of the Mersenne Twister, followed by its position in them."""
+        return list(self._random.getstate()[1])
 
-    def __init__(self, numpy: ModuleType) -> None:
-        self._random = numpy.random
+    def set_state(self, state: Sequence[int]) -> None:
+        self._random.setstate((random.Random.VERSION, tuple(state), None))
+
+
+class NumpyGenerator(PythonGenerator):
+    """The generator of `numpy.random`, with which Keras shuffles the files of a directory."""
+
+    @property
+    def _random(self) -> Any:
+        return sys.modules["numpy"].random
 
     @property
     def is_seeded(self) -> bool:
-        # Seeding puts it there, until a number is drawn. This is the first word without a seed.
-        _, words, place, *_ = self._random.get_state()
-        return bool(place == _BLOCK and words[0] != 2**31)
+        # Seeding moves the position to the end of the block, until a number is drawn. Without a
+        # seed, the first word is 2**31.
+        *words, position = self.get_state()
+        return position == _BLOCK and words[0] != 2**31
 
-    def seed(self, seed: int) -> None:
-        self._random.seed(seed)
+    def _twin(self, seed: int) -> random.Random:
+        _, words, position, *_ = self._random.RandomState(seed).get_state()
+        twin = random.Random()
+        twin.setstate((random.Random.VERSION, (*words.tolist(), position), None))
+        return twin
 
-    def follows(self, seed: int) -> bool:
-        now, twin = self._random.get_state()[1], self._random.RandomState(seed)
-        for _ in range(_MOST_BLOCKS):
-            if (twin.get_state()[1] == now).all():
-                return True
-            twin.bytes(4 * _BLOCK)
-        return False
+    def get_state(self) -> list[int]:
+        _, words, position, *_ = self._random.get_state()
+        return [*words.tolist(), position]
 
-
-class TensorFlowGenerator:
-    """TensorFlow's global seed, by which tf.data shuffles."""
-
-    def __init__(self, tensorflow: ModuleType) -> None:
-        self._tf = tensorflow
-
-    @property
-    def is_seeded(self) -> bool:
-        return not self.follows(_NO_SEED)
-
-    def seed(self, seed: int) -> None:
-        self._tf.random.set_seed(seed)
-
-    def follows(self, seed: int) -> bool:
-        # There is no getter, but an operation with a seed of its own is told both. To ask for one
-        # without would count as an operation.
-        return bool(self._tf.compat.v1.get_seed(1)[0] == seed)
-
-
-Generator = PythonGenerator | NumpyGenerator | TensorFlowGenerator
-_GENERATORS: dict[str, Callable[[ModuleType], Generator]] = {
-    "numpy": NumpyGenerator,
-    "tensorflow": TensorFlowGenerator,
-}
+    def set_state(self, state: Sequence[int]) -> None:
+        self._random.set_state(("MT19937", state[:_BLOCK], state[_BLOCK]))
 
 
 def seed_of(environment: Mapping[str, str]) -> int | None:
-    """Returns the seed that environment variables say or imply, for one worker of several."""
+    """Returns the seed that the environment sets or implies; `None` unless workers may meet."""
     try:
         role = role_of(environment)
     except (ClusterConfigError, ValueError, TypeError, AttributeError):
-        # The strategy says what is wrong with it.
+        # Creating the strategy reports the error.
         return None
-    # Workers may join one that is alone in its cluster, and those that join are in none.
+    # Workers may join a cluster of one, and a joining worker is in no cluster.
     may_meet = environment.get(SEED_VARIABLE) and (role.workers or environment.get(JOIN_VARIABLE))
     if role.is_aggregator or (role.num_workers < 2 and not may_meet):
         return None
@@ -117,34 +121,46 @@ def seed_of(environment: Mapping[str, str]) -> int | None:
 
 
 class CommonSeed:
-    """Seeds the generators of a process like those of the job's other workers."""
+    """Seeds the generators of a process like those of the job's other workers.
+
+    Attributes:
+        seed: The common seed; `None` while this process is not known to be a worker.
+        factories: By the name of a module, what creates its generator once it has been imported.
+    """
 
     def __init__(self) -> None:
-        self._seed: int | None = None
-        self._generators: list[Generator] = []
+        self.seed: int | None = None
+        self.factories: dict[str, Callable[[], PythonGenerator]] = {
+            "random": PythonGenerator,
+            "numpy": NumpyGenerator,
+        }
+        self._generators: dict[str, PythonGenerator] = {}
         # Modules whose generators are seeded when they are imported.
         self._awaited: set[str] = set()
 
+    @property
+    def generators(self) -> list[PythonGenerator]:
+        """The generators of all modules that have been imported."""
+        return [self._generator(name) for name in self.factories if name in sys.modules]
+
     def begin(self, environment: Mapping[str, str]) -> None:
-        """Seeds the generators of a worker: NumPy's and TensorFlow's when they are imported."""
-        self._seed = seed_of(environment)
-        if self._seed is None:
+        """Seeds the generators of a worker, each one as soon as its module is imported."""
+        self.seed = seed_of(environment)
+        if self.seed is None:
             return
-        numpy = sys.modules.get("numpy")
-        # Who seeds Python's generator by hand seeds NumPy's, too.
-        if numpy is None or not NumpyGenerator(numpy).is_seeded:
-            self._take(PythonGenerator())
-        for name in _GENERATORS:
-            if name in sys.modules:
-                self._take_of(sys.modules[name])
-            else:
+        # A program that has seeded NumPy has presumably seeded Python's generator as well.
+        is_seeded = "numpy" in sys.modules and self._generator("numpy").is_seeded
+        for name in self.factories:
+            if name not in sys.modules:
                 self._awaited.add(name)
+            elif name != "random" or not is_seeded:
+                self._seed_generator(name)
         sys.meta_path.insert(0, self)
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Is called by Python for each import, and has something done after one that is awaited."""
+        """Python's import hook: seeds the generator of an awaited module after its import."""
         if fullname not in self._awaited:
             return None
         self._awaited.remove(fullname)
@@ -153,47 +169,49 @@ class CommonSeed:
             return spec
         execute = spec.loader.exec_module
 
-        def execute_and_take(module: ModuleType) -> None:
+        def execute_and_seed(module: ModuleType) -> None:
             execute(module)
-            self._take_of(module)
+            self._seed_generator(fullname)
 
-        spec.loader.exec_module = execute_and_take  # type: ignore[method-assign]
+        spec.loader.exec_module = execute_and_seed  # type: ignore[method-assign]
         return spec
 
     def renew(self, seed: int) -> None:
-        """Goes on with a seed that the service has drawn, unless this start has got its own.
+        """Continues with a seed that the service drew, unless this start has a seed of its own.
 
-        Without it, every job on a cluster would begin with the same initial weights.
+        Otherwise, every job on a cluster would start from the same initial weights.
         """
-        if self._seed is not None and os.environ.get(SEED_VARIABLE):
+        if self.seed is not None and os.environ.get(SEED_VARIABLE):
             return
-        before, self._seed = self._seed, seed % LIMIT
+        before, self.seed = self.seed, seed % LIMIT
         if before is None:
-            # The program has found its job by itself, and may have seeded the others since.
-            self._take_of(sys.modules["tensorflow"])
+            # The program has its own cluster resolver, and may have seeded the others by now.
+            self._seed_generator("tensorflow")
             return
-        for generator in self._generators:
-            if generator.follows(before):
-                generator.seed(self._seed)
+        for generator in self.generators:
+            if generator.follows_last_seed():
+                generator.seed(self.seed)
 
-    def _take_of(self, module: ModuleType) -> None:
-        self._take(_GENERATORS[module.__name__](module))
+    def _generator(self, name: str) -> PythonGenerator:
+        if name not in self._generators:
+            self._generators[name] = self.factories[name]()
+        return self._generators[name]
 
-    def _take(self, generator: Generator) -> None:
-        if self._seed is not None and not generator.is_seeded:
-            generator.seed(self._seed)
-            self._generators.append(generator)
+    def _seed_generator(self, name: str) -> None:
+        generator = self._generator(name)
+        if self.seed is not None and not generator.is_seeded:
+            generator.seed(self.seed)
 
 
 common_seed = CommonSeed()
-"""That of this process."""
+"""The common seed of this process."""
 
 
 def begin() -> None:
-    """Seeds the generators of this process if it is a worker of a job of several."""
+    """Seeds the generators of this process if it is a worker of a multi-worker job."""
     command = sys.orig_argv
-    # The service and the other tools of this package are no workers, though worker 0 may start
-    # them. Nor are processes that load data for a worker, which are not to draw alike.
+    # The service and the other tools of this package are not workers, although worker 0 may start
+    # them. Neither are processes that load data for a worker; they must draw different numbers.
     is_tool = "-m" in command[:-1] and command[command.index("-m") + 1].startswith("tf_syncdist.")
     if not is_tool and multiprocessing.parent_process() is None:
         common_seed.begin(os.environ)

@@ -62,6 +62,8 @@ class GatherKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SERVICES: _ClassVar[GatherKind]
     RATES: _ClassVar[GatherKind]
     VALIDATION: _ClassVar[GatherKind]
+    ORDER_OF_CHIEF: _ClassVar[GatherKind]
+    ORDER_OF_FIRST: _ClassVar[GatherKind]
 
 class Change(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -109,6 +111,8 @@ CHIEF: GatherKind
 SERVICES: GatherKind
 RATES: GatherKind
 VALIDATION: GatherKind
+ORDER_OF_CHIEF: GatherKind
+ORDER_OF_FIRST: GatherKind
 CHANGE_UNSPECIFIED: Change
 FIT_STOPS: Change
 RATES_AGREED: Change
@@ -460,16 +464,34 @@ class IdleShards(_message.Message):
     def __init__(self, run: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ..., thin: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class FirstBatch(_message.Message):
-    __slots__ = ("input", "tensors", "input_pass", "batch")
+    __slots__ = ("input", "tensors", "input_pass", "batch", "summary")
     INPUT_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
     INPUT_PASS_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
     input: int
     tensors: _containers.RepeatedCompositeFieldContainer[BatchTensor]
     input_pass: int
     batch: int
-    def __init__(self, input: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[BatchTensor, _Mapping]]] = ..., input_pass: _Optional[int] = ..., batch: _Optional[int] = ...) -> None: ...
+    summary: InputSummary
+    def __init__(self, input: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[BatchTensor, _Mapping]]] = ..., input_pass: _Optional[int] = ..., batch: _Optional[int] = ..., summary: _Optional[_Union[InputSummary, _Mapping]] = ...) -> None: ...
+
+class InputSummary(_message.Message):
+    __slots__ = ("seeds", "sources", "arguments", "has_cache", "calls_python", "is_per_worker")
+    SEEDS_FIELD_NUMBER: _ClassVar[int]
+    SOURCES_FIELD_NUMBER: _ClassVar[int]
+    ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
+    HAS_CACHE_FIELD_NUMBER: _ClassVar[int]
+    CALLS_PYTHON_FIELD_NUMBER: _ClassVar[int]
+    IS_PER_WORKER_FIELD_NUMBER: _ClassVar[int]
+    seeds: int
+    sources: int
+    arguments: int
+    has_cache: bool
+    calls_python: bool
+    is_per_worker: bool
+    def __init__(self, seeds: _Optional[int] = ..., sources: _Optional[int] = ..., arguments: _Optional[int] = ..., has_cache: bool = ..., calls_python: bool = ..., is_per_worker: bool = ...) -> None: ...
 
 class BatchTensor(_message.Message):
     __slots__ = ("hash", "is_float", "is_telling")

@@ -1,7 +1,6 @@
 """Synchronous SGD with backup workers, as a tf.distribute strategy."""
 
 import functools
-import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -11,12 +10,13 @@ import tensorflow as tf
 from tf_syncdist.cutoff import CutoffPolicy, FullSync, is_fixed, serialize, waits_for_all
 from tf_syncdist.propagation import AutoPropagation, PriorityPropagation, Propagation
 from tf_syncdist.propagation import serialize as serialize_propagation
-from tf_syncdist.strategies.data import iterators, rows, sharding
-from tf_syncdist.strategies.data.common_input import CommonOrder, FirstBatch
-from tf_syncdist.strategies.data.iterators import InputPosition, WorkerDataset
-from tf_syncdist.strategies.data.pieces import PiecesOfBatch, Preparer, Unprepared, preparer_of
-from tf_syncdist.strategies.data.pipelines import Preparation
-from tf_syncdist.strategies.data.rows import Part
+from tf_syncdist.strategies.data.batches import rows
+from tf_syncdist.strategies.data.batches.assignment import Assignment
+from tf_syncdist.strategies.data.batches.rows import Part
+from tf_syncdist.strategies.data.division.elastic_batches import Preparer, Unprepared
+from tf_syncdist.strategies.data.iterators import WorkerDataset
+from tf_syncdist.strategies.data.pieces import PiecesOfBatch
+from tf_syncdist.strategies.data.training_input import ReplicaInput, ReplicaLayout
 from tf_syncdist.strategies.elastic.elastic_controller import ElasticController
 from tf_syncdist.strategies.elastic.elastic_runs import ElasticRuns
 from tf_syncdist.strategies.job import joining, options
@@ -33,7 +33,6 @@ from tf_syncdist.strategies.step.step_exchanges import POLICIES
 from tf_syncdist.strategies.step.step_graph import run_in_graph
 from tf_syncdist.strategies.step.step_tracing import Runs
 from tf_syncdist.strategies.tf_internals import adapter
-from tf_syncdist.strategies.tf_internals.dataset_operations import begin_fit, draws_again
 from tf_syncdist.strategies.tf_internals.devices import local_devices
 from tf_syncdist.strategies.tf_internals.variables import is_batch_statistic
 from tf_syncdist.transport.session.session import SessionConfig
@@ -79,7 +78,7 @@ class SyncReplicasStrategy(KerasStrategy):
             that the cluster does not name. Default: as many as the cluster names.
         whole_batches: Whether each worker prepares every N-th batch whole, and each update takes a
             piece of one from every worker. Set it if the training waits for input that can only be
-            prepared in whole batches; docs/keras.md says which. Default: `False`, each worker
+            prepared in whole batches; docs/input.md says which. Default: `False`, each worker
             prepares its own examples of every batch.
         min_workers: With fewer workers than this, training pauses until another one comes. Raise
             it if updates from few workers are worse than none. Default: 1.
@@ -228,7 +227,6 @@ class SyncReplicasStrategy(KerasStrategy):
         self._prepares_whole = False
         # How the pieces of the current fit's batches are prepared, if not with all others.
         self._preparer: Preparer | None = None
-        self._inputs = itertools.count()
         is_prioritized = isinstance(propagation, PriorityPropagation)
 
         def config() -> SessionConfig:
@@ -348,13 +346,13 @@ class SyncReplicasStrategy(KerasStrategy):
         if not self._pieces:
             return super()._divided(step, compiles)
         call = method_hooks.current()
-        how: dict[str, Any] = {"most": self._pieces}
+        how: dict[str, Any] = {"max_pieces": self._pieces}
         if call is not None and not call.is_legacy:
             how |= {"preparer": self._preparer, "is_of_keras": True}
             if self._chooses_pieces and any(
                 is_batch_statistic(v.value) for v in call.model.weights
             ):
-                how["least_rows"] = _NORMALIZED_ROWS
+                how["min_rows"] = _NORMALIZED_ROWS
         cut = functools.partial(PiecesOfBatch, **how)
         return self._runs.in_pieces(step, cut, compiles, call and call.model.train_function)
 
@@ -379,112 +377,32 @@ class SyncReplicasStrategy(KerasStrategy):
         super()._begin_epoch(call, epoch)
         share = self._controller.input.times.share
         if self._prepares_whole and share > _MUCH_WAITING:
+            # The text changes with the percentage, so `say_once` alone would repeat it.
+            self._prepares_whole = False
             self._controller.say_once(
                 f"worker {self.worker_index} waited for input in {100 * share:.0f} % of the time, "
                 "and every worker prepares whole batches. With whole_batches=True, each prepares "
-                'every N-th one only; see "What each worker prepares" in docs/scaling.md'
+                'every N-th one only; see "What each worker prepares" in docs/input.md'
             )
 
     def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
-        first = FirstBatch(next(self._inputs), self._member.session.say_first_batch)
-        begin_fit(dataset)
-        from_arrays = call is not None and call.batch_size is not None
-        if from_arrays:
-            # One that Keras starts anew for each epoch would shuffle alike in every epoch, as the
-            # seed is common to all workers.
-            dataset = dataset.repeat()
-        batches = call.batches if from_arrays else int(dataset.cardinality())
-        arguments = {} if call is None else call.arguments
-        data, steps_per_epoch = arguments.get("x"), arguments.get("steps_per_epoch")
-        makes_own = isinstance(data, CommonOrder) and data.share[1] > 1
-        if makes_own:
-            batches = data.all_batches
-        own = sharding.is_sharded_by_user(dataset) or self._deals_batches
-        if own:
+        layout = ReplicaLayout(
+            Assignment(self._aggregate, self.worker_index, self.num_workers),
+            self.extended.worker_devices,
+            is_elastic=bool(self._pieces),
+            whole_batches=self._deals_batches,
+            waits_for_all=self._waits_for_all,
+        )
+        order, fit = self._order_of(dataset, call), call and call.fit_input()
+        found = ReplicaInput(dataset, order, fit, self._job_inputs, layout)
+        if found.has_own_batches:
             self._rows_move_in_input = (
                 "`whole_batches` or the auto-shard option of the dataset gives each worker whole "
                 "batches, which are cut into pieces for one update after the other. Leave the "
                 "option out, use `distribute_datasets_from_function`, or leave `stateful` out."
             )
-        # Of pieces it is known only when a step begins which are this worker's.
-        share = (
-            (1, 0, 1) if self._pieces else (self._aggregate, self.worker_index, self.num_workers)
-        )
-        # A worker that is behind has not read all when an epoch is over. If its iterator were
-        # dropped then, a `cache()` might take what it holds for all there is.
-        skips = call is not None and not self._waits_for_all
-        # And a new iterator would augment pictures as in the epoch before: the seeds that all
-        # workers have in common are in the operations.
-        is_finite = call is not None and batches >= 0 and not makes_own
-        continued = is_finite and (from_arrays or own or skips or draws_again(dataset))
-        has_shares = call is not None and not call.is_legacy
-        by_steps = has_shares and call.model.steps_per_execution == 1
-        preparer = None
-        if self._pieces and has_shares and not (own or from_arrays):
-            preparer = preparer_of(dataset, self.worker_index)
-        if preparer is not None and not preparer.waiting.steps:
-            dataset, preparer = preparer.waiting.source, None
-        self._preparer = preparer
-        preparation = Preparation() if has_shares else None
-        if makes_own:
-            dataset = sharding.in_pieces(dataset, self._aggregate).take(batches)
-        elif preparer is not None:
-            dataset = preparer.dataset(self._controller.expected, first, continued)
-        else:
-            how = (first, continued, has_shares, self._deals_batches, preparation)
-            dataset = sharding.divide(dataset, *share, *how)
-        ends = batches == tf.data.UNKNOWN_CARDINALITY
-        dataset = self._watch(dataset, ends, not own, skips)
-        devices = self.extended.worker_devices
-        dataset = rows.split(dataset, len(devices))
-        reads_ahead = not (ends or skips or self._pieces)
-        if by_steps and reads_ahead and len(devices) == 1:
-            dataset = iterators.prefetch(dataset, devices[0])
-
-        iterations = itertools.count()
-
-        def begin() -> None:
-            if not continued or not next(iterations):
-                first.begin_pass()
-            self._begin_input()
-
-        is_whole = preparation is not None and preparation.is_whole
-        self._prepares_whole = is_whole and not (own or from_arrays)
-        # So who comes later begins with the order of the others' epoch.
-        has_common_order = call is not None and not skips and bool(self._pieces or not ends)
-        place = None
-        # Where a run is for one batch, one that is over needs none.
-        skips_over = by_steps and self._waits_for_all and batches >= 0 and len(devices) == 1
-        if skips_over and preparation is not None and preparation.can_skip:
-            place = InputPosition(
-                preparation, lambda: self._controller.replays(self._controller.run)
-            )
-
-        def missed() -> tuple[int, int]:
-            length = data.all_batches if isinstance(data, CommonOrder) else batches
-            # Keras ends no epoch within an execution.
-            at_once = int(call.model.steps_per_execution) if has_shares else 1
-            steps = steps_per_epoch and -(-steps_per_epoch // at_once) * at_once
-            passes, more = iterators.position(self._missed_epochs, steps, length)
-            first.miss(0 if continued else passes)
-            return passes, more
-
-        # Without `steps_per_epoch`, Keras makes one more at the end of an epoch, which it drops.
-        per_pass = (1 if steps_per_epoch else 2) if has_shares and not ends else None
-
-        return WorkerDataset(
-            dataset,
-            batches if continued else None,
-            begin,
-            batches if makes_own else None,
-            # Legacy Keras reads arrays in one go, and counts for itself.
-            counts=call is not None and not (call.is_legacy or by_steps),
-            is_for_fit=by_steps,
-            missed=missed if has_common_order else None,
-            place=place,
-            spec=preparer and preparer.spec,
-            iterators_per_pass=per_pass,
-        )
+        self._preparer, self._prepares_whole = found.preparer, found.prepares_all
+        return found.distribute(self._begin_input, lambda: self._missed_epochs)
 
     # Values.
 

@@ -182,8 +182,12 @@ def largest(old: Any, made: tf.Tensor) -> tf.Tensor:
     return tf.maximum(old, tf.reduce_max(made))
 
 
+def shuffled(seed: int | None = None) -> tf.data.Dataset:
+    return dataset().unbatch().shuffle(ROWS, seed).batch(BATCH_SIZE)
+
+
 SUM = keras.losses.MeanSquaredError(reduction="sum")
-SHUFFLED = dataset().unbatch().shuffle(ROWS).batch(BATCH_SIZE)
+SHUFFLED = shuffled()
 CASES: dict[str, Callable[[], Any]] = {
     "arrays": lambda: fit(metrics=every_metric()),
     "split": lambda: fit(data=(), validation_split=0.5),
@@ -209,6 +213,7 @@ CASES: dict[str, Callable[[], Any]] = {
         metrics=[State("moving", lambda old, made: old * 0.5 + tf.reduce_mean(made))]
     ),
     "shuffled": lambda: fit(SHUFFLED, again=evaluate_on_chief),
+    "other_seeds": lambda: fit(shuffled(seed=strategy.worker_index if strategy else 0)),
     "doubled": lambda: fit(callbacks=[Doubles()] if strategy and strategy.is_chief else []),
     "on_chief": lambda: fit(None if not strategy or strategy.is_chief else ()),
     "dies": lambda: fit(callbacks=[Dies()]),

@@ -1,61 +1,101 @@
-"""Finds workers that read other data than the rest, by some batches of their inputs."""
+"""Compares fingerprints of the workers' batches, and warns if they read different data."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-# A worker is hardly ever so many of them behind the others.
-_MOST_BATCHES = 64
+# How many fingerprints are kept for workers that are behind.
+_MAX_BATCHES = 256
+
+_DIFFERENT_DATA = (
+    "read different data, so some examples are trained on twice and others never. Likely cause: "
+    "{cause} If each worker is meant to read its own data, set the dataset's auto_shard_policy to "
+    "OFF."
+)
+_SEEDS = "they passed different seeds to `shuffle`. Use the same seed on all workers, or none."
+_SOURCES = (
+    "their arrays or lists of files differ. Give all workers the same data, sort the results of "
+    "`glob` and `os.listdir`, and split or shuffle with the same seed on all workers."
+)
+_ARGUMENTS = (
+    "their pipelines have different arguments, such as a buffer size, a `cycle_length` or a "
+    "`shard` index. Build the same pipeline on all workers."
+)
+_CACHE = (
+    "a `cache` was filled in a different order on each worker before training, or the files have "
+    "different contents. Give a seed to every random operation before the `cache`, and a "
+    "`cycle_length` to `interleave`; delete outdated cache files."
+)
+_PYTHON = (
+    "Python code in the input draws different random numbers on each worker, or one worker alone "
+    "has read a `PyDataset` that shuffles itself. Shuffle in one thread, with `numpy.random` or "
+    "with a generator such as `numpy.random.default_rng(seed)` that has the same seed on all "
+    "workers. (If the code only augments examples at random, training is correct.)"
+)
+_CONTENTS = (
+    "their files or arrays have different contents, or one worker alone has read a shuffled "
+    "dataset that the pipeline uses inside a function. Give all workers the same data."
+)
+_DIFFERENT_PREPARATION = (
+    "prepare the same examples differently: the first batches of their training input agree only "
+    "in part. Likely cause: a layer such as TextVectorization was adapted to different data, so "
+    "the same number means different words. Adapt it to the same data on every worker, or give all "
+    "workers one vocabulary."
+)
+_SAME_DATA = (
+    "read identical batches, although the dataset's auto_shard_policy lets each worker read its "
+    "own data. So they repeat each other's work. Remove that option, or give each worker other "
+    "data or another seed."
+)
 
 
 class FirstBatches(JobPart):
-    """Compares what workers read, and tells the user of a difference once."""
+    """Compares each fingerprint with the first one of the same batch, and warns once."""
 
     def __init__(self, shard: Shard, tell: Callable[[str], None]) -> None:
         super().__init__(shard)
         self._tell = tell
-        # By input, pass and number.
-        self._first: dict[tuple[int, int, int], tuple[int, Sequence[pb.BatchTensor]]] = {}
-        self._is_said = False
+        # By input, pass and position, oldest first.
+        self._first: dict[tuple[int, int, int], tuple[int, pb.FirstBatch]] = {}
+        self._has_warned = False
 
     def _on_first_batch(self, worker: int, batch: pb.FirstBatch, *_: object) -> None:
         place = (batch.input, batch.input_pass, batch.batch)
-        is_later = any(p[0] == place[0] and p < place for p in self._first)
-        other, theirs = self._first.setdefault(place, (worker, batch.tensors))
-        while len(self._first) > _MOST_BATCHES:
-            del self._first[min(self._first)]
-        difference = _difference(theirs, batch.tensors, is_later)
-        if difference and not self._is_said:
-            self._is_said = True
-            self._tell(f"workers {min(worker, other)} and {max(worker, other)} {difference}")
+        is_later = any(known[0] == place[0] and known < place for known in self._first)
+        other, reference = self._first.setdefault(place, (worker, batch))
+        if len(self._first) > _MAX_BATCHES:
+            del self._first[next(iter(self._first))]
+        problem = "" if other == worker else _problem(reference, batch, is_later)
+        if problem and not self._has_warned:
+            self._has_warned = True
+            self._tell(f"workers {min(worker, other)} and {max(worker, other)} {problem}")
 
 
-def _difference(
-    one: Sequence[pb.BatchTensor], other: Sequence[pb.BatchTensor], is_later: bool
-) -> str:
-    pairs = list(zip(one, other, strict=False))
+def _problem(one: pb.FirstBatch, other: pb.FirstBatch, is_later: bool) -> str:
+    """Returns what is wrong with two workers' fingerprints of one batch, or an empty string."""
+    pairs = list(zip(one.tensors, other.tensors, strict=False))
     differing = [a for a, b in pairs if a != b]
-    is_alike = len(one) == len(other) and all(a.is_float for a in differing)
-    if is_alike and not differing:
-        return ""
-    if any(a == b and a.is_telling for a, b in pairs):
-        # The same examples, whose numbers may be augmented at random.
-        return "" if is_alike or is_later else _PREPARED
-    return _READ
+    has_same_count = len(one.tensors) == len(other.tensors)
+    has_same_examples = any(a == b and a.is_telling for a, b in pairs)
+    if one.summary.is_per_worker or other.summary.is_per_worker:
+        return _SAME_DATA if has_same_examples and has_same_count and not differing else ""
+    if has_same_examples:
+        # Random augmentation in Python changes fractional values.
+        is_augmented = has_same_count and all(tensor.is_float for tensor in differing)
+        return "" if is_augmented or is_later else _DIFFERENT_PREPARATION
+    # If augmentation changes every tensor, only the pipelines can be compared.
+    is_equal = has_same_count and not differing if one.tensors else one.summary == other.summary
+    return "" if is_equal else _DIFFERENT_DATA.format(cause=_cause(one.summary, other.summary))
 
 
-_READ = (
-    "read different data: some batches of their training input differ. Each worker takes its part "
-    "of a common order, so some examples are used twice and others never. Shuffle and split with "
-    "the same seed on every worker, in one thread or with a generator of your own, such as "
-    "numpy.random.default_rng(seed), and leave out `deterministic=False` in `map` and "
-    "`interleave`. If each worker is to read data of its own, set the dataset's auto_shard_policy "
-    "to OFF. (If only random augmentation makes the difference, all is well.)"
-)
-_PREPARED = (
-    "prepare the same examples differently: the first batches of their training input agree only "
-    "in part. One of them has perhaps adapted a layer such as TextVectorization to other data, and "
-    "now the same number means different words. Adapt it to the same data on every worker, or "
-    "give all of them one vocabulary."
-)
+def _cause(one: pb.InputSummary, other: pb.InputSummary) -> str:
+    if one.seeds != other.seeds:
+        return _SEEDS
+    if one.arguments != other.arguments:
+        return _ARGUMENTS
+    if one.sources != other.sources:
+        return _SOURCES
+    if one.has_cache:
+        return _CACHE
+    return _PYTHON if one.calls_python else _CONTENTS

@@ -23,8 +23,8 @@ _RESULT_BYTES = 256
 # So long, and at least as long again as the first one took, workers are waited for that have a part
 # of a validation, where rounds do not wait for all. The others can compute that part themselves.
 _LEAST_PATIENCE_SECONDS = 5.0
-# A program looks back no further at what worker 0 has told.
-_MOST_OF_CHIEF = 6
+# For the kinds whose latest results a restarted worker needs: how many the job's state keeps.
+_RETAINED = {pb.CHIEF: 6, pb.ORDER_OF_CHIEF: 3, pb.ORDER_OF_FIRST: 3}
 
 
 class GatherKey(NamedTuple):
@@ -165,14 +165,15 @@ class Gathers(JobPart):
             gather = self.open[key]
             values = memoryview(gather.values.total).cast("B")
             self._keep(gather, values)
-            if key in _PERMANENT or key.kind == pb.CHIEF:
+            if key in _PERMANENT or key.kind in _RETAINED:
                 self._choose(pb.Choice(result=gather.result, values=bytes(values)))
             self._streams.put_all(gather.told)
 
     def _choose(self, choice: pb.Choice) -> None:
         """Writes a result into the job's state, where workers find it that come later."""
         choices = [*self._quorum.state.message.choices, choice]
-        too_old = [one for one in choices if one.result.kind == pb.CHIEF][:-_MOST_OF_CHIEF]
+        kind = choice.result.kind
+        too_old = [one for one in choices if one.result.kind == kind][: -_RETAINED.get(kind, 1)]
         self._quorum.write(choices=[one for one in choices if one not in too_old])
 
     def restore(self, result: pb.GatherResult, payload: memoryview) -> None:
@@ -196,6 +197,11 @@ class Gathers(JobPart):
             results = (one.result for one in self._quorum.state.message.choices)
             told = (result.serial for result in results if result.kind == pb.CHIEF)
             return 0 in come or max(told, default=0) > key.serial or 0 not in awaited
+        if key.kind == pb.ORDER_OF_FIRST:
+            return True
+        if key.kind == pb.ORDER_OF_CHIEF:
+            # If worker 0 has begun a later step, it has not distributed this input.
+            return 0 in come or 0 not in awaited or rounds.begun(0) > gather.result.run
         # Who has gone on past a gather without taking part will not come.
         to_come = {w for w in awaited if rounds.begun(w) <= gather.result.run} - {*come}
         if key.kind == pb.VALIDATION:

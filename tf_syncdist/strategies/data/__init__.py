@@ -1,1 +1,1 @@
-"""What a worker reads of the input."""
+"""Divides the training input among workers, so that together they read what one process reads."""

@@ -1,4 +1,4 @@
-"""Lets a worker read its input only as far as it needs it, and until it ends for all workers."""
+"""Lets a worker skip the input of replayed steps, and end its input together with the others."""
 
 from collections.abc import Callable
 from typing import Any
@@ -6,59 +6,66 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.strategies.data.rows import as_it_is, seen, unstar
-from tf_syncdist.strategies.data.sharding import choose, from_python
+from tf_syncdist.strategies.data import sharding
+from tf_syncdist.strategies.data.batches.elements import (
+    after,
+    map_elements,
+    no_autograph,
+    python_int,
+    tensors_of,
+)
 from tf_syncdist.strategies.step.batch_chooser import BatchChooser, Choice
 from tf_syncdist.strategies.tf_internals import graph_effects
 
 
 class SkippingInput(BatchChooser):
-    """Watches one distributed dataset."""
+    """Applies the decisions of a `BatchChooser` to one distributed dataset."""
 
     _previous: list[np.ndarray] | None = None
 
     def watch(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """Returns the dataset with what this worker is to take for each run."""
-        spec = dataset.element_spec
+        """Returns a dataset that yields the next batch, repeats the previous one, or ends."""
+        spec, endless = dataset.element_spec, tf.data.Dataset.counter()
 
-        @as_it_is
-        def remember(*batch: Any) -> Any:
-            whole = unstar(batch, spec)
-            return seen(whole, lambda t: tf.numpy_function(self._remember, t, tf.int64))
+        def remember(batch: Any) -> Any:
+            return after(batch, python_int(self._remember, *tensors_of(batch)))
 
-        @as_it_is
-        def previous(*_: Any) -> Any:
-            # A worker that has never read anything is given nothing, in the right shapes.
+        def previous(_: Any) -> Any:
+            # Before the first batch, this yields empty tensors.
             return graph_effects.remembered(spec, lambda: self._previous)
 
-        def while_true(goes_on: Callable[[], bool]) -> tf.data.Dataset:
-            answer = as_it_is(lambda _: from_python(lambda: np.int64(goes_on())))
-            answers = endless.map(answer).take_while(as_it_is(lambda goes_on: goes_on > 0))
-            return answers.map(previous)
+        def previous_while(condition: Callable[[], bool]) -> tf.data.Dataset:
+            answers = map_elements(endless, lambda _: python_int(lambda: np.int64(condition())))
+            positive = answers.take_while(no_autograph(lambda answer: answer > 0))
+            return map_elements(positive, previous)
 
-        endless = tf.data.Dataset.counter()
-        if self.ends:
-            dataset = dataset.concatenate(while_true(lambda: bool(self.find_end())))
-        # What may be read ahead is the dataset itself, but no decision.
-        real = dataset.prefetch(1).map(remember)
-        if self.ends:
-            real = real.concatenate(while_true(self.go_on_without))
-
-        @as_it_is
         def choices(_: tf.Tensor) -> tf.data.Dataset:
-            begin = from_python(lambda: np.int64(self.begin_pass()))
-            made = endless.map(as_it_is(lambda index: from_python(self._choose, begin, index)))
-            return made.take_while(as_it_is(lambda choice: choice != Choice.END))
+            first_step = python_int(lambda: np.int64(self.begin_pass()))
+            chosen = map_elements(endless, lambda i: python_int(self._choose, first_step, i))
+            return chosen.take_while(no_autograph(lambda choice: choice != Choice.END))
 
-        chosen = choose([real, endless.map(previous)], tf.data.Dataset.range(1).flat_map(choices))
-        # Nothing may be decided ahead of its run: who has no input waits for workers that are past
-        # the last run, and these for this worker.
+        if self.ends:
+            dataset = dataset.concatenate(previous_while(self._report_end))
+        # The data may be prefetched, but the decisions may not.
+        fresh = map_elements(dataset.prefetch(1), remember)
+        if self.ends:
+            fresh = fresh.concatenate(previous_while(self.go_on_without))
+        watched = sharding.choose(
+            [fresh, map_elements(endless, previous)],
+            tf.data.Dataset.range(1).flat_map(no_autograph(choices)),
+        )
+        # A prefetched decision could deadlock: a worker without input waits for the workers that
+        # have passed the last step, and those wait for this worker.
         options = tf.data.Options()
         options.experimental_optimization.inject_prefetch = False
-        return chosen.with_options(options)
+        return watched.with_options(options)
 
-    def _choose(self, begin: np.int64, index: np.int64) -> np.int64:
-        return np.int64(self.choose(int(begin), int(index), self._previous is not None))
+    def _report_end(self) -> bool:
+        self.find_end()
+        return False
+
+    def _choose(self, first_step: np.int64, index: np.int64) -> np.int64:
+        return np.int64(self.choose(int(first_step), int(index), self._previous is not None))
 
     def _remember(self, *arrays: np.ndarray) -> np.int64:
         self.take()

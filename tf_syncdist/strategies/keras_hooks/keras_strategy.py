@@ -1,6 +1,7 @@
 """What a strategy does when Keras calls it: where a fit begins, and what its end says."""
 
 import contextlib
+import functools
 import re
 import signal
 import sys
@@ -14,10 +15,15 @@ from keras.optimizers import LossScaleOptimizer
 
 from tf_syncdist.cluster.interrupts import exit_status
 from tf_syncdist.errors import ModelMismatchError, SyncDistError
-from tf_syncdist.strategies.data import rows, sharding
-from tf_syncdist.strategies.data.common_input import CommonOrder
+from tf_syncdist.strategies.data import sharding
+from tf_syncdist.strategies.data.batches import rows
 from tf_syncdist.strategies.data.iterators import WorkerDataset
-from tf_syncdist.strategies.data.skipping import SkippingInput
+from tf_syncdist.strategies.data.order.agreement import OrderAgreement
+from tf_syncdist.strategies.data.order.input_order import InputOrder, Inputs
+from tf_syncdist.strategies.data.order.ordered_pipeline import OrderedPipeline
+from tf_syncdist.strategies.data.passes import Passes
+from tf_syncdist.strategies.data.py_datasets import OrderedPyDataset
+from tf_syncdist.strategies.data.training_input import JobInputs
 from tf_syncdist.strategies.job import combining
 from tf_syncdist.strategies.job.job_mixin import JobMixin
 from tf_syncdist.strategies.job.membership import say
@@ -53,6 +59,8 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
     _batches_per_run = 1
     # How many pieces a batch has that workers share out in each step; 0 if each has its own.
     _pieces = 0
+    # Whether workers take different rows of a batch, rather than whole batches.
+    _slices_batches = True
     # Whether batches are dealt out whole, so that each worker makes only its own.
     _deals_batches = False
     # Whether run after run takes batch after batch.
@@ -84,9 +92,9 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
         Its batches are those of an update. Where models are averaged, they are those of a learner:
         with k learners in the job, an epoch of B batches has B / k steps, rounded up.
 
-        Every worker must see the dataset in the same order: give `shuffle` a seed, or leave
-        TensorFlow's global seed alone. Within Keras' evaluate and predict the whole dataset is
-        read. In a custom loop, do not distribute a dataset that is evaluated by one worker.
+        Every worker must call this with the same pipeline; all then read it in the same order.
+        Keras' `evaluate` and `predict` read the whole dataset. In a custom loop, do not distribute
+        a dataset that only one worker evaluates.
 
         Args:
             dataset: The dataset.
@@ -144,8 +152,34 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
         place = (self.num_workers, self.worker_index, self.num_replicas_in_sync)
         dataset = dataset_fn(tf.distribute.InputContext(*() if self._pieces else place))
         ends = int(dataset.cardinality()) != tf.data.INFINITE_CARDINALITY
+        passes = None
+        if self._member is not None:
+            dataset = sharding.in_order(dataset) if self._pieces else dataset
+            inputs = Inputs([dataset], is_per_worker=not self._pieces)
+            order = self._orders.for_loop(inputs, exchanges=bool(self._pieces))
+            can_checkpoint = not (ends and self._fits_together)
+            pipeline, count_steps = OrderedPipeline(order, dataset), self._job_inputs.count_steps
+            passes = Passes(pipeline, count_steps, can_checkpoint=can_checkpoint)
         dataset, parts = self._grouped(dataset, ends)
-        return WorkerDataset(dataset, None, self._begin_input, parts=parts)
+        return WorkerDataset(dataset, None, self._begin_input, parts=parts, passes=passes)
+
+    @functools.cached_property
+    def _job_inputs(self) -> JobInputs:
+        return JobInputs(self._member.session, self._controller)
+
+    @functools.cached_property
+    def _orders(self) -> OrderAgreement:
+        session, count_steps = self._member.session, self._job_inputs.count_steps
+        slices_batches = self._slices_batches and not self._deals_batches
+        return OrderAgreement(session, count_steps, self._fits_together, slices_batches)
+
+    def _order_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> InputOrder:
+        """Returns the common order of a training input of `fit` or of a custom loop."""
+        if call is not None and call.order is not None:
+            return call.order
+        return self._orders.for_loop(
+            Inputs([dataset], is_per_worker=sharding.is_per_worker(dataset))
+        )
 
     @property
     def _is_alone(self) -> bool:
@@ -165,16 +199,8 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
 
         Returns the input, and how many elements of it a run takes.
         """
-        return self._watch(sharding.group(dataset, len(self.extended.worker_devices)), ends), 1
-
-    def _watch(
-        self, dataset: tf.data.Dataset, ends: bool, alike: bool = False, skips: bool = False
-    ) -> tf.data.Dataset:
-        """Lets workers agree on where input ends, if nobody knows, and skip what they need not."""
-        if not (ends or skips):
-            return dataset
-        source = SkippingInput(self._member.session, self._controller, ends, alike, skips)
-        return source.watch(dataset)
+        grouped = sharding.group(dataset, len(self.extended.worker_devices))
+        return self._job_inputs.watch(grouped, ends), 1
 
     # Keras.
 
@@ -308,7 +334,6 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
             self._take_from_batch(call.arguments)
             return contextlib.nullcontext()
         self._seeds.fold()
-        self._take_common_order(call)
         first = keras.callbacks.LambdaCallback(
             on_epoch_end=lambda *_: self._epochs.synchronize(),
             on_train_end=lambda *_: self._end_fit(),
@@ -317,20 +342,23 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
         if call.is_legacy:
             around = tuple(map(legacy_keras.adapted, around))
         self._stopping.begin_fit()
+        self._agree_on_order(call)
         if self._fits_together and not call.is_legacy:
-            validation = Validation(self, self._epochs, self._controller.say_once)
+            validation = Validation(self, self._epochs, self._controller.say_once, call.order)
             call.files.enter_context(adapter.changed(self, {"_validation": validation}))
         return method_hooks.fitting(call, self._stopping, *around)
 
     def _begin_epoch(self, call: KerasCall, epoch: int) -> None:
         data, steps = call.arguments.get("x"), call.arguments.get("steps_per_epoch")
-        if isinstance(data, CommonOrder):
+        if isinstance(data, OrderedPyDataset):
             batches, first = steps and steps * self._batches_per_run, epoch - self._missed_epochs
             # What it shuffles between epochs is to be as on the other workers.
             for missed in range(first, epoch) if first == call.first_epoch else ():
                 data.begin_epoch(missed, batches)
                 data.on_epoch_end()
             data.begin_epoch(epoch, batches, self._controller.run if self._fits_together else 0)
+        if self._validation is not None:
+            self._validation.epoch = epoch - call.first_epoch
         self._member.session.begin_epoch(self._stopping.fit, epoch, self._controller.run)
         if self._fits_together:
             self._controller.input.times.pause()
@@ -344,21 +372,30 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
         is_past = self._fits_together and self._is_past(fit)
         call.files.enter_context(self._files.fitting(fit, callbacks, is_past))
 
-    def _take_common_order(self, call: KerasCall) -> None:
-        """Shuffles a PyDataset in place of Keras, which would on each worker in another way."""
+    def _agree_on_order(self, call: KerasCall) -> None:
+        """Fixes the order of a fit's inputs, before Keras reads any of them."""
+        session, fit = self._member.session, self._stopping.fit
+        is_past = self._fits_together and self._is_past(fit)
+        if self._fits_together and self._common_seed != session.job_seed:
+            # This worker has restarted the service, which has since learned the job's seed.
+            self._set_common_seed()
+        call.order = order = self._orders.for_fit(call.inputs(), fit, is_past)
+        call.files.callback(order.finish)
         arguments, data = call.arguments, call.arguments.get("x")
         if isinstance(data, keras.utils.PyDataset) and data.num_batches is not None:
-            # An operation with a seed of its own is told the global one, too.
-            seed = abs(tf.compat.v1.get_seed(1)[0])
-            shuffles = bool(arguments.get("shuffle", True))
-            share = (self.worker_index, self.num_workers) if self._deals_batches else (0, 1)
-            # Where each run has the next batch, one that is over needs none. Keras' threads begin
-            # with the first one in each epoch, also in the middle of a pass.
-            begins_anew = data.workers > 1 and arguments.get("steps_per_epoch")
-            skips = self._has_batch_for_each_run and not (data.use_multiprocessing or begins_anew)
-            is_over = self._controller.replays if skips else None
-            order = CommonOrder(data, (seed, self._stopping.fit), shuffles, share, is_over)
-            arguments.update(x=order, shuffle=False)
+            # A replayed step needs no batch, if each step takes the next one. But Keras' threads
+            # start every epoch with the first batch, even in the middle of a pass.
+            restarts = data.workers > 1 and arguments.get("steps_per_epoch")
+            skips = self._has_batch_for_each_run and not (data.use_multiprocessing or restarts)
+            ordered = OrderedPyDataset(
+                data,
+                order.seed,
+                shuffles=bool(arguments.get("shuffle", True)),
+                share=(self.worker_index, self.num_workers) if self._deals_batches else (0, 1),
+                is_replayed=self._controller.replays if skips else None,
+                share_random_state=order.share_python_state,
+            )
+            arguments.update(x=ordered, shuffle=False)
 
     def _converted(self, fn: Callable, args: tuple) -> Callable:
         """Returns a replica function as it is traced; XLA compiles what it can, if asked to."""
@@ -419,9 +456,6 @@ class KerasStrategy(JobMixin, tf.distribute.Strategy):
         # Keras has made the metrics meanwhile.
         own_logs.take_in(model, self._registry.knows)
         started, fit = self._member.session.wait_started(), self._stopping.fit
-        if self._common_seed != self._member.session.job_seed:
-            # The service that this worker has started again has learned of the job meanwhile.
-            self._set_common_seed()
         if self._is_past(fit):
             return sys.maxsize
         own = training_settings.settings_of(

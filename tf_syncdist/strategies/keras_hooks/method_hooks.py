@@ -10,6 +10,7 @@ import dataclasses
 import functools
 import inspect
 import math
+import types
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -19,7 +20,10 @@ import tensorflow as tf
 
 from tf_syncdist.strategies.data import sharding
 from tf_syncdist.strategies.data.iterators import WorkerDataset
-from tf_syncdist.strategies.data.sharding import read_first
+from tf_syncdist.strategies.data.order.input_order import InputOrder, Inputs
+from tf_syncdist.strategies.data.peeking import read_first
+from tf_syncdist.strategies.data.py_datasets import OrderedPyDataset
+from tf_syncdist.strategies.data.training_input import FitInput
 from tf_syncdist.strategies.job.agreements import Stopping
 from tf_syncdist.strategies.keras_hooks.shared_files import written_whole
 from tf_syncdist.strategies.tf_internals import adapter, epoch_iterators
@@ -43,6 +47,8 @@ class KerasCall:
     first_batch: Any = None
     # What Keras is told of a batch before the first run; `None` if it has not asked.
     batch_spec: Any = None
+    # The order in which all workers read the inputs of a `fit`; `None` in a single process.
+    order: InputOrder | None = None
     # Keeps callbacks from writing what worker 0 writes. Another thread may predict meanwhile.
     files: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 
@@ -73,6 +79,30 @@ class KerasCall:
         own = type(self.model).train_step is keras.Model.train_step
         return self.trains and own and "train_step" not in vars(self.model)
 
+    def inputs(self) -> Inputs:
+        """Returns what a `fit` is about to read."""
+        given = [self.data, self.arguments.get("validation_data")]
+        in_python = [x for x in given if isinstance(x, keras.utils.PyDataset | types.GeneratorType)]
+        return Inputs(
+            [x for x in given if isinstance(x, tf.data.Dataset)],
+            has_python_source=bool(in_python),
+            has_python_threads=any(getattr(x, "workers", 1) > 1 for x in in_python),
+            is_per_worker=isinstance(self.data, tf.data.Dataset)
+            and sharding.is_per_worker(self.data),
+        )
+
+    def fit_input(self) -> FitInput:
+        """Returns how a `fit` reads its training input."""
+        data = self.arguments.get("x")
+        return FitInput(
+            array_batches=None if self.batch_size is None else self.batches,
+            array_batch_size=self.batch_size,
+            py_dataset=data if isinstance(data, OrderedPyDataset) else None,
+            steps_per_epoch=self.arguments.get("steps_per_epoch"),
+            steps_per_execution=1 if self.is_legacy else int(self.model.steps_per_execution),
+            is_legacy=self.is_legacy,
+        )
+
     def hide_progress(self) -> None:
         """Turns the progress bar off, unless the program has asked for it."""
         if self.method in _WITH_PROGRESS_BAR and self.arguments.get("verbose", "auto") == "auto":
@@ -100,7 +130,7 @@ class KerasCall:
             return dataset.take(data.num_batches)
         builds = self.method != "predict" and isinstance(self.data, tf.data.Dataset)
         if builds and adapter.needs_batch(self.model, dataset.element_spec):
-            self.first_batch, dataset = read_first(dataset)
+            self.first_batch, dataset = read_first(dataset, self.order)
         return dataset
 
 

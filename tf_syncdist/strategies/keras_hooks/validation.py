@@ -1,6 +1,7 @@
 """Divides the validation of a fit: each worker computes some batches, and all get whole metrics."""
 
 import contextlib
+import functools
 import types
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -11,9 +12,15 @@ import tensorflow as tf
 
 from tf_syncdist.errors import WaitTimeoutError
 from tf_syncdist.propagation.slices import layout_of
-from tf_syncdist.strategies.data import rows, sharding
-from tf_syncdist.strategies.data.common_input import describe
-from tf_syncdist.strategies.data.deals import Deal
+from tf_syncdist.strategies.data import sharding
+from tf_syncdist.strategies.data.batches.assignment import Assignment
+from tf_syncdist.strategies.data.batches.elements import python_int
+from tf_syncdist.strategies.data.batches.fingerprints import Sampler, describe
+from tf_syncdist.strategies.data.division import divider
+from tf_syncdist.strategies.data.division.rules import Rules
+from tf_syncdist.strategies.data.division.streams import RandomStreams
+from tf_syncdist.strategies.data.order.input_order import InputOrder
+from tf_syncdist.strategies.data.order.ordered_pipeline import OrderedPipeline
 from tf_syncdist.strategies.job import combining
 from tf_syncdist.strategies.job.agreements import EpochExchange
 from tf_syncdist.strategies.job.combining import Combination
@@ -39,17 +46,25 @@ class Validation:
         strategy: The model's, which takes part in a job.
         epochs: Exchanges what the parts come to.
         say_once: Tells the user why the data is not divided.
+        order: The order in which all workers read the data.
 
     Attributes:
         data: The validation data in batches, as Keras has distributed it.
+        epoch: How many epochs of this fit came before the current one.
     """
 
     data: tf.data.Dataset
 
     def __init__(
-        self, strategy: Any, epochs: EpochExchange, say_once: Callable[[str], None]
+        self,
+        strategy: Any,
+        epochs: EpochExchange,
+        say_once: Callable[[str], None],
+        order: InputOrder,
     ) -> None:
         self._strategy, self._epochs, self._say_once = strategy, epochs, say_once
+        self._order = order
+        self.epoch = 0
         self._why_not: str | None = None
         # Variables of metrics, and how the parts' ones are put together if they are no sums.
         self._variables: list[tf.Variable] = []
@@ -72,7 +87,8 @@ class Validation:
         if self._why_not is None:
             self._keep_whole(self._find_why_not(model, data))
         if not members or self._why_not:
-            yield
+            with self._reading_all(model):
+                yield
             return
         worker = self._strategy.worker_index
         self._computed = {i for i, member in enumerate(members) if member == worker}
@@ -177,29 +193,44 @@ class Validation:
                     for *_, iterator in batches:
                         model.test_function(iterator)
 
+    @functools.cached_property
+    def _ordered(self) -> tuple[tf.data.Dataset, OrderedPipeline]:
+        """The batches that a validation reads, and what puts them into the common order."""
+        is_all = self._count in (None, int(self.data.cardinality()))
+        data = sharding.in_order(self.data if is_all else self.data.take(self._count))
+        return data, OrderedPipeline(self._order, data)
+
     def _reading(
         self, model: keras.Model, count: int, part: int | None
     ) -> contextlib.AbstractContextManager:
         """Lets Keras read one of so many parts, or nothing."""
+        data, pipeline = self._ordered
         if (count, part) not in self._parts:
-            is_all = self._count in (None, int(self.data.cardinality()))
-            data = self.data if is_all else self.data.take(self._count)
             found = data.take(0)
             if part is not None:
-                deal = Deal(1, part, count)
-                # What depends on how often it was called would change from epoch to epoch.
-                mine = sharding.dealt(sharding.in_order(data), deal, see=self._look, any_order=True)
-                found = mine.prefetch(1)
-            self._parts[count, part] = self._strategy._read_alone(found)
-        return epoch_iterators.validating(model, self._parts[count, part])
+                # With seeded random numbers, validation must see the values of one process.
+                defers_python = self._order.may_divide_python
+                rules = Rules(data, pipeline.randomness, defers_python, defers_seeded=False)
+                assignment = Assignment(1, part, count)
+                request = divider.DivisionRequest(
+                    assignment, RandomStreams(part), probe=self._probe
+                )
+                found = divider.divide(rules, request).dataset.prefetch(1)
+            self._parts[count, part] = found
+        ordered = pipeline.for_pass(self._parts[count, part], self.epoch)
+        return epoch_iterators.validating(model, self._strategy._read_alone(ordered))
 
-    def _look(self, index: tf.Tensor, read: Callable, prepared: Callable | None = None) -> Any:
-        """Emits a look at a batch, if it is the first one."""
+    def _reading_all(self, model: keras.Model) -> contextlib.AbstractContextManager:
+        """Lets Keras read all the data as usual, but in the common order."""
+        ordered = OrderedPipeline(self._order, self.data).for_pass(self.data, self.epoch)
+        if ordered is self.data:
+            return contextlib.nullcontext()
+        return epoch_iterators.validating_with(model, self._strategy._read_alone(ordered))
 
-        def look() -> tf.Tensor:
-            return tf.numpy_function(self._see, rows.tensors_of((prepared or read)()), tf.int64)
-
-        return tf.cond(tf.equal(index, 0), look, lambda: index)
+    def _probe(self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None) -> tf.Tensor:
+        """Emits the fingerprinting of the first batch."""
+        sampler = prepared or raw
+        return tf.cond(number == 0, lambda: python_int(self._see, *sampler()), lambda: number)
 
     def _see(self, *tensors: np.ndarray) -> np.int64:
         self._first_batch = sum(describe(t).hash for t in tensors)

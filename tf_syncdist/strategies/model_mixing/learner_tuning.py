@@ -15,7 +15,8 @@ import tensorflow as tf
 
 from tf_syncdist.mixing import tuning
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.strategies.data import iterators, sharding
+from tf_syncdist.strategies.data import iterators, peeking
+from tf_syncdist.strategies.data.learner_input import learner_batches
 from tf_syncdist.strategies.job.membership import say
 from tf_syncdist.strategies.keras_hooks.method_hooks import KerasCall
 from tf_syncdist.strategies.model_mixing.learners import LearnerRuns
@@ -43,7 +44,7 @@ def tune(runs: LearnerRuns, call: KerasCall, dataset: tf.data.Dataset) -> tf.dat
     if batch is None and call.batch_size is not None:  # Keras makes batches of arrays.
         batch = next(iter(dataset.take(1)), None)
     elif batch is None and int(dataset.cardinality()) != tf.data.UNKNOWN_CARDINALITY:
-        batch, dataset = sharding.read_first(dataset)
+        batch, dataset = peeking.read_first(dataset, call.order)
     # Who comes late is told what the job has chosen.
     is_late = session is not None and session.wait_started().in_progress
     try:
@@ -115,7 +116,7 @@ def _tried(runs: LearnerRuns, model: keras.Model, batch: Any) -> list[float]:
 
 def _same_again(batch: Any, learners: int, by_steps: bool) -> Iterator:
     """Returns an iterator that gives one batch to all learners, over and over, read as in a fit."""
-    mine = sharding.share(tf.data.Dataset.from_tensors(batch).repeat(), learners, 0, 1)
+    mine = learner_batches(tf.data.Dataset.from_tensors(batch).repeat(), learners)
     return iter(
         iterators.WorkerDataset(
             mine.dataset,

@@ -10,8 +10,10 @@ from tf_syncdist.cluster import roles
 from tf_syncdist.cutoff import FullSync, serialize
 from tf_syncdist.propagation import FifoPropagation
 from tf_syncdist.propagation import serialize as serialize_propagation
-from tf_syncdist.strategies.data import rows, sharding
+from tf_syncdist.strategies.data import sharding
+from tf_syncdist.strategies.data.batches import rows
 from tf_syncdist.strategies.data.iterators import WorkerDataset
+from tf_syncdist.strategies.data.learner_input import learner_batches
 from tf_syncdist.strategies.job import options
 from tf_syncdist.strategies.job.options import ConnectionOptions
 from tf_syncdist.strategies.keras_hooks import legacy_keras, method_hooks
@@ -35,6 +37,7 @@ class MixingStrategy(KerasStrategy):
     """
 
     _min_workers = 1
+    _slices_batches = False
     _period: int
 
     def __init__(
@@ -183,27 +186,37 @@ class MixingStrategy(KerasStrategy):
     # Input.
 
     def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
-        known = () if call is None else (call.batches or None, call.batch_size)
-        share = (self._learners.count, self.worker_index, self.num_workers)
-        mine = sharding.share(dataset, *share, *known)
-        found, parts = self._grouped(mine.dataset, mine.ends)
-        if call is None and mine.runs is not None:
-            found = found.take(mine.runs * (parts if mine.size is None else 1))
+        opened = None
+        if self._member is not None:
+            opened = self._job_inputs.open(dataset, self._order_of(dataset, call))
+        own = learner_batches(
+            dataset,
+            self._learners.count,
+            opened,
+            self.num_workers,
+            is_checked=call is not None,
+            batches=(call.batches or None) if call else None,
+            batch_size=call.batch_size if call else None,
+        )
+        found, parts = self._grouped(own.dataset, own.ends)
+        if call is None and own.steps is not None:
+            found = found.take(own.steps * (parts if own.size is None else 1))
         by_steps = call is not None and call.model.steps_per_execution == 1
         return WorkerDataset(
             found,
-            None if call is None else mine.runs,
+            None if call is None else own.steps,
             self._begin_input,
-            mine.runs,
+            own.steps,
             parts,
-            mine.size,
+            own.size,
             # Keras counts runs itself, but not within one execution.
-            counts=not by_steps,
-            batches_per_run=1 if call is None else mine.batches_per_run,
+            counts_steps=not by_steps,
+            batches_per_run=1 if call is None else own.batches_per_step,
             is_for_fit=by_steps,
+            passes=own.passes,
         )
 
     def _grouped(self, dataset: tf.data.Dataset, ends: bool) -> tuple[tf.data.Dataset, int]:
         if not (ends and self._fits_together) or self._member is None:
             return dataset, self._learners.count
-        return self._watch(sharding.group(dataset, self._learners.count), ends), 1
+        return self._job_inputs.watch(sharding.group(dataset, self._learners.count), ends), 1

@@ -158,7 +158,7 @@ class Runs:
     def fold_seed(self) -> None:
         """Gives the graph that is being built a seed of this worker's own, if it has one at all.
 
-        The global seed is common to the job, for the order of the input.
+        A program that sets a global seed sets the same one on all workers.
         """
         seed = tf.compat.v1.get_default_graph().seed
         worker = self.strategy.worker_index

@@ -1,4 +1,4 @@
-"""The only place that imports private parts of TensorFlow and Keras.
+"""Imports the private parts of TensorFlow and Keras; `early_adapter.py` has the only others.
 
 Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.22 and Keras 3.10 to
 3.16; with another version that has moved one of them, the error names what has moved.
@@ -6,7 +6,6 @@ Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.2
 
 import contextlib
 import functools
-import importlib
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -16,6 +15,8 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.errors import UnsupportedVersionError
+from tf_syncdist.strategies.tf_internals.early_adapter import context as _context
+from tf_syncdist.strategies.tf_internals.early_adapter import private as _private
 
 
 def wrap_once(owner: Any, name: str, instead: Callable[..., Any]) -> None:
@@ -51,21 +52,6 @@ if keras.config.backend() != "tensorflow":
         f"tf.distribute. Received: the backend {keras.config.backend()!r}. Set the environment "
         'variable KERAS_BACKEND=tensorflow on every task, or "backend" in ~/.keras/keras.json.'
     )
-
-
-def _private(owner: Any, name: str) -> Any:
-    """Returns something private of a module or an object, or says that it has moved."""
-    try:
-        return getattr(importlib.import_module(owner) if isinstance(owner, str) else owner, name)
-    except (ImportError, AttributeError):
-        kind = owner if isinstance(owner, type) else type(owner)
-        place = owner if isinstance(owner, str) else f"{kind.__module__}.{kind.__name__}"
-        library = "TensorFlow" if place.startswith("tensorflow.") else "Keras"
-        version = keras.__version__ if library == "Keras" else tf.__version__
-        raise UnsupportedVersionError(
-            f"tf_syncdist uses `{place}.{name}`, which {library} {version} does not have. Install "
-            f"a version of {library} that setup.cfg of tf_syncdist names."
-        ) from None
 
 
 def _seam(owner: Any, name: str) -> str:
@@ -109,7 +95,15 @@ _ZipDataset = _private(f"{_OPS}.zip_op", "_ZipDataset")
 _STRUCTURE = "tensorflow.python.data.util.structure"
 to_flat_tensors = _private(_STRUCTURE, "to_tensor_list")
 from_flat_tensors = _private(_STRUCTURE, "from_compatible_tensor_list")
+flat_tensor_specs = _private(_STRUCTURE, "get_flat_tensor_specs")
+register_function = _private(
+    "tensorflow.python.eager.polymorphic_function.atomic_function", "from_function_def"
+)
+op_definition = _private("tensorflow.python.framework.op_def_registry", "get")
 plain_variable = _private("tensorflow.python.ops.resource_variable_ops", "ResourceVariable")
+
+# Only iterators of this class can be passed to a tf.function, so ours is a subclass.
+OwnedIterator = _private(f"{_OPS}.iterator_ops", "OwnedIterator")
 
 # tf.distribute.StrategyExtended is public, but an implementation with mirrored variables is not.
 MirroredExtended = _private("tensorflow.python.distribute.mirrored_strategy", "MirroredExtended")
@@ -129,7 +123,6 @@ _BY_TOKEN = _seam(_FUNCTIONS, "_funcs")
 
 # TensorFlow's threads look for work for a while before they sleep. Only the configuration tells
 # them not to, and the context has been made when this package is imported.
-_context = _private("tensorflow.python.eager.context", "context")
 _CONFIG, _HAS_BEGUN = _seam(_context(), "_config"), _seam(_context(), "_initialized")
 
 # Sums over GPUs get numbers where a function is called, which fails in a condition, as in any step.
@@ -268,9 +261,10 @@ def call_python(
     return made
 
 
-def add_function(definition: Any) -> None:
-    """Lets operations call a function by its name."""
-    _context().add_function_def(definition)
+def python_function(token: str) -> Callable | None:
+    """Returns the Python function that operations call under a token."""
+    registered = getattr(_FUNCTIONS, _BY_TOKEN).get(token)
+    return _private(registered, "_func") if isinstance(registered, _EagerFunc) else registered
 
 
 def let_threads_sleep() -> None:

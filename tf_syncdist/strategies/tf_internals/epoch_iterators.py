@@ -52,6 +52,11 @@ def validating(model: keras.Model, dataset: Any) -> Iterator[Any]:
         yield batches
 
 
+def validating_with(model: keras.Model, dataset: Any) -> contextlib.AbstractContextManager:
+    """Lets `evaluate`, called by `fit`, read another dataset of the same length."""
+    return adapter.changed(model._eval_epoch_iterator, {"_distributed_dataset": dataset})
+
+
 def replica_spec(iterator: Any) -> Any:
     """Returns what batches of Keras' iterator are like for one replica.
 

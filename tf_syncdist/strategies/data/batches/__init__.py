@@ -1,0 +1,1 @@
+"""Operations on batches: assigning, slicing and fingerprinting their rows."""

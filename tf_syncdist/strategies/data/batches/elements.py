@@ -1,0 +1,54 @@
+"""Applies functions to the elements of a dataset as whole nests."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import tensorflow as tf
+
+# AutoGraph would take a fifth of a second for our functions, and find nothing to convert.
+no_autograph = tf.autograph.experimental.do_not_convert
+
+
+class Either(NamedTuple):
+    """An element of one of two structures, in a dataset whose elements must all have one.
+
+    Attributes:
+        header: Three int64 values: 1 for the first structure or 0 for the second, the size of the
+            value in bytes, and a fingerprint of the value.
+        value: The element, wrapped in a variant tensor.
+    """
+
+    header: tf.Tensor
+    value: tf.Tensor
+
+
+def on_elements(function: Callable[[Any], Any], spec: Any) -> Callable[..., Any]:
+    """Adapts a function of one element to tf.data, which passes a tuple as separate arguments."""
+    return no_autograph(lambda *parts: function(parts if type(spec) is tuple else parts[0]))
+
+
+def map_elements(
+    dataset: tf.data.Dataset, function: Callable[[Any], Any], parallel_calls: int | None = None
+) -> tf.data.Dataset:
+    """Maps a function of one element over a dataset, and preserves the order."""
+    deterministic = None if parallel_calls is None else True
+    return dataset.map(on_elements(function, dataset.element_spec), parallel_calls, deterministic)
+
+
+def tensors_of(element: Any) -> list[tf.Tensor]:
+    """Returns the tensors of an element that can be passed to Python."""
+    leaves = tf.nest.flatten(element, expand_composites=True)
+    return [t for t in leaves if tf.is_tensor(t) and t.dtype not in (tf.variant, tf.resource)]
+
+
+def after(element: Any, dependency: tf.Tensor) -> Any:
+    """Returns an element unchanged, but only once `dependency` has been computed."""
+    leaves = tf.nest.flatten(element, expand_composites=True)
+    with tf.control_dependencies([dependency]):
+        same = [tf.identity(t) if tf.is_tensor(t) else t for t in leaves]
+    return tf.nest.pack_sequence_as(element, same, expand_composites=True)
+
+
+def python_int(function: Callable[..., Any], *inputs: tf.Tensor) -> tf.Tensor:
+    """Emits a call of a Python function that returns a `numpy.int64`."""
+    return tf.ensure_shape(tf.numpy_function(function, inputs, tf.int64), ())

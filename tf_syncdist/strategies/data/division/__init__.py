@@ -1,0 +1,1 @@
+"""Rewrites a pipeline so that a worker prepares only its own rows; see `rules.py`."""

@@ -1,0 +1,1 @@
+"""Makes all workers read the elements of a pipeline in the same order."""

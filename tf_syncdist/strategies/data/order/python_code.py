@@ -1,0 +1,160 @@
+"""Keeps the global random generators of Python code in a pipeline consistent across workers.
+
+Python code has no graph to analyse, and it draws from process-wide generators: those of `random`,
+`numpy.random` and TensorFlow's eager operations. While a pass is read, they are in one of two
+states. If workers run the code on the same elements, they share one sequence, so that a generator
+function shuffles alike everywhere. If each worker runs it on its own elements, each has a sequence
+of its own, and the generators return to a shared state when the pass ends.
+"""
+
+import functools
+import hashlib
+import random
+import types
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from tf_syncdist.cluster.common_seed import LIMIT, PythonGenerator
+
+# Limit the search for generators that a function can reach.
+_MAX_DEPTH, _MAX_OBJECTS, _MAX_ITEMS = 10, 20_000, 64
+# NumPy takes 128 bits from the operating system; a program's seed is smaller.
+_MIN_SYSTEM_ENTROPY = 2**96
+_LIBRARIES = ("builtins", "keras", "numpy", "tensorflow", "tf_syncdist")
+
+
+def derive_seed(*values: object) -> int:
+    """Returns a positive seed that is determined by some numbers and strings."""
+    digest = hashlib.blake2b(repr(values).encode(), digest_size=8).digest()
+    return 1 + int.from_bytes(digest, "little") % (LIMIT - 1)
+
+
+def seeded_state(generator: PythonGenerator) -> list[int]:
+    """Returns a generator's state if the program has seeded it; otherwise an empty list."""
+    return [] if generator.follows_last_seed() else generator.get_state()
+
+
+class GlobalGenerators:
+    """Reseeds the global generators at the boundaries of the passes over one input.
+
+    Args:
+        generators: The global generators.
+        states: The result of `seeded_state` for each generator, on the reference worker.
+        seed: A seed of this input that all workers share.
+        worker: The index of this worker.
+        has_threads: Whether the code runs in several threads, which draw in an arbitrary order.
+    """
+
+    def __init__(
+        self,
+        generators: Sequence[PythonGenerator],
+        states: Sequence[Sequence[int]],
+        seed: int,
+        worker: int,
+        has_threads: bool,
+    ) -> None:
+        self._entries = list(zip(generators, states, strict=True))
+        self._seed = seed
+        self._worker = worker
+        self._has_threads = has_threads
+        self._has_diverged = False
+
+    def adopt(self) -> None:
+        """Continues with the reference worker's sequences, whatever this worker drew before."""
+        for generator, state in self._entries:
+            if state:
+                generator.set_state(state)
+        self._reseed("start", includes_seeded=False)
+
+    def begin_pass(self, number: int, is_per_worker: bool, includes_seeded: bool = True) -> None:
+        """Prepares the generators for a pass.
+
+        Args:
+            number: The number of the pass.
+            is_per_worker: Whether each worker runs the code on its own elements.
+            includes_seeded: Whether that also applies to generators that the program has seeded.
+        """
+        self._has_diverged = (is_per_worker and includes_seeded) or self._has_threads
+        if is_per_worker:
+            self._reseed("pass", number, self._worker, includes_seeded=includes_seeded)
+        else:
+            self._reseed("pass", number, includes_seeded=self._has_threads and number > 0)
+
+    def end_pass(self, key: int | str) -> None:
+        """Returns the generators to a state that all workers share."""
+        self._reseed("end", key, includes_seeded=self._has_diverged)
+
+    def _reseed(self, *key: object, includes_seeded: bool) -> None:
+        """A sequence that the program has seeded is interrupted only if it has to be."""
+        for place, (generator, state) in enumerate(self._entries):
+            if not state:
+                generator.seed(derive_seed(self._seed, place, *key))
+            elif includes_seeded:
+                generator.continue_from(derive_seed(list(state), *key))
+
+
+def reaches_seeded_generator(function: Any) -> bool:
+    """Returns whether a function can reach a random generator that the program has seeded.
+
+    Such a generator, for example `numpy.random.default_rng(0)`, gives every worker the same
+    numbers. The search follows closures, global names and attributes.
+    """
+    seen: dict[int, object] = {}
+    level = [function]
+    for _ in range(_MAX_DEPTH):
+        level = [value for value in level if id(value) not in seen][: _MAX_OBJECTS - len(seen)]
+        seen.update((id(value), value) for value in level)
+        if any(map(_is_seeded_generator, level)):
+            return True
+        level = [child for value in level for child in _references(value)]
+    return False
+
+
+def _is_seeded_generator(value: object) -> bool:
+    if isinstance(value, np.random.Generator):
+        entropy = getattr(value.bit_generator.seed_seq, "entropy", None)
+        return not (isinstance(entropy, int) and entropy >= _MIN_SYSTEM_ENTROPY)
+    # These two do not remember where their seed came from.
+    is_global = any(value is getattr(f, "__self__", None) for f in (random.seed, np.random.rand))
+    return isinstance(value, np.random.RandomState | random.Random) and not is_global
+
+
+def _references(value: Any) -> Iterator[Any]:
+    if isinstance(value, types.FunctionType):
+        yield from _contents(value.__closure__ or ())
+        yield from value.__defaults__ or ()
+        if not _is_of_library(value):
+            names = sorted(_global_names(value.__code__))
+            yield from (value.__globals__[name] for name in names if name in value.__globals__)
+    elif isinstance(value, types.MethodType):
+        yield from (value.__self__, value.__func__)
+    elif isinstance(value, types.BuiltinMethodType):
+        yield value.__self__
+    elif isinstance(value, functools.partial):
+        yield from (value.func, value.args, value.keywords)
+    elif isinstance(value, dict):
+        yield from (item for item, _ in zip(value.values(), range(_MAX_ITEMS), strict=False))
+    elif isinstance(value, list | tuple):
+        yield from value[:_MAX_ITEMS]
+    elif not isinstance(value, types.ModuleType | type) and not _is_of_library(type(value)):
+        yield from getattr(value, "__dict__", {}).values()
+        yield from vars(type(value)).values()
+
+
+def _contents(cells: Sequence[types.CellType]) -> Iterator[Any]:
+    for cell in cells:
+        try:
+            yield cell.cell_contents
+        except ValueError:  # The variable has not been assigned yet.
+            continue
+
+
+def _global_names(code: types.CodeType) -> set[str]:
+    inner = (constant for constant in code.co_consts if isinstance(constant, types.CodeType))
+    return set(code.co_names).union(*map(_global_names, inner))
+
+
+def _is_of_library(definition: Any) -> bool:
+    return str(getattr(definition, "__module__", "")).partition(".")[0] in _LIBRARIES

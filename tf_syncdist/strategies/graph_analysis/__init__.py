@@ -1,0 +1,1 @@
+"""Proves properties of traced functions from their graphs, without evaluating them."""
