@@ -245,6 +245,8 @@ class Case:
         if not self.facts.has_fixed_order or self.facts.has_unfilled_cache:
             return data
         is_keras, shuffles = self._choose(False, True), self._choose(False, True)
+        # A partial read leaves two generators at different positions, in one process as well.
+        is_keras &= self.history not in ("preview", "chief_previews", "chief_reads_in_callback")
         barrier = self._choose("none", "python", "filter")
         branches = []
         for place in (3, 4):

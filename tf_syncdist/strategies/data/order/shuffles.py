@@ -7,7 +7,6 @@ afterwards. So both the training and later readers see the orders that they see 
 """
 
 import dataclasses
-import weakref
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -89,11 +88,6 @@ def _usage_of_input(node: tf.data.Dataset, place: int, usage: Usage) -> Usage:
     return usage
 
 
-# For each of the program's shuffles, its last use in training.
-_last_uses: weakref.WeakKeyDictionary[tf.data.Dataset, "SharedShuffle"]
-_last_uses = weakref.WeakKeyDictionary()
-
-
 class SharedShuffle:
     """One of the program's shuffles, as the workers read it in one `fit` or custom loop.
 
@@ -117,7 +111,7 @@ class SharedShuffle:
         self._latest: ShuffleGenerator | None = None
         # The position of the user's generator, and the position that training has reached.
         self._user_position = self._end = position = 0
-        last = _last_uses.get(node)
+        last: SharedShuffle | None = vars(node).get("_tf_syncdist_last_use")
         if last is not None:
             last.advance_user_generator()
         if self.reshuffles and handle is not None and any(self._seeds):
@@ -129,7 +123,8 @@ class SharedShuffle:
             # A worker whose cache is still empty has to fill it in the same order.
             filled_at = max(position - (usage.iterators or 1), 0)
             self.state = last.state if last else self.state._replace(position=filled_at)
-        _last_uses[node] = self
+        # A table with weak keys would never free the node, because `usage` refers to it.
+        vars(node)["_tf_syncdist_last_use"] = self
 
     def adopt(self, state: ShuffleState, seed: int) -> None:
         """Continues from the reference worker's state. An explicit `seed=` is kept.
