@@ -64,6 +64,10 @@ def _column(epoch, field):
 
 
 def _compare(reference, results):
+    errors = [result["error"] for result in (reference, *results) if result["error"]]
+    if errors:
+        yield f"raises {errors[0]}"
+        return
     facts, history = reference["facts"], reference["history"]
     expected, found = _batches([reference], len(results)), _batches(results, len(results))
     yield from (line for result in results for line in result["warnings"])

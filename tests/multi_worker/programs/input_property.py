@@ -120,10 +120,15 @@ for seed in range(arguments["first"], arguments["first"] + arguments["count"]):
     case = input_grammar.Case(seed, folder, arguments.get("has_global_seed", False))
     print(seed, case.history, *case.facts.steps, flush=True)
     with contextlib.redirect_stderr(io.StringIO()) as messages:
-        use(case)
+        try:
+            use(case)
+            error = ""
+        except Exception as raised:
+            error = repr(raised)[:300]
     results[seed] = {
         "facts": dataclasses.asdict(case.facts),
         "history": case.history,
+        "error": error,
         "epochs": list(epochs),
         "validated": sorted(set(validated)) if case.validation is not None else [],
         "warnings": [line for line in messages.getvalue().splitlines() if " workers 0 and" in line],
