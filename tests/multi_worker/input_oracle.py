@@ -102,7 +102,8 @@ def _compare_epoch(facts, expected, found, is_comparable):
     if _column(found, FIRST_VIEW) != _column(found, SECOND_VIEW):
         yield "augmentations that share a seed do not match"
     # Two equal float32 draws in an epoch happen by chance.
-    if _repeats(found) > 2 and not _repeats(expected):
+    # Racing threads can give one number to different examples on two workers; see docs/input.md.
+    if _repeats(found) > 2 and not (_repeats(expected) or facts["has_racing_draws"]):
         yield "examples get the same random numbers"
 
 

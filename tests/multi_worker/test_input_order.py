@@ -6,6 +6,7 @@ pytestmark = pytest.mark.timeout(560)
 
 AS_IN_ONE_PROCESS = (
     "seeded_history",
+    "finite_repeats",
     "cache_filled_on_the_chief",
     "distributed_in_each_epoch",
     "loop_in_a_function",

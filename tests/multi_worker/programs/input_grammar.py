@@ -50,6 +50,9 @@ class Facts:
     has_cache: bool = False
     has_unfilled_cache: bool = False
     copies: int = 1
+    has_python_threads: bool = False
+    # Threads draw from a sequence that all workers may have, each worker in another order.
+    has_racing_draws: bool = False
 
 
 def write_files(folder: Path) -> None:
@@ -181,7 +184,9 @@ class Case:
 
     def _random_map(self, data):
         if self._choose("tensorflow", "keras") == "tensorflow":
-            return data.map(with_field(2, lambda _: tf.random.uniform(())), self._choose(None, 2))
+            calls = self._choose(None, 2)
+            self.facts.has_racing_draws |= bool(calls) and self._has_global_seed
+            return data.map(with_field(2, lambda _: tf.random.uniform(())), calls)
         generator = keras.random.SeedGenerator(5)
         return data.map(with_field(2, lambda _: keras.random.uniform((), seed=generator)))
 
@@ -189,6 +194,7 @@ class Case:
         draw = {"numpy": np.random.rand, "random": random.random}[self._choose("numpy", "random")]
         # Threads would race with the generator for NumPy's numbers.
         calls = None if self.facts.has_python_order else self._choose(None, AUTOTUNE)
+        self.facts.has_python_threads |= bool(calls)
 
         def noise(_):
             value = tf.numpy_function(lambda: np.float32(draw()), [], tf.float32)
@@ -208,6 +214,7 @@ class Case:
             for _ in data:
                 pass
             self.facts.has_fixed_order = True
+            self.facts.has_racing_draws |= self.facts.has_python_threads
         else:
             self.facts.has_unfilled_cache = True
             is_local = self.facts.needs_fit_to_agree or self.facts.has_python_order

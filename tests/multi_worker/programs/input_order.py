@@ -111,6 +111,14 @@ def seeded_history():
     return first + fit(data, epochs=2)
 
 
+def finite_repeats():
+    def shuffled():
+        return Data.range(16).shuffle(16, seed=6)
+
+    pipelines = [batches(shuffled()).repeat(2), batches(shuffled().repeat(2).repeat(2))]
+    return [batch for data in pipelines for batch in fit(data, epochs=2)]
+
+
 def cache_filled_on_the_chief():
     data = batches(Data.range(32).shuffle(32, seed=2)).cache()
     if WORKER == 0:

@@ -34,14 +34,16 @@ class Usage:
     """How a pass over a pipeline uses one of its nodes.
 
     Attributes:
-        iterators: How many iterators over the node a pass creates; `None` for an endless `repeat`.
-        starts_at_once: How many of them are created before any element is read.
+        iterators: How many iterators over the node a pass reads; `None` for an endless `repeat`.
+        unread: How many more it creates without reading them.
+        starts_at_once: How many iterators are created before any element is read.
         is_predictable: Whether every pass that is read at all creates exactly that many.
         is_truncated: Whether the pass may stop before the node's last element.
         caches: The caches behind the node that a pass fills.
     """
 
     iterators: int | None = 1
+    unread: int = 0
     starts_at_once: int = 1
     is_predictable: bool = True
     is_truncated: bool = False
@@ -52,6 +54,7 @@ class Usage:
         is_endless = self.iterators is None or other.iterators is None
         return Usage(
             None if is_endless else (self.iterators or 0) + (other.iterators or 0),
+            self.unread + other.unread,
             self.starts_at_once + other.starts_at_once,
             self.is_predictable and other.is_predictable,
             self.is_truncated and other.is_truncated,
@@ -73,6 +76,9 @@ def _usage_of_input(node: tf.data.Dataset, place: int, usage: Usage) -> Usage:
     name, usage = nodes.kind(node), dataclasses.replace(usage)
     if name == "Repeat":
         count = nodes.argument(node, "count")
+        # `repeat` ends by creating one more iterator, unless tf.data fuses it with a `shuffle`.
+        if count > 1 and nodes.kind(nodes.inputs(node)[0]) != "Shuffle":
+            usage.unread += usage.iterators or 0
         usage.iterators = None if count < 0 or usage.iterators is None else count * usage.iterators
         usage.is_truncated &= count == 1
     elif name in ("Take", "TakeWhile"):
@@ -80,9 +86,10 @@ def _usage_of_input(node: tf.data.Dataset, place: int, usage: Usage) -> Usage:
         usage.is_truncated |= length < 0 or int(node.cardinality()) != length
     elif name in nodes.CACHES:
         usage.caches += () if usage.is_truncated else (node,)
-        usage.iterators = usage.iterators if usage.is_truncated else 1
+        if not usage.is_truncated:
+            usage.iterators, usage.unread = 1, 0
     if name == "Shuffle" or (name == "Concatenate" and place):
-        usage.starts_at_once = 0
+        usage.unread = usage.starts_at_once = 0
     if name in ("Concatenate", "DirectedInterleave", "Repeat", *nodes.CACHES):
         usage.is_predictable = False
     return usage
@@ -121,7 +128,7 @@ class SharedShuffle:
         self.state = ShuffleState(*self._seeds, position)
         if any(map(_is_filled, caches)):
             # A worker whose cache is still empty has to fill it in the same order.
-            filled_at = max(position - (usage.iterators or 1), 0)
+            filled_at = max(position - (usage.iterators or 1) - usage.unread, 0)
             self.state = last.state if last else self.state._replace(position=filled_at)
         # A table with weak keys would never free the node, because `usage` refers to it.
         vars(node)["_tf_syncdist_last_use"] = self
@@ -165,7 +172,7 @@ class SharedShuffle:
                 return previous
             # Whichever pass fills the cache, also on a restarted worker, fills it alike.
             number = spare_iterators = 0
-        stride = (usage.iterators or 1) + spare_iterators * usage.starts_at_once
+        stride = (usage.iterators or 1) + usage.unread + spare_iterators * usage.starts_at_once
         self._end = max(self._end, self.state.position + min((number + 1) * stride, _MAX_ADVANCE))
         block, offset = divmod(number, max(_MAX_ADVANCE // stride, 1) if usage.iterators else 1)
         if previous and was_read and offset and usage.is_predictable and usage.iterators:
