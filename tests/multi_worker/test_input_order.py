@@ -14,7 +14,11 @@ AS_IN_ONE_PROCESS = (
 )
 # They come first, because they measure the peak memory of the process.
 MEMORY = ("large_records", "windows_of_a_series")
-VALID = ("endless_with_a_reading_callback", "preview_of_a_distributed_dataset")
+VALID = (
+    "endless_with_a_reading_callback",
+    "two_readers_of_one_shuffle",
+    "preview_of_a_distributed_dataset",
+)
 OTHERS = ("unrelated_pipeline", "eager_split", "python_draws", "auto_shard_off", "dataset_function")
 CASES = (*MEMORY, *OTHERS, *AS_IN_ONE_PROCESS, *VALID, "iterator_checkpoint", "different_seeds")
 JOBS = {
@@ -50,7 +54,7 @@ def test_the_batches_are_those_of_one_process_with_the_history_of_worker_0(job, 
 
 
 @pytest.mark.parametrize("case", VALID)
-def test_reads_on_one_worker_do_not_change_the_order(job, case):
+def test_other_readers_do_not_change_the_order(job, case):
     _assert_epochs_are_new_permutations(_joined(job.each(case)), 4)
 
 

@@ -1,6 +1,8 @@
 """Which rows each worker prepares, for the ways in which pipelines are written."""
 
+import random
 import tempfile
+import types
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -351,6 +353,10 @@ class _Augmenter:
         return x + self.settings["generator"].integers(9)
 
 
+_module = types.ModuleType("augmentation")
+_module.augment = _Augmenter(np.random.default_rng(0))
+
+
 @pytest.mark.parametrize(
     ("function", "parallel_calls", "is_divided"),
     [
@@ -360,6 +366,8 @@ class _Augmenter:
         (_Augmenter(np.random.default_rng()), 2, True),
         # Every worker would draw the same numbers for its rows.
         (_Augmenter(np.random.default_rng(0)), 2, False),
+        (lambda x: _module.augment(x), 2, False),
+        (lambda x: x + random.randrange(9), 2, True),
     ],
 )
 def test_python_is_divided_if_its_calls_are_independent(function, parallel_calls, is_divided):

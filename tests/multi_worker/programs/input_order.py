@@ -23,6 +23,7 @@ TASK = json.loads(os.environ.get("TF_CONFIG", "{}")).get("task")
 WORKER = 0 if TASK is None else TASK["index"]
 plain = tf.autograph.experimental.do_not_convert
 seen = []
+TWENTY_PASSES = {"epochs": 2, "steps_per_epoch": 40}
 
 
 class Recorder(keras.layers.Layer):
@@ -131,6 +132,12 @@ def endless_with_a_reading_callback():
     data = batches(Data.range(32).shuffle(32).repeat())
     read = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: WORKER or next(iter(data)))
     return fit(data, epochs=6, steps_per_epoch=4, callbacks=[read])
+
+
+def two_readers_of_one_shuffle():
+    numbers = Data.range(32).shuffle(32).repeat()
+    halves = [numbers.filter(plain(lambda n, k=k: n % 2 == k)).prefetch(20) for k in range(2)]
+    return fit(batches(Data.choose_from_datasets(halves, Data.range(2).repeat())), **TWENTY_PASSES)
 
 
 def preview_of_a_distributed_dataset():

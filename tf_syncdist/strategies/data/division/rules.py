@@ -48,8 +48,6 @@ _INDEPENDENT_OPS = (
     ReadVariableOp ResourceGather""".split(),
 )
 _GENERATOR_UPDATES = ("AssignVariableOp", "RngReadAndSkip")
-# The rewrite is recursive, so a larger pipeline could reach Python's recursion limit.
-_MAX_NODES = 200
 
 
 @dataclasses.dataclass(frozen=True)
@@ -71,7 +69,7 @@ class Rules:
     @property
     def is_rewritable(self) -> bool:
         """Whether the pipeline is small enough to be rewritten at all."""
-        return sum(1 for _ in nodes.walk(self.dataset)) <= _MAX_NODES
+        return sum(1 for _ in nodes.walk(self.dataset)) <= nodes.MAX_NODES
 
     def unshared_leaves(self, node: tf.data.Dataset) -> list[bool]:
         """Returns for each leaf of a node's elements whether it may differ between workers."""

@@ -1,5 +1,7 @@
 """Rewrites a pipeline for each pass, so that it yields its elements in the common order."""
 
+import collections
+import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +20,16 @@ from tf_syncdist.strategies.tf_internals.datasets import functions, nodes
 _SEED_SHIFT_PER_PASS = 7_919_000_011
 # More than the random operations of any function.
 _SEEDS_PER_FUNCTION = 2**20
+
+
+@dataclasses.dataclass
+class _Rewrite:
+    """The latest rewrite of a dataset, which is reused while its changes stay the same."""
+
+    derived: tf.data.Dataset
+    unshared: tf.data.Dataset
+    changes: dict[int, dict[str, Any]]
+    result: tf.data.Dataset
 
 
 class OrderedPipeline:
@@ -40,8 +52,7 @@ class OrderedPipeline:
         self._spare_iterators = spare_iterators
         self._places = {id(node): place for place, node in enumerate(nodes.walk(dataset))}
         self._usages = usages(dataset)
-        # By the id of a derived dataset: that dataset, its last changes, and their result.
-        self._results: dict[int, tuple[tf.data.Dataset, dict, tf.data.Dataset]] = {}
+        self._rewrites: dict[int, _Rewrite] = {}
 
     def for_pass(
         self, derived: tf.data.Dataset, number: int, follows_read_pass: bool = False
@@ -54,22 +65,39 @@ class OrderedPipeline:
             follows_read_pass: Whether exactly one iterator has read the previous result, and that
                 was for the pass before this one.
         """
-        _, previous, result = self._results.get(id(derived), (derived, {}, derived))
-        # Copies of one node share one generator, as all readers of that node would.
-        changes: dict[int, dict[str, Any]] = {}
         with tf.init_scope():
-            for node in nodes.walk(derived):
-                key = id(nodes.origin(node))
+            if id(derived) not in self._rewrites:
+                unshared = nodes.unshare(derived, self._has_racing_readers)
+                self._rewrites[id(derived)] = _Rewrite(derived, unshared, {}, unshared)
+            last = self._rewrites[id(derived)]
+            changes: dict[int, dict[str, Any]] = {}
+            readers: collections.Counter[int] = collections.Counter()
+            for node in nodes.walk(last.unshared):
+                key, origin = self._key(node), id(nodes.origin(node))
                 if key not in changes:
-                    before = previous.get(key, {})
-                    changes[key] = self._changes(node, number, before, follows_read_pass)
-            if changes != previous:
-                result = nodes.rewrite(derived, lambda node: changes[id(nodes.origin(node))])
-        self._results[id(derived)] = (derived, changes, result)
-        return result
+                    previous = last.changes.get(key, {})
+                    reader, readers[origin] = readers[origin], readers[origin] + 1
+                    changes[key] = self._changes(node, number, previous, follows_read_pass, reader)
+            if changes != last.changes:
+                last.changes = changes
+                last.result = nodes.rewrite(last.unshared, lambda node: changes[self._key(node)])
+        return last.result
+
+    def _has_racing_readers(self, node: tf.data.Dataset) -> bool:
+        shuffle = self.order.shuffle(node)
+        return shuffle is not None and shuffle.has_racing_readers
+
+    def _key(self, node: tf.data.Dataset) -> int:
+        """Copies of one node share their changes, so they share a generator as in one process."""
+        return id(node if self._has_racing_readers(node) else nodes.origin(node))
 
     def _changes(
-        self, node: tf.data.Dataset, number: int, previous: dict[str, Any], was_read: bool
+        self,
+        node: tf.data.Dataset,
+        number: int,
+        previous: dict[str, Any],
+        was_read: bool,
+        reader: int,
     ) -> dict[str, Any]:
         """Returns the arguments of `nodes.copy` that a node needs in a pass."""
         place = self._places.get(id(nodes.origin(node)))
@@ -79,7 +107,7 @@ class OrderedPipeline:
             return self._for_own_data(node, place, number)
         shuffle = self.order.shuffle(node)
         if shuffle is not None:
-            return shuffle.arguments(number, self._spare_iterators, previous, was_read)
+            return shuffle.arguments(number, self._spare_iterators, previous, was_read, reader)
         is_random = any(function.is_random for function in nodes.functions(node))
         is_shared = is_random and self.randomness.is_order_relevant(node)
         if previous and not is_shared:

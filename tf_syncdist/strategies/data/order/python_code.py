@@ -20,6 +20,7 @@ from tf_syncdist.cluster.common_seed import LIMIT, PythonGenerator
 
 # Limit the search for generators that a function can reach.
 _MAX_DEPTH, _MAX_OBJECTS, _MAX_ITEMS = 10, 20_000, 64
+_MAX_MODULE_DEPTH = 3
 # NumPy takes 128 bits from the operating system; a program's seed is smaller.
 _MIN_SYSTEM_ENTROPY = 2**96
 _LIBRARIES = ("builtins", "keras", "numpy", "tensorflow", "tf_syncdist")
@@ -127,7 +128,7 @@ def _references(value: Any) -> Iterator[Any]:
         yield from value.__defaults__ or ()
         if not _is_of_library(value):
             names = sorted(_global_names(value.__code__))
-            yield from (value.__globals__[name] for name in names if name in value.__globals__)
+            yield from _named(value.__globals__, names)
     elif isinstance(value, types.MethodType):
         yield from (value.__self__, value.__func__)
     elif isinstance(value, types.BuiltinMethodType):
@@ -141,6 +142,15 @@ def _references(value: Any) -> Iterator[Any]:
     elif not isinstance(value, types.ModuleType | type) and not _is_of_library(type(value)):
         yield from getattr(value, "__dict__", {}).values()
         yield from vars(type(value)).values()
+
+
+def _named(namespace: dict[str, Any], names: list[str], depth: int = 0) -> Iterator[Any]:
+    """Yields the values that some names can refer to, also as in `package.module.name`."""
+    for value in (namespace[name] for name in names if name in namespace):
+        if not isinstance(value, types.ModuleType):
+            yield value
+        elif depth < _MAX_MODULE_DEPTH and value.__name__.partition(".")[0] not in _LIBRARIES:
+            yield from _named(vars(value), names, depth + 1)
 
 
 def _contents(cells: Sequence[types.CellType]) -> Iterator[Any]:

@@ -37,6 +37,7 @@ class Usage:
         iterators: How many iterators over the node a pass reads; `None` for an endless `repeat`.
         unread: How many more it creates without reading them.
         starts_at_once: How many iterators are created before any element is read.
+        readers: How many paths lead from the node to the end of the pipeline.
         is_predictable: Whether every pass that is read at all creates exactly that many.
         is_truncated: Whether the pass may stop before the node's last element.
         caches: The caches behind the node that a pass fills.
@@ -45,6 +46,7 @@ class Usage:
     iterators: int | None = 1
     unread: int = 0
     starts_at_once: int = 1
+    readers: int = 1
     is_predictable: bool = True
     is_truncated: bool = False
     caches: tuple[tf.data.Dataset, ...] = ()
@@ -56,6 +58,7 @@ class Usage:
             None if is_endless else (self.iterators or 0) + (other.iterators or 0),
             self.unread + other.unread,
             self.starts_at_once + other.starts_at_once,
+            self.readers + other.readers,
             self.is_predictable and other.is_predictable,
             self.is_truncated and other.is_truncated,
             self.caches + other.caches,
@@ -133,6 +136,13 @@ class SharedShuffle:
         # A table with weak keys would never free the node, because `usage` refers to it.
         vars(node)["_tf_syncdist_last_use"] = self
 
+    @property
+    def has_racing_readers(self) -> bool:
+        """Whether several branches draw from the generator, in an order that threads decide."""
+        usage = self._usage
+        is_ordered = usage.iterators == usage.starts_at_once and not usage.caches
+        return self.reshuffles and usage.readers > 1 and not is_ordered
+
     def adopt(self, state: ShuffleState, seed: int) -> None:
         """Continues from the reference worker's state. An explicit `seed=` is kept.
 
@@ -150,7 +160,12 @@ class SharedShuffle:
         self.advance_user_generator()
 
     def arguments(
-        self, number: int, spare_iterators: int, previous: dict[str, Any], was_read: bool
+        self,
+        number: int,
+        spare_iterators: int,
+        previous: dict[str, Any],
+        was_read: bool,
+        reader: int,
     ) -> dict[str, Any]:
         """Returns the arguments of `nodes.copy` for a pass.
 
@@ -162,11 +177,15 @@ class SharedShuffle:
             spare_iterators: How many iterators Keras creates in each pass without reading them.
             previous: The last result for the same reader.
             was_read: Whether exactly one iterator has read that result, in the pass before.
+            reader: Which of several racing readers this is; each gets a generator of its own.
         """
         seeds: Seeds = (self.state.seed, self.state.seed2)
         usage = self._usage
         if not self.reshuffles:
             return {} if seeds == self._seeds else {"seed": seeds[0], "seed2": seeds[1]}
+        if reader and not usage.caches:
+            seeds = (seeds[0], derive_seed(self.state, number, reader))
+            return {"seed": seeds[0], "seed2": seeds[1], "generator": ShuffleGenerator(seeds)}
         if usage.caches:
             if previous and usage.iterators == 1 and all(map(_is_filled, usage.caches)):
                 return previous
@@ -175,13 +194,17 @@ class SharedShuffle:
         stride = (usage.iterators or 1) + usage.unread + spare_iterators * usage.starts_at_once
         self._end = max(self._end, self.state.position + min((number + 1) * stride, _MAX_ADVANCE))
         block, offset = divmod(number, max(_MAX_ADVANCE // stride, 1) if usage.iterators else 1)
-        if previous and was_read and offset and usage.is_predictable and usage.iterators:
+        if previous and was_read and offset and usage.iterators and self._is_reusable:
             previous["generator"].advance(stride - usage.iterators)
             return previous
         generator = ShuffleGenerator((seeds[0], derive_seed(self.state, block)) if block else seeds)
         generator.advance((0 if block else self.state.position) + offset * stride)
         self._latest = None if block else generator
         return {"seed": generator.seeds[0], "seed2": generator.seeds[1], "generator": generator}
+
+    @property
+    def _is_reusable(self) -> bool:
+        return self._usage.is_predictable and not self.has_racing_readers
 
     def finish(self) -> None:
         """Advances the user's generator past all orders that a finished `fit` has used."""

@@ -85,6 +85,8 @@ _FUNCTIONS: dict[str, tuple[tuple[str, str], ...]] = {
         for name in ("key_func", "reduce_func", "window_size_func")
     ),
 }
+# Limits recursive rewrites, which could otherwise reach Python's recursion limit.
+MAX_NODES = 200
 # More than any machine's default `cycle_length`.
 _MAX_CYCLE_LENGTH = 4096
 
@@ -331,6 +333,22 @@ def rewrite(
         is_copied = can_copy(node) and (changes or has_new_input)
         done[id(node)] = copy(node, sources, **changes) if is_copied else node
     return done[id(dataset)]
+
+
+def unshare(
+    dataset: tf.data.Dataset, is_target: Callable[[tf.data.Dataset], bool]
+) -> tf.data.Dataset:
+    """Returns a pipeline in which every path to a target node has a copy of its own."""
+    paths: dict[int, int] = {}
+    for node in walk(dataset):
+        count = max(sum(paths[id(source)] for source in inputs(node)), is_target(node))
+        paths[id(node)] = count if can_copy(node) else 0
+
+    def expand(node: tf.data.Dataset) -> tf.data.Dataset:
+        return copy(node, list(map(expand, inputs(node)))) if paths[id(node)] else node
+
+    is_small = len(paths) <= MAX_NODES and paths[id(dataset)] <= MAX_NODES
+    return expand(dataset) if is_small else dataset
 
 
 def keep_alive(dataset: tf.data.Dataset, *objects: object) -> tf.data.Dataset:
