@@ -237,7 +237,9 @@ def _by_number(
         array = next(remaining)
         if plan.specs[tensor].by_rows:
             values = next(remaining)
-            array = Rows(array.astype(np.int64), values.reshape(len(array), -1))
+            # NumPy cannot infer the width of zero rows.
+            width = int(np.prod(values.shape[1:]))
+            array = Rows(array.astype(np.int64), values.reshape(len(array), width))
         found[tensor] = array
     return found
 
