@@ -10,13 +10,14 @@ _MAX_BATCHES = 256
 
 _DIFFERENT_DATA = (
     "read different data, so some examples are trained on twice and others never. Likely cause: "
-    "{cause} If each worker is meant to read its own data, set the dataset's auto_shard_policy to "
-    "OFF."
+    "{cause} If each worker is meant to read its own data, use "
+    "`strategy.distribute_datasets_from_function`."
 )
 _SEEDS = "they passed different seeds to `shuffle`. Use the same seed on all workers, or none."
 _SOURCES = (
     "their arrays or lists of files differ. Give all workers the same data, sort the results of "
-    "`glob` and `os.listdir`, and split or shuffle with the same seed on all workers."
+    "`glob` and `os.listdir`, and split or shuffle with the same seed on all workers. (If only "
+    "the directory of the files differs, training is correct.)"
 )
 _ARGUMENTS = (
     "their pipelines have different arguments, such as a buffer size, a `cycle_length` or a "
@@ -29,9 +30,10 @@ _CACHE = (
 )
 _PYTHON = (
     "Python code in the input draws different random numbers on each worker, or one worker alone "
-    "has read a `PyDataset` that shuffles itself. Shuffle in one thread, with `numpy.random` or "
-    "with a generator such as `numpy.random.default_rng(seed)` that has the same seed on all "
-    "workers. (If the code only augments examples at random, training is correct.)"
+    "has read an input that shuffles its own list. Give each training or validation input a "
+    "generator of its own, such as `numpy.random.default_rng(seed)`, with the same seed on all "
+    "workers, and shuffle a copy. (If the code only augments examples at random, training is "
+    "correct.)"
 )
 _CONTENTS = (
     "their files or arrays have different contents, or one worker alone has read a shuffled "
@@ -39,9 +41,9 @@ _CONTENTS = (
 )
 _DIFFERENT_PREPARATION = (
     "prepare the same examples differently: the first batches of their training input agree only "
-    "in part. Likely cause: a layer such as TextVectorization was adapted to different data, so "
-    "the same number means different words. Adapt it to the same data on every worker, or give all "
-    "workers one vocabulary."
+    "in part. Likely cause: a layer such as TextVectorization was adapted to different data, or "
+    "ids were taken from an unsorted `set`, so the same number means different things. Give all "
+    "workers the same vocabulary."
 )
 _SAME_DATA = (
     "read identical batches, although the dataset's auto_shard_policy lets each worker read its "
@@ -51,14 +53,14 @@ _SAME_DATA = (
 
 
 class FirstBatches(JobPart):
-    """Compares each fingerprint with the first one of the same batch, and warns once."""
+    """Compares each fingerprint with the first one of the same batch, and names each cause once."""
 
     def __init__(self, shard: Shard, tell: Callable[[str], None]) -> None:
         super().__init__(shard)
         self._tell = tell
         # By input, pass and position, oldest first.
         self._first: dict[tuple[int, int, int], tuple[int, pb.FirstBatch]] = {}
-        self._has_warned = False
+        self._reported: set[str] = set()
 
     def _on_first_batch(self, worker: int, batch: pb.FirstBatch, *_: object) -> None:
         place = (batch.input, batch.input_pass, batch.batch)
@@ -67,8 +69,8 @@ class FirstBatches(JobPart):
         if len(self._first) > _MAX_BATCHES:
             del self._first[next(iter(self._first))]
         problem = "" if other == worker else _problem(reference, batch, is_later)
-        if problem and not self._has_warned:
-            self._has_warned = True
+        if problem and problem not in self._reported:
+            self._reported.add(problem)
             self._tell(f"workers {min(worker, other)} and {max(worker, other)} {problem}")
 
 
