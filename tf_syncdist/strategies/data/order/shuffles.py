@@ -151,7 +151,8 @@ class SharedShuffle:
             seed: A seed that all workers share, for a shuffle whose state is unknown.
         """
         seeds = self._seeds if self._is_explicit else (state.seed, state.seed2)
-        if state.position < 0 or not any(seeds):
+        # A fixed order may be a split that other readers rely on, so it never gets new seeds.
+        if self.reshuffles and (state.position < 0 or not any(seeds)):
             self.state = ShuffleState(seed, derive_seed(seeds), 0)
         else:
             self.state = ShuffleState(*seeds, state.position)
