@@ -1,4 +1,4 @@
-"""Seeds the global random generators of all workers alike, before the workers have connected.
+"""Gives the global random generators of all workers one seed, before the workers connect.
 
 Programs shuffle and split their data before they create a strategy, and workers divide the data by
 position. So importing this package seeds the generators of Python, NumPy and TensorFlow's eager

@@ -34,7 +34,6 @@ class FitInput:
 
     Attributes:
         array_batches: The number of batches in an epoch if the input is arrays; otherwise `None`.
-        array_batch_size: Their size.
         py_dataset: The input, if it is a `PyDataset` of known length.
         steps_per_epoch: The argument of `fit`.
         steps_per_execution: The argument of `compile`.
@@ -42,7 +41,6 @@ class FitInput:
     """
 
     array_batches: int | None
-    array_batch_size: int | None
     py_dataset: OrderedPyDataset | None
     steps_per_epoch: int | None
     steps_per_execution: int
@@ -122,7 +120,7 @@ class ReplicaLayout:
     Attributes:
         assignment: Which piece of each batch is this worker's, unless the job is elastic.
         devices: This worker's devices.
-        is_elastic: Whether pieces are assigned anew in each step.
+        is_elastic: Whether the assignment of pieces to workers is recomputed in each step.
         whole_batches: Whether each worker prepares whole batches.
         waits_for_all: Whether every round waits for all workers.
     """

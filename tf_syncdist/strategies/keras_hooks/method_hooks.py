@@ -96,7 +96,6 @@ class KerasCall:
         data = self.arguments.get("x")
         return FitInput(
             array_batches=None if self.batch_size is None else self.batches,
-            array_batch_size=self.batch_size,
             py_dataset=data if isinstance(data, OrderedPyDataset) else None,
             steps_per_epoch=self.arguments.get("steps_per_epoch"),
             steps_per_execution=1 if self.is_legacy else int(self.model.steps_per_execution),

@@ -24,7 +24,7 @@ from tf_syncdist.strategies.data.order.shuffles import (
 )
 from tf_syncdist.strategies.tf_internals.datasets import eager_seeds, nodes
 
-# The state that determines an order, as lists of integers under keys that all workers derive alike.
+# The state that determines an order, as lists of integers under keys that all workers share.
 OrderState = dict[int, list[int]]
 
 
@@ -123,7 +123,7 @@ class InputOrder:
             self.state[derive_seed("python", place)] = python_code.seeded_state(generator)
 
     def adopt(self, reference: OrderState) -> None:
-        """Takes over the reference worker's state, as far as it has the same pipelines."""
+        """Copies the reference worker's state for every node that both workers have."""
         self.state = state = {key: reference.get(key, own) for key, own in self.state.items()}
         for place, node in enumerate(self._nodes):
             if id(node) in self._shuffles:

@@ -3,8 +3,8 @@
 Python code has no graph to analyse, and it draws from process-wide generators: those of `random`,
 `numpy.random` and TensorFlow's eager operations. While a pass is read, they are in one of two
 states. If workers run the code on the same elements, they share one sequence, so that a generator
-function shuffles alike everywhere. If each worker runs it on its own elements, each has a sequence
-of its own, and the generators return to a shared state when the pass ends.
+function yields the same order on all workers. If each worker runs the code on its own elements,
+each has a sequence of its own, and the generators return to a shared state when the pass ends.
 """
 
 import functools

@@ -1,7 +1,7 @@
 """Gives every pass over a `shuffle` an order that no other reader of the dataset can change.
 
 Each new iterator over a `shuffle` advances its generator, so a preview or `evaluate` on one worker
-would change that worker's order for good. Training therefore reads through a private generator.
+would change that worker's order permanently. Training therefore reads through a private generator.
 It starts where the reference worker's generator is, and the user's generator is advanced
 afterwards. So both the training and later readers see the orders that they see in one process.
 """
@@ -17,7 +17,7 @@ from tf_syncdist.strategies.tf_internals.datasets import nodes, resources
 from tf_syncdist.strategies.tf_internals.datasets.resources import Seeds, ShuffleGenerator
 
 SHUFFLES = ("Shuffle", "Random")
-# Advancing a new generator this far takes about 50 ms. Later passes start from derived seeds.
+# Limits the time to advance a new generator. Later passes start from derived seeds.
 _MAX_ADVANCE = 2048
 
 
@@ -190,7 +190,7 @@ class SharedShuffle:
         if usage.caches:
             if previous and usage.iterators == 1 and all(map(_is_filled, usage.caches)):
                 return previous
-            # Whichever pass fills the cache, also on a restarted worker, fills it alike.
+            # Whichever pass fills the cache, also on a restarted worker, uses the same order.
             number = spare_iterators = 0
         stride = (usage.iterators or 1) + usage.unread + spare_iterators * usage.starts_at_once
         self._end = max(self._end, self.state.position + min((number + 1) * stride, _MAX_ADVANCE))
