@@ -117,6 +117,16 @@ def test_who_has_another_lineage_keeps_its_variables_only_if_nobody_can_give_oth
     assert not job.told(0), "it is given that worker's"
 
 
+def test_a_worker_with_another_lineage_waits_for_a_giver_that_is_one_step_behind() -> None:
+    job = Job(3, 4)
+    job.relay._on_state_request(1, pb.StateRequest(may_keep=True))
+    job.relay.tick()
+    assert not job.told(1)
+    job.roster.lose(0)
+    job.relay.tick()
+    assert [message.state_manifest.keep for message in job.told(1)] == [True]
+
+
 def test_a_wanted_giver_is_asked_unless_it_is_behind_or_gone() -> None:
     job = Job(3, 9, 5, 3)
     assert job.ask(3, 2, True) == 2 and job.ask(3, 0, True) == 0, "as far will do"

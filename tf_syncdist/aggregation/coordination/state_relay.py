@@ -222,13 +222,15 @@ class StateRelay(JobPart):
         at, position = self._rounds.position(receiver), self._rounds.position
         able = [w for w in self._roster.givers if w != receiver and position(w) >= at]
         further = [w for w in able if position(w) > at]
+        # With deferred updates, the receiver can be one step ahead of a healthy worker.
+        nearby = [w for w in self._roster.givers if w != receiver and position(w) >= at - 1]
         _, since = self._pending.pop(receiver, (asked, self._clock()))
         is_named = asked.HasField("giver")
         if is_named and asked.giver in able:
             giver = asked.giver
         elif further or (able and (is_named or asked.level_will_do)):
             giver = max(further or able, key=lambda w: (position(w), -w))
-        elif asked.may_keep and not able:
+        elif asked.may_keep and not nearby:
             self._log(f"worker {receiver} keeps its variables: nobody is left to give others")
             self._roster.resume(receiver)
             keep = pb.StateManifest(run=at, keep=True)
