@@ -4,6 +4,7 @@ Each case returns what this worker has seen. Without a cluster, the program is p
 """
 
 import contextlib
+import ctypes
 import io
 import json
 import os
@@ -70,7 +71,19 @@ def peak_megabytes():
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
 
 
+def map_large_blocks():
+    """Has glibc map each large block on its own, so that the peak counts live records only.
+
+    On the heap, small tensors split the blocks of freed records. That adds up to 100 MB at random,
+    in plain Keras as well.
+    """
+    mmap_threshold = -3
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+        mallopt(mmap_threshold, 2**17)
+
+
 def large_records():
+    map_large_blocks()
     with tempfile.NamedTemporaryFile() as file:
         with tf.io.TFRecordWriter(file.name) as writer:
             writer.write(bytes(2**20))
