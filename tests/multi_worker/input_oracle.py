@@ -93,8 +93,8 @@ def _compare_epoch(facts, expected, found, is_comparable):
         if _contents(found) != _contents(expected):
             yield "the batches differ"
     elif facts["has_reproducible_examples"] and (is_comparable or _uses_all(facts)):
-        if set(ids) != set(_column(expected, ID)):
-            yield "the examples differ"
+        if differing := set(ids) ^ set(_column(expected, ID)):
+            yield f"the examples differ in {sorted(differing)}"
     if max(collections.Counter(ids).values(), default=0) > facts["copies"]:
         yield "an example is used twice"
     if ids != _column(found, LABEL):

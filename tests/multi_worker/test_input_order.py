@@ -20,7 +20,8 @@ VALID = (
     "preview_of_a_distributed_dataset",
 )
 OTHERS = ("unrelated_pipeline", "eager_split", "python_draws", "auto_shard_off", "dataset_function")
-CASES = (*MEMORY, *OTHERS, *AS_IN_ONE_PROCESS, *VALID, "iterator_checkpoint", "different_seeds")
+WITH_MESSAGES = ("filter_behind_python_threads", "iterator_checkpoint", "different_seeds")
+CASES = (*MEMORY, *OTHERS, *AS_IN_ONE_PROCESS, *VALID, *WITH_MESSAGES)
 JOBS = {
     "workers": {"workers": 2, "arguments": {"cases": CASES}},
     "plain": {"workers": 0, "arguments": {"cases": (*MEMORY, *AS_IN_ONE_PROCESS)}},
@@ -76,6 +77,12 @@ def test_python_code_draws_other_numbers_on_each_worker_until_fit_returns(job):
     drawn = _flat(_flat(job.each("python_draws", "drawn")))
     assert len(set(drawn)) == len(drawn) == 62
     job.common("python_draws", "afterwards")
+
+
+def test_workers_agree_on_a_filter_that_follows_parallel_python_code(job):
+    numbers = _flat(_joined(job.each("filter_behind_python_threads", "seen")))
+    assert numbers == sorted(set(numbers)) and len(numbers) == 48
+    assert "different data" not in job.results[0]["filter_behind_python_threads"]["messages"]
 
 
 def test_workers_with_their_own_data_shuffle_differently_unless_they_shard(job):

@@ -51,6 +51,7 @@ class Facts:
     has_unfilled_cache: bool = False
     copies: int = 1
     has_python_threads: bool = False
+    has_sequential_python: bool = False
     # Threads draw from a sequence that all workers may have, each worker in another order.
     has_racing_draws: bool = False
 
@@ -90,6 +91,7 @@ class Case:
     Attributes:
         train: The batches to train on.
         validation: Batches that are disjoint from them, or `None`.
+        epochs: How often they are read.
     """
 
     def __init__(self, seed, folder, has_global_seed):
@@ -112,6 +114,10 @@ class Case:
         for _ in range(self._random.randint(0, 2)):
             data = self._step(self._random.choice(self._BATCH_STEPS), data)
         self.train = self._for_model(data)
+        facts = self.facts
+        facts.has_racing_draws |= facts.has_python_threads and facts.has_sequential_python
+        # A third epoch shows whether a cache that the first one filled is read consistently.
+        self.epochs = 3 if facts.has_unfilled_cache or seed % 4 == 0 else 2
 
     def _step(self, step, data):
         self.facts.steps.append(step.__name__.strip("_"))
@@ -167,6 +173,7 @@ class Case:
         return Data.range(SHARDS).interleave(shard, cycle, num_parallel_calls=calls).map(example)
 
     def _generated(self):
+        self.facts.has_sequential_python = True
         shuffles = self._choose(False, True)
         if shuffles:
             self.facts.has_reproducible_order = self.facts.has_fixed_order = False
@@ -195,6 +202,7 @@ class Case:
         # Threads would race with the generator for NumPy's numbers.
         calls = None if self.facts.has_python_order else self._choose(None, AUTOTUNE)
         self.facts.has_python_threads |= bool(calls)
+        self.facts.has_sequential_python |= not calls
 
         def noise(_):
             value = tf.numpy_function(lambda: np.float32(draw()), [], tf.float32)
@@ -266,6 +274,7 @@ class Case:
 
             branch = data.map(with_field(place, draw))
             if place == 3 and barrier == "python":
+                self.facts.has_sequential_python = True
                 branch = branch.map(with_field(0, lambda fields: _through_python(fields[0])))
             elif place == 3 and barrier == "filter":
                 branch = branch.filter(plain(lambda *_: True))

@@ -10,6 +10,7 @@ import json
 import os
 import resource
 import tempfile
+import time
 import warnings
 
 import keras
@@ -197,6 +198,20 @@ def shuffling_generator():
     if WORKER == 0:
         np.random.rand(5)
     return fit(generate())
+
+
+def filter_behind_python_threads():
+    def draw(number):
+        time.sleep(0.002 * ((number + WORKER) % 2))
+        return np.random.rand() < 0.7
+
+    def with_choice(number):
+        return number, tf.ensure_shape(tf.numpy_function(draw, [number], tf.bool), ())
+
+    chosen = Data.range(96).map(plain(with_choice), 4).filter(plain(lambda _, is_kept: is_kept))
+    with contextlib.redirect_stderr(io.StringIO()) as messages:
+        seen = fit(batches(chosen.map(plain(lambda number, _: number)).take(48)))
+    return {"seen": seen, "messages": messages.getvalue()}
 
 
 def auto_shard_off():

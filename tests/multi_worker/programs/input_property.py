@@ -5,6 +5,7 @@ Without a cluster, this is plain Keras, and the package is never used.
 
 import contextlib
 import dataclasses
+import gc
 import io
 import json
 import os
@@ -19,7 +20,6 @@ import tensorflow as tf
 
 import tf_syncdist
 
-EPOCHS = 3
 TASK = json.loads(os.environ.get("TF_CONFIG", "{}")).get("task")
 IS_CHIEF = TASK is None or TASK["index"] == 0
 
@@ -60,13 +60,17 @@ def fit(case):
 
     callback = keras.callbacks.LambdaCallback(on_epoch_begin=begin_epoch)
     model.fit(
-        case.train, validation_data=case.validation, epochs=EPOCHS, callbacks=[callback], verbose=0
+        case.train,
+        validation_data=case.validation,
+        epochs=case.epochs,
+        callbacks=[callback],
+        verbose=0,
     )
 
 
 def custom_loop(case):
     batches = case.train if TASK is None else strategy.experimental_distribute_dataset(case.train)
-    for _ in range(EPOCHS):
+    for _ in range(case.epochs):
         epochs.append({step: rows.numpy().tolist() for step, (rows, _) in enumerate(batches)})
 
 
@@ -101,7 +105,8 @@ def share_generators():
 warnings.simplefilter("ignore")
 if not IS_CHIEF:
     # The default `cycle_length` of `interleave` depends on the number of cores.
-    os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, [cores[-TASK["index"] % len(cores)]])
 arguments = task.ARGUMENTS
 options = arguments.get("options", {})
 strategy = TASK and tf_syncdist.SyncReplicasStrategy(**task.patience(), **options)
@@ -112,6 +117,8 @@ with strategy.scope() if strategy else contextlib.nullcontext():
 folder = Path(f"files-{os.getpid()}")
 input_grammar.write_files(folder)
 
+# Tracing triggers many collections, each of which would visit all of TensorFlow's objects.
+gc.freeze()
 results = {}
 for seed in range(arguments["first"], arguments["first"] + arguments["count"]):
     epochs.clear()

@@ -127,7 +127,9 @@ class OrderedPipeline:
         changes: dict[str, Any] = {}
         if nodes.may_reorder(node):
             changes["as_kind"] = nodes.kind(node)
-        if is_shared and "Parallel" in nodes.kind(node):
+        calls_python = any(function.python_calls for function in own_functions)
+        may_draw = is_shared or (calls_python and self.randomness.is_order_relevant(node))
+        if may_draw and "Parallel" in nodes.kind(node):
             # Parallel calls would take the shared numbers in another order on each worker.
             changes["as_kind"] = "Map" if nodes.kind(node) in nodes.MAPS else "Interleave"
         if nodes.has_default_cycle(node):

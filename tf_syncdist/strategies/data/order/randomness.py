@@ -56,12 +56,15 @@ class Randomness:
         self._relevant: set[int] = set()
         self._in_tensorflow: set[int] = set()
         self._in_python: set[int] = set()
+        self._in_python_threads: set[int] = set()
         self._of_batches = nodes_of_batches(dataset) if slices_batches else set()
         for node in nodes.walk(dataset):
             if any(function.is_random for function in nodes.functions(node)):
                 self._in_tensorflow.add(id(node))
             if any(function.python_calls for function in nodes.functions(node)):
                 self._in_python.add(id(node))
+                if nodes.parallel_calls(node) not in (None, 1):
+                    self._in_python_threads.add(id(node))
             self._labels[id(node)] = self._propagate(node)
 
     def is_order_relevant(self, node: tf.data.Dataset) -> bool:
@@ -75,9 +78,10 @@ class Randomness:
             node: A node of the pipeline.
             in_python: Whether Python code draws different numbers on each worker.
         """
-        unshared = (
-            self._in_tensorflow | (self._in_python if in_python else set())
-        ) - self._relevant
+        # Threads take the numbers of a shared generator in another order on each worker.
+        in_python = in_python or bool(self._in_python_threads - self._relevant)
+        unshared = self._in_tensorflow | (self._in_python if in_python else set())
+        unshared -= self._relevant
         return [bool(labels & unshared) for labels in self._labels[id(node)]]
 
     def _propagate(self, node: tf.data.Dataset) -> list[Labels]:
