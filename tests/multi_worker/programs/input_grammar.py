@@ -119,6 +119,13 @@ class Case:
         # A third epoch shows whether a cache that the first one filled is read consistently.
         self.epochs = 3 if facts.has_unfilled_cache or seed % 4 == 0 else 2
 
+    @property
+    def shares_keras_generator(self):
+        """Whether training may draw from the program's own `SeedGenerator`; see docs/input.md."""
+        steps = self.facts.steps
+        first = next((n for n, step in enumerate(steps) if "[keras]" in step), len(steps))
+        return any(step.startswith(("cache", "filter", "window", "zip")) for step in steps[first:])
+
     def _step(self, step, data):
         self.facts.steps.append(step.__name__.strip("_"))
         return step(self, data)

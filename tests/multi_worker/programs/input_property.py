@@ -55,7 +55,8 @@ def record_validation(rows):
 def fit(case):
     def begin_epoch(*_):
         epochs.append({})
-        if case.history == "chief_reads_in_callback" and IS_CHIEF:
+        reads = case.history == "chief_reads_in_callback" and not case.shares_keras_generator
+        if reads and IS_CHIEF:
             next(iter(case.train), None)
 
     callback = keras.callbacks.LambdaCallback(on_epoch_begin=begin_epoch)
