@@ -33,10 +33,9 @@ def read(dataset: tf.data.Dataset, expected: tuple, numbers: list[int]) -> list[
     """Returns the pieces with some numbers of all batches, of four each."""
     preparer = preparer_of(dataset, worker=0)
     found = []
-    for batch in preparer.dataset(lambda _: expected, lambda number, *_: number, False):
+    for batch in preparer.dataset(lambda: expected, lambda number, *_: number, False):
         pieces = PiecesOfBatch(((batch,), {}), 4, preparer=preparer, is_of_keras=True)
-        piece_of = pieces.for_share(tf.constant(numbers, tf.int32))
-        found += [piece_of(tf.constant(n)).rows[0].numpy().tolist() for n in numbers]
+        found += [pieces.piece(tf.constant(n)).rows[0].numpy().tolist() for n in numbers]
     return found
 
 
@@ -52,10 +51,11 @@ def test_python_that_is_called_in_order_is_not_deferred() -> None:
     assert preparer_of(counted([], parallel=False), 0) is None
 
 
-@pytest.mark.parametrize("expected", [(0, 1, 1), (0, 0, 1)])
-def test_a_map_that_mixes_rows_is_given_whole_batches(expected: tuple) -> None:
-    reversed_rows = counted([], parallel=True).map(lambda rows: rows[::-1])
-    assert read(reversed_rows, expected, [1]) == [[10, 8], [26, 24]]
+@pytest.mark.parametrize(
+    "change", [lambda x: x[::-1], lambda x: x[x % 3 > 0], lambda x: tf.concat([x, x], 0)]
+)
+def test_a_map_that_mixes_drops_or_adds_rows_is_not_deferred(change) -> None:
+    assert preparer_of(counted([], parallel=True).map(change), 0) is None
 
 
 def test_who_is_behind_prepares_nothing() -> None:

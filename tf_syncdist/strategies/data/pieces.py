@@ -1,14 +1,13 @@
 """Slices the arguments of an elastic step into the pieces that workers are assigned."""
 
 import functools
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import tensorflow as tf
 
 from tf_syncdist.strategies.data.batches import rows
 from tf_syncdist.strategies.data.batches.assignment import bounds
-from tf_syncdist.strategies.data.division.elastic_batches import Preparer, Unprepared, wrap
+from tf_syncdist.strategies.data.division.elastic_batches import Preparer, Unprepared
 from tf_syncdist.strategies.data.division.streams import CallSite
 
 _HOST = "/CPU:0"
@@ -101,19 +100,9 @@ class PiecesOfBatch:
         are_equal = tf.reduce_all(tf.equal(sizes, self._size))
         return [tf.raw_ops.Assert(condition=are_equal, data=[_UNEQUAL, tf.stack(sizes)])]
 
-    def for_share(self, numbers: tf.Tensor) -> Callable[[tf.Tensor], BatchPiece]:
-        """Returns a function that emits any one of the pieces with these indices."""
-        given, preparer = self._unprepared, self._preparer
-        if given is not None and preparer is not None and not preparer.is_row_wise:
-            with tf.device(_HOST):
-                is_missing = tf.logical_and(tf.size(numbers) > 0, ~_has_value(given.prepared))
-                prepare = functools.partial(preparer.prepare, self._whole, CallSite.IN_STEP)
-                before = given.prepared
-                prepared = tf.cond(is_missing, lambda: wrap(prepare()), lambda: before)
-                given = given._replace(prepared=prepared, first=tf.zeros_like(self._size))
-        return functools.partial(self._piece, given)
-
-    def _piece(self, given: Unprepared | None, number: tf.Tensor) -> BatchPiece:
+    def piece(self, number: tf.Tensor) -> BatchPiece:
+        """Emits the piece with this index."""
+        given = self._unprepared
         with tf.device(_HOST):
             count = tf.cast(self.count, tf.int64)
             first, last = bounds(tf.cast(number, tf.int64), count, self._size)
@@ -135,8 +124,6 @@ class PiecesOfBatch:
             prepared = _unwrapped(given.prepared, preparer.spec)
             return rows.between(prepared, first - given.first, last - given.first)
 
-        if not preparer.is_row_wise:
-            return from_input()
         is_prepared = _has_value(given.prepared) & (given.first <= first) & (last <= given.last)
         return tf.cond(
             is_prepared,

@@ -203,16 +203,12 @@ class ElasticController(RunController):
         started = self._session.started
         return self._is_new and started is not None and started.in_progress
 
-    def expected(self, by_rows: bool) -> tuple[int, int, int]:
-        """Returns which pieces of a coming batch are worth preparing; see `Pieces.expected`.
-
-        Batches that cannot be prepared `by_rows` are one piece.
-        """
+    def expected(self) -> tuple[int, int, int]:
+        """Returns which pieces of a coming batch are worth preparing; see `Pieces.expected`."""
         if self._has_just_come or self.replays(self.run + _READ_AHEAD):
             return 0, 0, 1
-        if by_rows:
-            self._prepared_until = self.run + _READ_AHEAD
-        return self._pieces.expected if by_rows else (0, 1, 1)
+        self._prepared_until = self.run + _READ_AHEAD
+        return self._pieces.expected
 
     def take_share(self, filled: int, is_timed: bool = True) -> np.ndarray:
         """Returns the pieces that this worker computes now, of a batch that has so many.

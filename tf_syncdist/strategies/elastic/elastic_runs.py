@@ -201,15 +201,14 @@ class ElasticRuns(Runs):
                 [batch.count],
                 [tf.TensorSpec([None], tf.int32)],
             )
-            piece_of = batch.for_share(share)
 
             def add(index: tf.Tensor, own: list, _: list) -> tuple:
-                piece = piece_of(share[index])
+                piece = batch.piece(share[index])
                 found, results = stage.compute(piece, known)
                 return index + 1, plus(own, piece, found), results
 
             def sized() -> list:
-                piece = batch.for_share(tf.constant([0]))(tf.constant(0))
+                piece = batch.piece(tf.constant(0))
                 return [tf.zeros_like(s) for s in plus(zeros, piece, stage.values(piece, known)[0])]
 
             zeros = [_zeros(s if s.shape.is_fully_defined() else _single(s)) for s in sums]
@@ -260,7 +259,7 @@ def _rehearse(
     """Computes the smallest and the largest piece for nothing, so that XLA has compiled both."""
     pieces, before = batch(), [variable.read_value() for variable in local]
     numbers = tf.stack([0, pieces.count - 1])
-    piece_of, zeros = pieces.for_share(numbers), tf.nest.map_structure(_zeros, known)
+    piece_of, zeros = pieces.piece, tf.nest.map_structure(_zeros, known)
     found = [
         stage.compute(p, zeros) for p in map(piece_of, tf.unstack(numbers)) for stage in stages
     ]

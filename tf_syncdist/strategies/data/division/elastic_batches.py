@@ -66,7 +66,6 @@ class Preparer:
         examples: The deferred `map`s before `batch`.
         size: The number of rows in every batch; `None` if it may vary.
         batch_stages: The deferred `map`s behind `batch`.
-        is_row_wise: Whether those can be applied to some rows alone.
         spec: The structure of a prepared batch.
         name: Identifies what a step has to do to prepare rows.
     """
@@ -75,7 +74,6 @@ class Preparer:
     examples: Deferred
     size: int | None
     batch_stages: tuple[DeferredMap, ...] = ()
-    is_row_wise: bool = True
     spec: Any = None
     name: str = ""
 
@@ -98,19 +96,19 @@ class Preparer:
         return batch
 
     def dataset(
-        self, expected: Callable[[bool], tuple[int, int, int]], probe: Probe, repeats: bool
+        self, expected: Callable[[], tuple[int, int, int]], probe: Probe, repeats: bool
     ) -> tf.data.Dataset:
         """Returns the `Unprepared` batches.
 
         Args:
-            expected: Is given `is_row_wise`. Returns the first piece to prepare, the piece after
-                the last one, and the number of pieces.
+            expected: Returns the first piece to prepare, the piece after the last one, and the
+                number of pieces.
             probe: Fingerprints the batches.
             repeats: Whether to continue with the next pass, without end.
         """
 
         def wanted() -> list[np.ndarray]:
-            return [np.array(expected(self.is_row_wise), np.int64)]
+            return [np.array(expected(), np.int64)]
 
         def prepare_expected(numbered: tuple) -> Unprepared:
             number, raw = numbered
@@ -162,17 +160,15 @@ def _defer(dataset: tf.data.Dataset, rules: Rules, streams: RandomStreams) -> Pr
     name = nodes.kind(dataset)
     if name in nodes.BATCHES:
         return _defer_examples(nodes.Batching(dataset), rules, streams)
-    if name not in BY_POSITION and not (name in nodes.MAPS and rules.may_defer(dataset)):
+    # Pieces are chosen from the raw rows, so a deferred `map` must preserve each row (rule 7).
+    if name not in BY_POSITION and not (name in nodes.MAPS and rules.may_defer_rows(dataset)):
         return None
     below = _defer(nodes.inputs(dataset)[0], rules, streams)
     if below is None or name == "Prefetch":
         return below
     if name in nodes.MAPS:
-        return dataclasses.replace(
-            below,
-            batch_stages=(*below.batch_stages, stage_of(dataset, streams)),
-            is_row_wise=below.is_row_wise and rules.may_defer_rows(dataset),
-        )
+        stages = (*below.batch_stages, stage_of(dataset, streams))
+        return dataclasses.replace(below, batch_stages=stages)
     if name == "Shuffle" and not _fits_shuffle(below, dataset):
         return None
     return dataclasses.replace(below, source=nodes.copy(dataset, [below.source]))
