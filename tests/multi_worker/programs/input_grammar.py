@@ -126,6 +126,13 @@ class Case:
         first = next((n for n, step in enumerate(steps) if "[keras]" in step), len(steps))
         return any(step.startswith(("cache", "filter", "window", "zip")) for step in steps[first:])
 
+    @property
+    def may_be_previewed(self):
+        """TensorFlow may take a cache for complete if the `prefetch` that fills it is cancelled."""
+        steps = self.facts.steps
+        behind = steps[steps.index("prefetch") :] if "prefetch" in steps else []
+        return not {"cache", "cache[empty]"}.intersection(behind)
+
     def _step(self, step, data):
         self.facts.steps.append(step.__name__.strip("_"))
         return step(self, data)

@@ -56,7 +56,7 @@ def fit(case):
     def begin_epoch(*_):
         epochs.append({})
         reads = case.history == "chief_reads_in_callback" and not case.shares_keras_generator
-        if reads and IS_CHIEF:
+        if reads and IS_CHIEF and case.may_be_previewed:
             next(iter(case.train), None)
 
     callback = keras.callbacks.LambdaCallback(on_epoch_begin=begin_epoch)
@@ -77,7 +77,8 @@ def custom_loop(case):
 
 def use(case):
     history = case.history
-    if history == "preview" or (history == "chief_previews" and IS_CHIEF):
+    previews = history == "preview" or (history == "chief_previews" and IS_CHIEF)
+    if previews and case.may_be_previewed:
         next(iter(case.train), None)
     if history == "chief_draws" and IS_CHIEF:
         np.random.rand(), tf.random.uniform(()), tf.data.Dataset.range(3).shuffle(3)
