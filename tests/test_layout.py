@@ -19,7 +19,8 @@ WRITTEN = [path for path in PACKAGE.rglob("*.py") if path.parent.name != "proto"
 FLOORS = [
     {"launch", "simulate", "aggregator", "train_cutoff", "callbacks"},
     {"status"},
-    {"simulation", "strategies"},
+    {"strategies"},
+    {"simulation", "training"},
     {"aggregation"},
     {"transport"},
     {"cluster", "propagation", "mixing", "cutoff", "observability"},

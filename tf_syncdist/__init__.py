@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from tf_syncdist.strategies.async_parameter_server import AsyncStrategy
     from tf_syncdist.strategies.elastic_averaging import ElasticAveragingStrategy
     from tf_syncdist.strategies.gossip import GossipStrategy
-    from tf_syncdist.strategies.losses.whole_batch import gather_batch
     from tf_syncdist.strategies.model_averaging import ModelAveragingStrategy
     from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
-    from tf_syncdist.strategies.tf_internals.variables import variables_sha256
+    from tf_syncdist.training.losses.whole_batch import gather_batch
+    from tf_syncdist.training.tf_internals.variables import variables_sha256
 
 __version__ = "0.1.0"
 
@@ -41,8 +41,8 @@ _HOMES = {
     "GossipStrategy": "tf_syncdist.strategies.gossip",
     "ModelAveragingStrategy": "tf_syncdist.strategies.model_averaging",
     "SyncReplicasStrategy": "tf_syncdist.strategies.sync_replicas",
-    "gather_batch": "tf_syncdist.strategies.losses.whole_batch",
-    "variables_sha256": "tf_syncdist.strategies.tf_internals.variables",
+    "gather_batch": "tf_syncdist.training.losses.whole_batch",
+    "variables_sha256": "tf_syncdist.training.tf_internals.variables",
 }
 
 
@@ -59,7 +59,7 @@ def __dir__() -> list[str]:
 
 
 def _eager_generator() -> _common_seed.PythonGenerator:
-    from tf_syncdist.strategies.tf_internals.datasets.eager_seeds import EagerGenerator
+    from tf_syncdist.training.tf_internals.datasets.eager_seeds import EagerGenerator
 
     return EagerGenerator()
 

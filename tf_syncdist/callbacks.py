@@ -8,9 +8,9 @@ import keras
 
 from tf_syncdist.errors import BackupError, SyncDistError
 from tf_syncdist.observability.reports import Report, epoch_numbers
-from tf_syncdist.strategies.job.membership import say
-from tf_syncdist.strategies.keras_hooks.backups import BackupDirectory
-from tf_syncdist.strategies.tf_internals import epoch_iterators
+from tf_syncdist.training.job.membership import say
+from tf_syncdist.training.keras_hooks.backups import BackupDirectory
+from tf_syncdist.training.tf_internals import epoch_iterators
 
 __all__ = ["BackupAndRestore", "JobReport"]
 

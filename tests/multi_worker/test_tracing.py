@@ -14,7 +14,7 @@ CASES = {
     "epoch_in_function": 1,
     "around_function_ragged": STEPS + 1,
 }
-# Before the first step, fit traces a program's own train_step once more; see strategies/losses/.
+# Before the first step, fit traces a program's own train_step once more; see training/losses/.
 TRIALS = 1
 
 

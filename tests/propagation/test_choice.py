@@ -2,7 +2,7 @@
 
 import pytest
 
-from tf_syncdist.strategies.step.propagation_chooser import choose
+from tf_syncdist.training.runtime.propagation_chooser import choose
 
 
 @pytest.mark.parametrize(

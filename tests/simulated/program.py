@@ -9,9 +9,9 @@ import numpy as np
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.strategies.elastic.elastic_controller import ElasticController
-from tf_syncdist.strategies.step.batch_chooser import BatchChooser, Choice
-from tf_syncdist.strategies.step.controller import Mode, RunController
+from tf_syncdist.training.elastic.elastic_controller import ElasticController
+from tf_syncdist.training.runtime.batch_chooser import BatchChooser, Choice
+from tf_syncdist.training.runtime.controller import Mode, RunController
 from tf_syncdist.transport.session.session import Session
 
 # Each slice begins with a number that tells whose gradients are in a sum, and how often.

@@ -1,11 +1,11 @@
 """Divides a dataset as one worker of a job would, without a job."""
 
-from tf_syncdist.strategies.data import sharding
-from tf_syncdist.strategies.data.batches.assignment import Assignment
-from tf_syncdist.strategies.data.division.divider import DivisionRequest
-from tf_syncdist.strategies.data.division.rules import Rules
-from tf_syncdist.strategies.data.division.streams import RandomStreams
-from tf_syncdist.strategies.data.order.randomness import Randomness
+from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data.batches.assignment import Assignment
+from tf_syncdist.training.data.division.divider import DivisionRequest
+from tf_syncdist.training.data.division.rules import Rules
+from tf_syncdist.training.data.division.streams import RandomStreams
+from tf_syncdist.training.data.order.randomness import Randomness
 
 
 def rules_of(dataset, whole_batches=False):

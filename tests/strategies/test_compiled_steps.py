@@ -9,7 +9,7 @@ import tensorflow as tf
 from tensorflow.python.distribute import mirrored_strategy
 
 import tf_syncdist
-from tf_syncdist.strategies.tf_internals import adapter
+from tf_syncdist.training.tf_internals import adapter
 
 pytestmark = pytest.mark.timeout(280)
 

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.tf_internals.datasets import nodes, resources
-from tf_syncdist.strategies.tf_internals.datasets.resources import ShuffleGenerator
+from tf_syncdist.training.tf_internals.datasets import nodes, resources
+from tf_syncdist.training.tf_internals.datasets.resources import ShuffleGenerator
 
 Data = tf.data.Dataset
 plain = tf.autograph.experimental.do_not_convert

@@ -4,7 +4,7 @@ import types
 
 import numpy as np
 
-from tf_syncdist.strategies.job.combining import Combination, gather
+from tf_syncdist.training.metrics.combining import Combination, gather
 
 
 def test_values_are_found_again() -> None:

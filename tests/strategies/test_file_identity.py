@@ -5,7 +5,7 @@ from pathlib import Path
 import keras
 import pytest
 
-from tf_syncdist.strategies.keras_hooks.shared_files import _files_of, file_identity, identity
+from tf_syncdist.training.keras_hooks.shared_files import _files_of, file_identity, identity
 
 # As two machines list them: a disk each, which were copied from one image, and a common one.
 HERE = """\

@@ -5,7 +5,7 @@ import pytest
 import tensorflow as tf
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.strategies.data.batches.fingerprints import InputCheck, describe
+from tf_syncdist.training.data.batches.fingerprints import InputCheck, describe
 
 from .dividing import divide
 

@@ -6,7 +6,7 @@ import keras
 import numpy as np
 import pytest
 
-from tf_syncdist.strategies.keras_hooks.method_hooks import FitCallback, KerasCall
+from tf_syncdist.training.keras_hooks.method_hooks import FitCallback, KerasCall
 
 
 @pytest.mark.parametrize("begin, expected", [(2, [2, 3]), (99, []), (None, [0, 1, 2, 3])])

@@ -10,7 +10,7 @@ import pytest
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.strategies.step.step_tracing import Runs
+from tf_syncdist.training.step.step_tracing import Runs
 
 pytestmark = pytest.mark.timeout(280)
 

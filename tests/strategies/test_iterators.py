@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.data.iterators import WorkerDataset
-from tf_syncdist.strategies.tf_internals import adapter
-from tf_syncdist.strategies.tf_internals.datasets.lifetime import iterate
+from tf_syncdist.training.data.iterators import WorkerDataset
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.datasets.lifetime import iterate
 
 pytestmark = pytest.mark.timeout(280)
 

@@ -7,8 +7,8 @@ import pytest
 
 from tf_syncdist.cluster.roles import SINGLE_WORKER
 from tf_syncdist.errors import ClusterConfigError
-from tf_syncdist.strategies.job import joining
-from tf_syncdist.strategies.job.options import ConnectionOptions
+from tf_syncdist.training.job import joining
+from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS
 
 CONNECTION = ConnectionOptions(NO_CREDENTIALS, "auto", 3.0, 0.0, 0.1, 1.0, True, 0)

@@ -13,7 +13,7 @@ import scipy.sparse
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.strategies.data.peeking import read_first
+from tf_syncdist.training.data.peeking import read_first
 
 SIZE, BATCH_SIZE = 24, 4
 # Some rows are empty, but not the last one, on which Keras before 3.15 fails if it is sparse.

@@ -8,8 +8,8 @@ import pytest
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.strategies.job.agreements import CommonRates
-from tf_syncdist.strategies.keras_hooks.method_hooks import learning_rates
+from tf_syncdist.training.job.agreements import CommonRates
+from tf_syncdist.training.keras_hooks.method_hooks import learning_rates
 
 
 @pytest.fixture

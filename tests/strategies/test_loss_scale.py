@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.losses.loss_scale import LossScale
-from tf_syncdist.strategies.losses.loss_terms import Found, Term
+from tf_syncdist.training.losses.loss_scale import LossScale
+from tf_syncdist.training.losses.loss_terms import Found, Term
 
 
 def gradient(scale: LossScale, tape: tf.GradientTape, loss: tf.Tensor, of: list) -> list:

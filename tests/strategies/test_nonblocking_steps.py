@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from tf_syncdist.observability.mixing_reports import Exchanges
-from tf_syncdist.strategies.model_mixing.nonblocking_steps import NonblockingSteps
+from tf_syncdist.training.model_mixing.nonblocking_steps import NonblockingSteps
 
 Key = tuple[int, int]
 

@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 
 from tf_syncdist.propagation.rows import Rows
-from tf_syncdist.strategies.job import options
-from tf_syncdist.strategies.step.step_exchanges import POLICIES, first_nonfinite
+from tf_syncdist.training.job import options
+from tf_syncdist.training.runtime.step_exchanges import POLICIES, first_nonfinite
 
 DTYPES = [np.float16, np.float32, np.float64, ml_dtypes.bfloat16]
 

@@ -10,9 +10,9 @@ from tf_syncdist.cluster.ports import reserve_ports
 from tf_syncdist.cluster.roles import SINGLE_WORKER, ClusterRole, role_in
 from tf_syncdist.cutoff import BackupWorkers, FullSync
 from tf_syncdist.propagation import FifoPropagation, PriorityPropagation
-from tf_syncdist.strategies.job import options
-from tf_syncdist.strategies.job.joining import _answer_probes, join_or_serve
-from tf_syncdist.strategies.job.options import (
+from tf_syncdist.training.job import options
+from tf_syncdist.training.job.joining import _answer_probes, join_or_serve
+from tf_syncdist.training.job.options import (
     CONNECT_TIMEOUT_VARIABLE,
     ConnectionOptions,
 )

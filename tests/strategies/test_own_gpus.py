@@ -7,7 +7,7 @@ from tensorflow.python.eager import context as tf_context
 
 from tf_syncdist.cluster import machine_gpus
 from tf_syncdist.cluster.roles import ClusterRole
-from tf_syncdist.strategies.job.joining import take_own_gpus, tell_of_unused_gpus
+from tf_syncdist.training.job.joining import take_own_gpus, tell_of_unused_gpus
 
 WORKERS = ("n1:1", "n2:1", "n1:2", "n1:3", "n1:4")
 

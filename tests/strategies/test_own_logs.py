@@ -2,7 +2,7 @@
 
 import keras
 
-from tf_syncdist.strategies.keras_hooks import own_logs
+from tf_syncdist.training.metrics import own_logs
 
 
 def test_the_program_chooses_the_order() -> None:

@@ -5,7 +5,7 @@ import random
 import numpy as np
 import pytest
 
-from tf_syncdist.strategies.elastic.elastic_controller import Pieces, shares
+from tf_syncdist.training.elastic.elastic_controller import Pieces, shares
 
 WORKERS, PIECES = 4, 16
 

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.data import sharding
-from tf_syncdist.strategies.data.division.skip_control import SkipControl
+from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data.division.skip_control import SkipControl
 
 from .dividing import divide, divided
 

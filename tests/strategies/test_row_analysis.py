@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.data.order.randomness import is_row_wise
-from tf_syncdist.strategies.tf_internals.datasets import nodes
+from tf_syncdist.training.data.order.randomness import is_row_wise
+from tf_syncdist.training.tf_internals.datasets import nodes
 
 layers = keras.layers
 # As many rows as every other axis has entries, so that a size cannot identify the batch axis.

@@ -61,7 +61,7 @@ def test_threads_without_work_sleep_where_workers_share_a_machine(tmp_path: Path
     program, log = tmp_path / "program.py", tmp_path / "log"
     program.write_text(
         "import tensorflow as tf\n"
-        "from tf_syncdist.strategies.tf_internals import adapter\n"
+        "from tf_syncdist.training.tf_internals import adapter\n"
         "adapter.let_threads_sleep()\n"
         "assert int(tf.constant(1) + 1) == 2\n"
         "adapter.let_threads_sleep()\n"

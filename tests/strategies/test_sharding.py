@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.data import peeking, sharding
-from tf_syncdist.strategies.data.batches import rows
-from tf_syncdist.strategies.data.py_datasets import OrderedPyDataset
-from tf_syncdist.strategies.data.skipping import SkippingInput
+from tf_syncdist.training.data import peeking, sharding
+from tf_syncdist.training.data.batches import rows
+from tf_syncdist.training.data.py_datasets import OrderedPyDataset
+from tf_syncdist.training.data.skipping import SkippingInput
 
 from .dividing import divide
 

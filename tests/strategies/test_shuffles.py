@@ -2,8 +2,8 @@
 
 import tensorflow as tf
 
-from tf_syncdist.strategies.data.order.shuffles import SharedShuffle, Usage
-from tf_syncdist.strategies.tf_internals.datasets import nodes
+from tf_syncdist.training.data.order.shuffles import SharedShuffle, Usage
+from tf_syncdist.training.tf_internals.datasets import nodes
 
 
 def test_a_fixed_order_that_the_system_has_seeded_is_not_replaced():

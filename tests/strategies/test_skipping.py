@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.data.skipping import SkippingInput
+from tf_syncdist.training.data.skipping import SkippingInput
 
 LENGTH = 3
 

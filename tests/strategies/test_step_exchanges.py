@@ -9,7 +9,7 @@ import pytest
 
 from tf_syncdist.errors import NonFiniteGradientError
 from tf_syncdist.propagation.slices import TensorSpec, plan, without
-from tf_syncdist.strategies.step.step_exchanges import RunExchanges
+from tf_syncdist.training.runtime.step_exchanges import RunExchanges
 
 
 class Session:

@@ -5,7 +5,7 @@ from typing import Any
 import keras
 import pytest
 
-from tf_syncdist.strategies.keras_hooks.training_settings import (
+from tf_syncdist.training.keras_hooks.training_settings import (
     first_difference,
     packed,
     settings_of,

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.strategies.tf_internals import variables as variables_lib
+from tf_syncdist.training.tf_internals import variables as variables_lib
 
 
 def by_optimizer(variable: tf.Variable) -> None:

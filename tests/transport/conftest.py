@@ -16,7 +16,7 @@ from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.aggregation.workers.admission import DEFAULT_LIMITS, Limits
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
-from tf_syncdist.strategies.step.controller import Mode, RunController
+from tf_syncdist.training.runtime.controller import Mode, RunController
 from tf_syncdist.transport.connection.standby import Standby
 from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials

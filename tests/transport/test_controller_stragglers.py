@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 
 from tf_syncdist.propagation.slices import TensorSpec, plan
-from tf_syncdist.strategies.step.controller import Mode
+from tf_syncdist.training.runtime.controller import Mode
 
 Serve = Callable[..., object]
 

@@ -6,8 +6,8 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.mixing.center_policies import AsyncCenter, serialize
-from tf_syncdist.strategies.job.options import ConnectionOptions
-from tf_syncdist.strategies.model_mixing.nonblocking_strategy import NonblockingStrategy
+from tf_syncdist.strategies.nonblocking_strategy import NonblockingStrategy
+from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.transport.session.session import SessionConfig
 
 

@@ -12,17 +12,17 @@ from tf_syncdist.cutoff import CutoffPolicy, serialize, waits_for_all
 from tf_syncdist.mixing import averaging
 from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport
 from tf_syncdist.propagation import FifoPropagation
-from tf_syncdist.strategies.job import options
-from tf_syncdist.strategies.job.membership import say
-from tf_syncdist.strategies.job.options import ConnectionOptions
-from tf_syncdist.strategies.keras_hooks import method_hooks
-from tf_syncdist.strategies.model_mixing.central_model import CentralModel, MixingState, OuterRounds
-from tf_syncdist.strategies.model_mixing.learner_tuning import tune
-from tf_syncdist.strategies.model_mixing.learners import LearnerStep
-from tf_syncdist.strategies.model_mixing.mixing_strategy import MixingStrategy
-from tf_syncdist.strategies.step.traced_step import TracedStep
-from tf_syncdist.strategies.tf_internals import adapter
-from tf_syncdist.strategies.tf_internals.devices import local_devices
+from tf_syncdist.strategies.mixing_strategy import MixingStrategy
+from tf_syncdist.training.job import options
+from tf_syncdist.training.job.membership import say
+from tf_syncdist.training.job.options import ConnectionOptions
+from tf_syncdist.training.keras_hooks import method_hooks
+from tf_syncdist.training.model_mixing.central_model import CentralModel, MixingState, OuterRounds
+from tf_syncdist.training.model_mixing.learner_tuning import tune
+from tf_syncdist.training.model_mixing.learners import LearnerStep
+from tf_syncdist.training.step.traced_step import TracedStep
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.devices import local_devices
 from tf_syncdist.transport.session.session import SessionConfig
 
 # From this period on, an outer optimizer is the default.

@@ -10,31 +10,31 @@ import tensorflow as tf
 from tf_syncdist.cutoff import CutoffPolicy, FullSync, is_fixed, serialize, waits_for_all
 from tf_syncdist.propagation import AutoPropagation, PriorityPropagation, Propagation
 from tf_syncdist.propagation import serialize as serialize_propagation
-from tf_syncdist.strategies.data.batches import rows
-from tf_syncdist.strategies.data.batches.assignment import Assignment
-from tf_syncdist.strategies.data.batches.rows import Part
-from tf_syncdist.strategies.data.division.elastic_batches import Preparer, Unprepared
-from tf_syncdist.strategies.data.iterators import WorkerDataset
-from tf_syncdist.strategies.data.pieces import PiecesOfBatch
-from tf_syncdist.strategies.data.training_input import ReplicaInput, ReplicaLayout
-from tf_syncdist.strategies.elastic.elastic_controller import ElasticController
-from tf_syncdist.strategies.elastic.elastic_runs import ElasticRuns
-from tf_syncdist.strategies.job import joining, options
-from tf_syncdist.strategies.job.options import ConnectionOptions
-from tf_syncdist.strategies.keras_hooks import legacy_keras, method_hooks
-from tf_syncdist.strategies.keras_hooks.keras_strategy import KerasStrategy
-from tf_syncdist.strategies.keras_hooks.method_hooks import KerasCall
-from tf_syncdist.strategies.losses import loss_scale
-from tf_syncdist.strategies.step.common_variables import CommonState
-from tf_syncdist.strategies.step.controller import RunController
-from tf_syncdist.strategies.step.eager_runs import EagerRuns
-from tf_syncdist.strategies.step.partial_runs import PartialController, PartialRuns
-from tf_syncdist.strategies.step.step_exchanges import POLICIES
-from tf_syncdist.strategies.step.step_graph import run_in_graph
-from tf_syncdist.strategies.step.step_tracing import Runs
-from tf_syncdist.strategies.tf_internals import adapter
-from tf_syncdist.strategies.tf_internals.devices import local_devices
-from tf_syncdist.strategies.tf_internals.variables import is_batch_statistic
+from tf_syncdist.training.data.batches import rows
+from tf_syncdist.training.data.batches.assignment import Assignment
+from tf_syncdist.training.data.batches.rows import Part
+from tf_syncdist.training.data.division.elastic_batches import Preparer, Unprepared
+from tf_syncdist.training.data.iterators import WorkerDataset
+from tf_syncdist.training.data.pieces import PiecesOfBatch
+from tf_syncdist.training.data.training_input import ReplicaInput, ReplicaLayout
+from tf_syncdist.training.elastic.elastic_controller import ElasticController
+from tf_syncdist.training.elastic.elastic_runs import ElasticRuns
+from tf_syncdist.training.job import joining, options
+from tf_syncdist.training.job.options import ConnectionOptions
+from tf_syncdist.training.keras_hooks import legacy_keras, method_hooks
+from tf_syncdist.training.keras_hooks.keras_strategy import KerasStrategy
+from tf_syncdist.training.keras_hooks.method_hooks import KerasCall
+from tf_syncdist.training.losses import loss_scale
+from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.training.runtime.step_exchanges import POLICIES
+from tf_syncdist.training.step.common_variables import CommonState
+from tf_syncdist.training.step.eager_runs import EagerRuns
+from tf_syncdist.training.step.partial_runs import PartialController, PartialRuns
+from tf_syncdist.training.step.step_graph import run_in_graph
+from tf_syncdist.training.step.step_tracing import Runs
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.devices import local_devices
+from tf_syncdist.training.tf_internals.variables import is_batch_statistic
 from tf_syncdist.transport.session.session import SessionConfig
 
 # From which part of the time on that is spent waiting for input a user is told what may help.

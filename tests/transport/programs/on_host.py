@@ -19,8 +19,8 @@ from tf_syncdist import cutoff
 from tf_syncdist.cluster.roles import role_in
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
-from tf_syncdist.strategies.job.membership import Membership
-from tf_syncdist.strategies.step.controller import Mode, RunController
+from tf_syncdist.training.job.membership import Membership
+from tf_syncdist.training.runtime.controller import Mode, RunController
 from tf_syncdist.transport.session.session import SessionConfig
 from tf_syncdist.transport.wire.credentials import Credentials
 

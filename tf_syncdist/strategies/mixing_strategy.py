@@ -1,0 +1,222 @@
+"""The base of the strategies that mix models: every learner takes its own optimizer's step."""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.cluster import roles
+from tf_syncdist.cutoff import FullSync, serialize
+from tf_syncdist.propagation import FifoPropagation
+from tf_syncdist.propagation import serialize as serialize_propagation
+from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data.batches import rows
+from tf_syncdist.training.data.iterators import WorkerDataset
+from tf_syncdist.training.data.learner_input import learner_batches
+from tf_syncdist.training.job import options
+from tf_syncdist.training.job.options import ConnectionOptions
+from tf_syncdist.training.keras_hooks import legacy_keras, method_hooks
+from tf_syncdist.training.keras_hooks.keras_strategy import KerasStrategy
+from tf_syncdist.training.keras_hooks.method_hooks import KerasCall
+from tf_syncdist.training.model_mixing.learners import LearnerRuns, Learners, LearnerStep
+from tf_syncdist.training.step.step_graph import run_in_graph
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.devices import local_devices
+from tf_syncdist.transport.session.session import SessionConfig
+
+
+class MixingStrategy(KerasStrategy):
+    """Every learner trains a model of its own, and models are mixed.
+
+    A worker has one learner or more. Each takes a batch as large as the user has made it, and its
+    own optimizer's step; `num_replicas_in_sync` is 1, since no gradient is averaged. How models are
+    mixed is what subclasses say in `_mix`. What the program has made is the *central model*: what
+    evaluate, predict, save, get_weights and checkpoints see, never a learner. What is written from
+    outside of training, as by `load_weights`, all learners take over.
+    """
+
+    _min_workers = 1
+    _slices_batches = False
+    _period: int
+
+    def __init__(
+        self,
+        cluster_resolver: tf.distribute.cluster_resolver.ClusterResolver | None,
+        connection: ConnectionOptions,
+        *,
+        learners_per_device: int = 1,
+        compression: str | None = None,
+    ) -> None:
+        self._connection = connection
+        role = roles.resolve(cluster_resolver)
+        # Every contribution is needed, and none is scaled.
+        self._aggregate = role.num_workers
+        self._join(cluster_resolver, role, connection, self._session_config)
+        devices = local_devices()
+        self._learners = Learners(self, learners_per_device, devices)
+        runs = LearnerRuns(self, self._learners, options.MODEL_COMPRESSIONS[compression])
+        # Learners are not replicas to TensorFlow: it sees one, on the first device.
+        super().__init__(runs, devices[:1])
+
+    # What subclasses say.
+
+    def _session_config(self) -> SessionConfig:
+        """Returns what this worker tells the service; subclasses add how models are mixed."""
+        role, given = self._role, self._connection
+        options.check_faults(self._min_workers, given.detection_seconds, role.num_workers)
+        return SessionConfig(
+            cutoff=serialize(FullSync()),
+            propagation=serialize_propagation(FifoPropagation()),
+            min_workers=self._min_workers,
+            strategy=self._described(),
+            **given.session(role),
+        )
+
+    def _described(self) -> str:
+        """Returns the strategy with what all workers must give it alike."""
+        return f"{type(self).__name__}(period={self._period})"
+
+    def _mix(self, step: LearnerStep, compute: Callable[[], Any]) -> Any:
+        """Emits one run of this worker's learners, and returns what `compute` does.
+
+        Before `compute` emits the learners' steps, models are as they were before these, and
+        afterwards as they are after them. It may be called in several branches of a condition, of
+        which one is executed. The central model's statistics are the mean over the learners of this
+        worker; that is seen to.
+        """
+        raise NotImplementedError
+
+    def _emit_run(self, emit: Callable[[], Any], given: Any) -> Any:
+        """Emits a run, which begins when its input is there; in a job it may be a round."""
+        if self._member is None or self._runs.tried is not None:
+            return emit()
+        return run_in_graph(self._runs, emit, given)
+
+    def _before_use(self, variable: tf.Variable) -> None:
+        """Is told of a variable before it is read or written."""
+
+    def _before_test(self) -> list[tf.Operation]:
+        """Emits what is to happen before a function that trains nothing is executed."""
+        return []
+
+    def _after_outside_write(self, variable: tf.Variable) -> None:
+        """Is told of a variable after it was written outside of runs: learners take it over."""
+        self._learners.restart([variable])
+
+    def _why_rows_move(self) -> str:
+        if self.num_learners == 1:
+            return ""
+        return (
+            "each batch goes to another learner. Use SyncReplicasStrategy, or leave `stateful` out."
+        )
+
+    # Who is there.
+
+    @property
+    def num_replicas_in_sync(self) -> int:
+        """1: each learner's loss is its own, and the batch size is that of a learner."""
+        return 1
+
+    @property
+    def num_learners(self) -> int:
+        """How many learners the job has."""
+        return self.num_workers * self._learners.count
+
+    num_replicas_in_job = _batches_per_run = num_learners
+
+    @property
+    def learners_per_worker(self) -> int:
+        """How many learners each worker has."""
+        return self._learners.count
+
+    @property
+    def _is_alone(self) -> bool:
+        return self._member is None and self._learners.count == 1
+
+    def distances(self) -> list[float]:
+        """Returns how far each learner of this worker is from the central model.
+
+        Returns:
+            For each learner the norm of the difference of what is trained, divided by the norm of
+            the central model; zeros before the first run.
+        """
+        return self._learners.distances()[0]
+
+    # Runs.
+
+    @adapter.own_code
+    def run(
+        self, fn: Callable, args: tuple = (), kwargs: dict | None = None, options: Any = None
+    ) -> Any:
+        """Invokes `fn` for each learner; if an optimizer updates variables in it, models are mixed.
+
+        Args:
+            fn: The function. With more than one learner in the job it is executed as a graph.
+            args: Its positional arguments; of a PerReplica value each learner is given its part.
+            kwargs: Its keyword arguments.
+            options: Ignored, as by other strategies.
+
+        Returns:
+            What `fn` returns; with several learners on this worker, PerReplica values.
+        """
+        kwargs = kwargs or {}
+        if self._is_alone or self._runs.site is not None or self._is_local():
+            return super().run(fn, args, kwargs, options)
+        legacy_keras.check(fn)
+        if adapter.is_tf_function(fn) or tf.executing_eagerly():
+            return self._lifted(fn)(*args, **kwargs)
+        converted = self._converted(fn, args)
+        once = super().run
+        args, kwargs = self._cut((args, kwargs))
+        emit = functools.partial(
+            self._runs.emit, lambda a, k: once(converted, a, k, options), args, kwargs
+        )
+        return self._emit_run(emit, (args, kwargs))
+
+    # Keras.
+
+    def _cut(self, values: Any) -> Any:
+        """Cuts what `train_on_batch` was given into a piece for each learner of this worker."""
+        call, count = method_hooks.current(), self._learners.count
+        if count == 1 or call is None or call.method != "train_on_batch":
+            return values
+        return adapter.per_replica([rows.piece(values, n, count) for n in range(count)])
+
+    # Input.
+
+    def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
+        opened = None
+        if self._member is not None:
+            opened = self._job_inputs.open(dataset, self._order_of(dataset, call))
+        own = learner_batches(
+            dataset,
+            self._learners.count,
+            opened,
+            self.num_workers,
+            is_checked=call is not None,
+            batches=(call.batches or None) if call else None,
+            batch_size=call.batch_size if call else None,
+        )
+        found, parts = self._grouped(own.dataset, own.ends)
+        if call is None and own.steps is not None:
+            found = found.take(own.steps * (parts if own.size is None else 1))
+        by_steps = call is not None and call.model.steps_per_execution == 1
+        return WorkerDataset(
+            found,
+            None if call is None else own.steps,
+            self._begin_input,
+            own.steps,
+            parts,
+            own.size,
+            # Keras counts runs itself, but not within one execution.
+            counts_steps=not by_steps,
+            batches_per_run=1 if call is None else own.batches_per_step,
+            is_for_fit=by_steps,
+            passes=own.passes,
+        )
+
+    def _grouped(self, dataset: tf.data.Dataset, ends: bool) -> tuple[tf.data.Dataset, int]:
+        if not (ends and self._fits_together) or self._member is None:
+            return dataset, self._learners.count
+        return self._job_inputs.watch(sharding.group(dataset, self._learners.count), ends), 1

@@ -1,0 +1,173 @@
+"""Slices batches that have already been prepared."""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.training.data.batches.assignment import bounds
+from tf_syncdist.training.data.batches.elements import map_elements
+from tf_syncdist.training.tf_internals import adapter
+
+_UNEQUAL_ROWS = (
+    "Expected batches whose tensors have one row for each example, so that each worker can take "
+    "some of them. Received: tensors of different lengths in one batch. If they come from datasets "
+    "that were batched separately, make `tf.data.Dataset.zip` the last step. Otherwise, let each "
+    "worker make its own batches with `strategy.distribute_datasets_from_function`."
+)
+
+
+class Part(NamedTuple):
+    """A worker's rows of a global batch.
+
+    Attributes:
+        batch: The rows.
+        share: Their fraction of the global batch. If the worker has no rows, this is 0 and `batch`
+            holds one placeholder row.
+        number: The position of the global batch in its iterator.
+    """
+
+    batch: Any
+    share: Any
+    number: Any
+
+
+def piece(batch: Any, index: Any, pieces: Any, min_rows: int = 1) -> Any:
+    """Returns one piece of a nest of tensors, each of which is sliced by its own length.
+
+    If there are fewer examples than pieces, some pieces repeat an example to have `min_rows`.
+    """
+    index = tf.cast(index, tf.int64)
+
+    def slice_tensor(tensor: Any) -> Any:
+        if not has_batch_axis(tensor):
+            return tensor
+        start, stop = bounds(index, pieces, row_count(tensor))
+        part = _between(tensor, start, tf.maximum(stop, start + min_rows))
+        is_known = tensor.shape[:1].is_fully_defined() and not tf.is_tensor(pieces)
+        if is_known and tensor.shape[0] % pieces == 0 and isinstance(part, tf.Tensor):
+            # Stateful recurrent layers need a static batch size.
+            part.set_shape([tensor.shape[0] // pieces, *tensor.shape[1:]])
+        return part
+
+    return tf.nest.map_structure(slice_tensor, batch)
+
+
+def part(batch: Any, index: Any, pieces: int, number: Any) -> Part:
+    """Returns one piece of a batch together with its share."""
+    size = batch_size(batch)
+    start, stop = bounds(tf.cast(index, tf.int64), pieces, size)
+    return Part(piece(batch, index, pieces), share_of(stop - start, size), number)
+
+
+def share_of(count: tf.Tensor, total: tf.Tensor) -> tf.Tensor:
+    return tf.cast(count / total, tf.float32)
+
+
+def shares_of(batches: Sequence[Any]) -> list[tf.Tensor]:
+    """Returns each batch's fraction of all their examples; nothing if the sizes are known equal."""
+    lengths = {t.shape[0] for t in tf.nest.flatten(batches) if has_batch_axis(t)}
+    if len(lengths) < 2 and None not in lengths:
+        return []
+    sizes = [batch_size(batch) for batch in batches]
+    return [share_of(size, tf.add_n(sizes)) for size in sizes]
+
+
+def between(batch: Any, start: Any, stop: Any) -> Any:
+    """Returns the rows `start:stop` of a nest of tensors."""
+    return tf.nest.map_structure(
+        lambda tensor: _between(tensor, start, stop) if has_batch_axis(tensor) else tensor, batch
+    )
+
+
+def _between(tensor: Any, start: Any, stop: Any) -> Any:
+    if not isinstance(tensor, tf.SparseTensor):
+        return tensor[start:stop]
+    rest = tensor.dense_shape[1:]
+    return tf.sparse.slice(
+        tensor,
+        tf.concat([[start], tf.zeros_like(rest)], 0),
+        tf.concat([[stop - start], rest], 0),
+    )
+
+
+def batch_size(batch: Any) -> tf.Tensor:
+    """Returns the number of examples in a nest of tensors."""
+    return next(row_count(t) for t in tf.nest.flatten(batch) if has_batch_axis(t))
+
+
+def row_count(tensor: Any) -> tf.Tensor:
+    return tf.shape(tensor, out_type=tf.int64)[0]
+
+
+def has_batch_axis(tensor: Any) -> bool:
+    return getattr(tensor, "shape", None) is not None and tensor.shape.rank != 0
+
+
+def split(dataset: tf.data.Dataset, devices: int) -> tf.data.Dataset:
+    """Splits each batch of a dataset among the devices of a worker."""
+    if devices == 1:
+        return dataset
+    return map_elements(dataset, lambda batch: for_devices(batch, devices))
+
+
+def for_devices(whole: Any, devices: int) -> Any:
+    """Splits a batch or a `Part` into per-replica values."""
+    if not isinstance(whole, Part):
+        return adapter.per_replica([piece(whole, i, devices) for i in range(devices)])
+    batch = tf.nest.map_structure(
+        lambda v: tf.constant(v) if isinstance(v, np.ndarray) else v, whole.batch
+    )
+    parts = [part(batch, i, devices, whole.number) for i in range(devices)]
+    return adapter.per_replica([p._replace(share=p.share * whole.share) for p in parts])
+
+
+def piece_of_arrays(data: Any, index: int, pieces: int) -> Any:
+    """Returns one piece of the arrays that `train_on_batch` was given."""
+
+    def slice_array(array: Any) -> Any:
+        if array is None or not len(getattr(array, "shape", ())):
+            return array
+        start, stop = bounds(index, pieces, int(array.shape[0]))
+        stop = max(stop, start + 1)
+        if isinstance(array, np.ndarray | tf.Tensor | tf.RaggedTensor):
+            return array[start:stop]
+        return adapter.rows(array, start, stop)
+
+    return keras.tree.map_structure(slice_array, data)
+
+
+def share_of_arrays(data: Any, index: int, pieces: int) -> float:
+    """Returns the fraction of a batch of arrays that one piece holds."""
+    sizes = [a.shape[0] for a in keras.tree.flatten(data) if len(getattr(a, "shape", ()))]
+    if not sizes:
+        return 1 / pieces
+    start, stop = bounds(index, pieces, int(sizes[0]))
+    return (stop - start) / int(sizes[0])
+
+
+def check_static_rows(branches: list[tf.data.Dataset]) -> None:
+    """Raises a `ValueError` if the tensors of a batch are known to have different lengths.
+
+    Args:
+        branches: The zipped datasets that make up the batch. Each may have its own batch size.
+    """
+    for branch in branches:
+        shapes = [s.shape for s in tf.nest.flatten(branch.element_spec) if has_batch_axis(s)]
+        sizes = {shape[0] for shape in shapes if shape.rank} - {None}
+        if len(sizes) > 1:
+            raise ValueError(f"{_UNEQUAL_ROWS} Their lengths: {sorted(sizes)}.")
+
+
+def assert_equal_rows(batch: Any, branches: list[tf.data.Dataset]) -> None:
+    """Emits the check of `check_static_rows` for lengths that are known only at run time."""
+    leaves = iter(tf.nest.flatten(batch))
+    for branch in branches:
+        tensors = [next(leaves) for _ in tf.nest.flatten(branch.element_spec)]
+        sizes = [row_count(tensor) for tensor in tensors if has_batch_axis(tensor)]
+        if len(sizes) > 1:
+            # `tf.debugging.Assert` would add a condition to every batch.
+            are_equal = tf.reduce_all(tf.equal(sizes, sizes[0]))
+            tf.raw_ops.Assert(condition=are_equal, data=[_UNEQUAL_ROWS, tf.stack(sizes)])

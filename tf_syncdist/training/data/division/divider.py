@@ -1,0 +1,301 @@
+"""Builds the dataset of one worker's rows of each global batch; see `rules.py`."""
+
+import dataclasses
+import functools
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.training.data.batches import fingerprints, rows
+from tf_syncdist.training.data.batches.assignment import Assignment, bounds
+from tf_syncdist.training.data.batches.elements import after, map_elements, no_autograph
+from tf_syncdist.training.data.batches.fingerprints import SAMPLED_ROWS, Probe, Sampler
+from tf_syncdist.training.data.batches.rows import Part
+from tf_syncdist.training.data.division.deferral import (
+    Deferred,
+    DeferredMap,
+    Deferrer,
+    fit_buffer,
+    map_own,
+    stage_of,
+)
+from tf_syncdist.training.data.division.rules import BY_POSITION, Rules
+from tf_syncdist.training.data.division.skip_control import SkipControl
+from tf_syncdist.training.data.division.streams import CallSite, RandomStreams
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.datasets import nodes
+
+
+@dataclasses.dataclass(frozen=True)
+class DivisionRequest:
+    """What a worker needs of a pipeline.
+
+    Attributes:
+        assignment: Which piece of each batch is this worker's.
+        streams: Provides this worker's random numbers.
+        repeats: Whether to continue with the next pass, without end.
+        with_shares: Whether elements are `Part`s rather than plain batches.
+        probe: Fingerprints batches, so that workers with different data are found.
+        skip_control: Tells the pipeline which batches need not be prepared.
+    """
+
+    assignment: Assignment
+    streams: RandomStreams
+    repeats: bool = False
+    with_shares: bool = False
+    probe: Probe | None = None
+    skip_control: SkipControl | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Divided:
+    """One worker's share of a pipeline.
+
+    Attributes:
+        dataset: Its pieces.
+        prepares_all: Whether the worker prepares whole batches, because nothing could be deferred.
+        can_skip: Whether the pipeline obeys the request's `skip_control`.
+    """
+
+    dataset: tf.data.Dataset
+    prepares_all: bool = False
+    can_skip: bool = False
+
+
+def divide(rules: Rules, request: DivisionRequest) -> Divided:
+    """Returns a worker's pieces of the batches of `rules.dataset`."""
+    has_gain = request.assignment.num_workers > 1 or request.skip_control is not None
+    found = None
+    if has_gain and rules.is_rewritable:
+        found = rules.apply(
+            lambda applied: _Divider(applied, request).divide(),
+            lambda divided: divided and divided.dataset,
+        )
+    if found is not None:
+        return found
+    sliced = _Divider(rules, request).slice(rules.dataset, request.repeats, request.with_shares)
+    return Divided(sliced, prepares_all=request.assignment.num_workers > 1)
+
+
+class _Divider:
+    """Makes one attempt to divide a pipeline, from its last node towards `batch`."""
+
+    def __init__(self, rules: Rules, request: DivisionRequest) -> None:
+        self._rules = rules
+        self._request = request
+        self._assignment = request.assignment
+        self._skip_control = request.skip_control
+        self._can_skip = False
+
+    def divide(self) -> Divided | None:
+        """Returns `None` if the worker would have to prepare whole batches."""
+        dataset = self._divide(self._rules.dataset, self._request.repeats)
+        return None if dataset is None else Divided(dataset, can_skip=self._can_skip)
+
+    def _divide(self, dataset: tf.data.Dataset, repeats: bool) -> tf.data.Dataset | None:
+        name, sources = nodes.kind(dataset), nodes.inputs(dataset)
+        if name in nodes.BATCHES:
+            return self._select_rows(nodes.Batching(dataset), repeats)
+        if name in ("Prefetch", "Options"):
+            found = self._divide(sources[0], repeats)
+            return None if found is None else nodes.copy(dataset, [found])
+        if name == "Repeat" and dataset.cardinality() == tf.data.INFINITE_CARDINALITY:
+            found = self._divide(sources[0], repeats=True)
+            return None if found is None else self._with_length(found, dataset)
+        if name in nodes.MAPS and self._may_defer(dataset):
+            return self._map(dataset, self._divide_or_slice(sources[0], repeats))
+        if name not in (*BY_POSITION, "Zip", "Concatenate") or not self._assignment.is_fixed:
+            return None
+        # These renumber the batches, so a batch's number no longer says which step it is for.
+        self._skip_control = None
+        below = [self._divide(source, repeats=False) for source in sources]
+        if all(found is None for found in below):
+            return None
+        parts = [
+            self.slice(source, False, self._request.with_shares) if found is None else found
+            for source, found in zip(sources, below, strict=True)
+        ]
+        if name == "Zip":
+            divided = self._zip(dataset, parts)
+        elif name == "Concatenate":
+            divided = parts[0].concatenate(parts[1])
+        else:
+            divided = nodes.copy(dataset, parts)
+        return divided.repeat() if repeats else divided
+
+    def _divide_or_slice(self, dataset: tf.data.Dataset, repeats: bool) -> tf.data.Dataset:
+        found = self._divide(dataset, repeats)
+        return self.slice(dataset, repeats, self._request.with_shares) if found is None else found
+
+    def _may_defer(self, node: tf.data.Dataset) -> bool:
+        if self._assignment.pieces == 1:
+            return self._assignment.num_workers > 1 and self._rules.may_defer(node)
+        return self._assignment.is_fixed and self._rules.may_defer_rows(node)
+
+    def _map(self, node: tf.data.Dataset, parts: tf.data.Dataset) -> tf.data.Dataset:
+        """Applies a `map` behind `batch` to this worker's rows."""
+        stage = stage_of(node, self._request.streams)
+
+        def apply(part: Any) -> Any:
+            if not self._request.with_shares:
+                return stage.apply(part, CallSite.OWN_ROWS)
+            return part._replace(batch=stage.apply(part.batch, CallSite.OWN_ROWS))
+
+        return map_own(parts, apply, stage.parallel_calls, [stage.function])
+
+    def _zip(self, node: tf.data.Dataset, branches: list[tf.data.Dataset]) -> tf.data.Dataset:
+        def join(parts: tuple) -> Any:
+            structure = nodes.zipped_structure(node)
+            if not self._request.with_shares:
+                return tf.nest.pack_sequence_as(structure, list(parts))
+            batch = tf.nest.pack_sequence_as(structure, [part.batch for part in parts])
+            # A branch without rows, such as the index of `enumerate`, has no share.
+            with_rows = [
+                p for p in parts if any(map(rows.has_batch_axis, tf.nest.flatten(p.batch)))
+            ]
+            return with_rows[0]._replace(batch=batch)
+
+        return map_elements(tf.data.Dataset.zip(tuple(branches)), join)
+
+    def _with_length(self, parts: tf.data.Dataset, whole: tf.data.Dataset) -> tf.data.Dataset:
+        """Restores the cardinality that `flat_map` hides."""
+        length = int(whole.cardinality())
+        is_changed = self._assignment.skips_batches and length >= 0
+        if is_changed or length == tf.data.UNKNOWN_CARDINALITY:
+            return parts
+        return parts.apply(tf.data.experimental.assert_cardinality(length))
+
+    def slice(self, dataset: tf.data.Dataset, repeats: bool, with_shares: bool) -> tf.data.Dataset:
+        """Returns this worker's pieces of batches that are prepared whole."""
+        assignment, probe = self._assignment, self._request.probe
+        branches = adapter.zipped(dataset)
+        is_random = self._rules.unshared_leaves(dataset)
+
+        def check(number: tf.Tensor, batch: Any) -> tuple:
+            if assignment.pieces > 1:
+                rows.assert_equal_rows(batch, branches)
+            if probe is not None:
+                sampler = functools.partial(fingerprints.shared_tensors, batch, is_random)
+                batch = after(batch, probe(number, sampler))
+            return number, batch
+
+        def own(number: tf.Tensor, batch: Any) -> Any:
+            if assignment.pieces == 1 or not any(map(rows.has_batch_axis, tf.nest.flatten(batch))):
+                return Part(batch, 1.0, number) if with_shares else batch
+            index = assignment.piece_of(number)
+            if with_shares:
+                return rows.part(batch, index, assignment.pieces, number)
+            return rows.piece(batch, index, assignment.pieces)
+
+        numbered = (dataset.repeat() if repeats else dataset).enumerate()
+        if not assignment.skips_batches:
+            return map_elements(numbered, lambda pair: own(*check(*pair)))
+        is_mine = no_autograph(lambda number, _: assignment.piece_of(number) < assignment.pieces)
+        return numbered.map(no_autograph(check)).filter(is_mine).map(no_autograph(own))
+
+    def _select_rows(self, batching: nodes.Batching, repeats: bool) -> tf.data.Dataset | None:
+        """Selects this worker's raw examples of each batch, prepares them, and batches them."""
+        deferred = self._defer_examples(batching)
+        if deferred is None:
+            return None
+        self._can_skip = self._skip_control is not None
+        assignment = self._assignment
+        pieces = [assignment.worker] if assignment.is_fixed else range(assignment.pieces)
+        sizes = {b - a for a, b in (bounds(p, assignment.pieces, batching.size) for p in pieces)}
+        # Every full batch yields this many rows, so that `batch` finds the same boundaries.
+        group_size = max(1, *sizes)
+        # A smaller last batch is padded if another pass follows it.
+        pads = repeats and not batching.drops_remainder
+
+        windows = deferred.source.window(batching.size, drop_remainder=batching.drops_remainder)
+        select = functools.partial(self._select, deferred, batching.size, group_size, pads)
+        pairs = (
+            (windows.repeat() if repeats else windows).enumerate().flat_map(no_autograph(select))
+        )
+        for stage in deferred.stages:
+            apply = functools.partial(_on_example, stage)
+            pairs = map_own(pairs, apply, stage.parallel_calls, [stage.function])
+        if deferred.prefetch is not None:
+            pairs = pairs.prefetch(deferred.prefetch)
+
+        def to_part(pair: tuple) -> Any:
+            positions, batch = pair
+            count, total, number = tf.unstack(positions[0])
+            if pads or sizes != {group_size}:
+                batch = rows.between(batch, 0, tf.maximum(count, 1))
+            with_shares = self._request.with_shares
+            return Part(batch, rows.share_of(count, total), number) if with_shares else batch
+
+        parts = map_elements(batching.apply(pairs, group_size), to_part)
+        return parts if repeats else self._with_length(parts, batching.dataset)
+
+    def _defer_examples(self, batching: nodes.Batching) -> Deferred | None:
+        if batching.pads_to_longest:
+            return None
+        deferred = Deferrer(self._rules, self._request.streams).defer(batching.source)
+        # `window` buffers the raw examples of one batch.
+        fitted = fit_buffer(deferred, batching.size) if deferred.stages else None
+        if fitted is None or not _fits_window(fitted.source.element_spec):
+            return None
+        return fitted
+
+    def _select(
+        self,
+        deferred: Deferred,
+        batch_size: int,
+        group_size: int,
+        pads: bool,
+        number: tf.Tensor,
+        window: Any,
+    ) -> tf.data.Dataset:
+        """Returns this worker's raw examples of one batch.
+
+        Each is paired with the size of the piece, the size of the batch and the batch's number.
+        """
+        assignment, probe = self._assignment, self._request.probe
+        examples = tf.data.Dataset.zip(window)
+        total = tf.nest.flatten(window)[0].cardinality()
+        if probe is not None:
+            total = after(total, probe(number, *samplers(examples, deferred)))
+        index = assignment.piece_of(number)
+        start, stop = bounds(index, assignment.pieces, total)
+        # A worker without rows takes one that does not count.
+        count = tf.maximum(stop - start, 1)
+        taken = tf.where((total < batch_size) & (not pads), count, group_size)
+        if assignment.skips_batches:
+            taken = tf.where(index < assignment.pieces, taken, 0)
+        if self._skip_control is not None:
+            taken = tf.where(number >= self._skip_control.emit_first_needed(), taken, 0)
+        positions = tf.data.Dataset.from_tensors(tf.stack([stop - start, total, number])).repeat()
+        own = examples.skip(start).take(count).repeat() if pads else examples.skip(start)
+        return tf.data.Dataset.zip((positions, own.take(taken)))
+
+
+def _on_example(stage: DeferredMap, pair: tuple) -> tuple:
+    return pair[0], stage.apply(pair[1], CallSite.OWN_ROWS)
+
+
+def _fits_window(spec: Any) -> bool:
+    """Returns whether `window` preserves elements with a spec; it drops `None`, for example."""
+    kinds = (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)
+    return all(isinstance(leaf, kinds) for leaf in tf.nest.flatten(spec))
+
+
+def samplers(examples: tf.data.Dataset, deferred: Deferred) -> tuple[Sampler, Sampler | None]:
+    """Returns the samplers of a `Probe` for a dataset of the raw examples of one batch."""
+    prefix = deferred.deterministic_prefix()
+
+    def sampled(prepare: Deferred | None) -> list[tf.Tensor]:
+        def sample(raw: Any) -> tuple:
+            if prepare is None:
+                tensors = fingerprints.shared_tensors(raw, deferred.is_random)
+            else:
+                tensors = fingerprints.shared_tensors(prepare.prepare(raw, CallSite.OWN_ROWS))
+            # A dataset needs at least one component.
+            return (tf.constant(0), *map(fingerprints.sample, tensors))
+
+        samples = map_elements(examples.take(SAMPLED_ROWS), sample)
+        return list(samples.batch(SAMPLED_ROWS).get_single_element()[1:])
+
+    prepared = functools.partial(sampled, prefix) if prefix.functions else None
+    return functools.partial(sampled, None), prepared

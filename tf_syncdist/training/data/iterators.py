@@ -1,0 +1,212 @@
+"""A worker's input as a `tf.distribute.DistributedDataset`, and the iterators over it."""
+
+import dataclasses
+import functools
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data.batches import rows
+from tf_syncdist.training.data.batches.elements import map_elements
+from tf_syncdist.training.data.division.skip_control import SkipControl
+from tf_syncdist.training.data.passes import Passes
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.datasets import lifetime
+
+# Keras (3.10 to 3.16) recognizes a distributed dataset by the name and the package of its class,
+# which must be those of TensorFlow's own.
+_KnownToKeras: Any = type(
+    "DistributedDataset",
+    (tf.distribute.DistributedDataset,),
+    {"__module__": tf.distribute.DistributedDataset.__module__},
+)
+
+
+@dataclasses.dataclass(eq=False)
+class WorkerDataset(_KnownToKeras):
+    """What one worker reads.
+
+    It uses tf.data's own iterator. TensorFlow's `MultiDeviceIterator` sometimes crashes when it is
+    destroyed, and with several devices it cannot be read inside a loop.
+
+    Attributes:
+        dataset: This worker's batches.
+        steps_per_iteration: If set, `dataset` has no end, and each iteration continues the previous
+            one for this many steps. Otherwise, each iteration is a new pass.
+        on_iter: Called whenever an iteration begins.
+        batches_per_epoch: The number of steps that Keras announces, if it differs from the length
+            of the program's dataset.
+        parts: The number of batches in a step, which are combined into per-replica values.
+        size: Their size, if one element of `dataset` holds all of them, stacked.
+        counts_steps: Whether an iteration with `steps_per_iteration` has to end by itself.
+        batches_per_run: The number of the program's batches in one step of all workers.
+        is_for_fit: Whether only `fit` reads it, and one step at a time.
+        missed: Returns how many passes and further batches the job had read when this worker
+            joined. `None` if the worker does not have to catch up.
+        on_wait: Called with the seconds that `fit` has waited for each batch.
+        skip_control: Skips the batches of replayed steps without preparing them.
+        spec: The structure of the program's batches, if the elements are something else.
+        passes: Puts each pass into the common order; `None` in a single process.
+        prefetch_device: The device to which batches are copied before they are needed.
+        shorten_pass: Tells Keras how many batches of the current pass it will not see.
+    """
+
+    dataset: tf.data.Dataset
+    steps_per_iteration: int | None
+    on_iter: Callable[[], None]
+    batches_per_epoch: int | None = None
+    parts: int = 1
+    size: int | None = None
+    counts_steps: bool = True
+    batches_per_run: int = 1
+    is_for_fit: bool = False
+    missed: Callable[[], tuple[int, int]] | None = None
+    on_wait: Callable[[float], None] = lambda seconds: None
+    skip_control: SkipControl | None = None
+    spec: Any = None
+    passes: Passes | None = None
+    prefetch_device: str | None = None
+    shorten_pass: Callable[[int], None] = lambda batches: None
+
+    def __post_init__(self) -> None:
+        combine = sharding.group if self.size is None else rows.split
+        self._steps = combine(self.dataset, self.parts)
+        if not self.is_for_fit:
+            self.dataset = self._steps
+        self._continued: tf.data.Iterator | None = None
+
+    def __iter__(self) -> Any:
+        self.on_iter()
+        passes, batches = self.missed() if self.missed else (0, 0)
+        self.missed = None
+        self.shorten_pass(batches)
+        if self.steps_per_iteration is None:
+            if self.passes is not None:
+                self.passes.advance(passes)
+            begin = functools.partial(self._begin, batches)
+        else:
+            if self._continued is None:
+                self._continued = self._begin(passes * self.steps_per_iteration + batches)
+            begin = functools.partial(self._continue, self.steps_per_iteration - batches)
+        return _FitIterator(self, begin) if self.is_for_fit else begin()
+
+    def _begin(self, skipped: int) -> tf.data.Iterator:
+        """Returns a new iterator that starts after some batches."""
+        if self.skip_control is not None:
+            self.skip_control.begin(skipped)
+
+        def finish(dataset: tf.data.Dataset) -> tf.data.Dataset:
+            if skipped and self.skip_control is None:
+                dataset = dataset.skip(skipped)
+            return _prefetched(dataset, self.prefetch_device)
+
+        if self.passes is None:
+            return lifetime.iterate(finish(self.dataset))
+        return self.passes.iterate(self.dataset, finish, is_read=self.is_for_fit)
+
+    def _continue(self, steps: int) -> tf.data.Iterator:
+        return lifetime.iterate(self._rest.take(steps)) if self.counts_steps else self._continued
+
+    @functools.cached_property
+    def _rest(self) -> tf.data.Dataset:
+        """Reads the continued iterator. It is cached because only few traces may capture that."""
+        iterator: Any = self._continued
+        steps = tf.data.Dataset.range(self.steps_per_iteration)
+        return map_elements(steps, lambda _: iterator.get_next())
+
+    @property
+    def element_spec(self) -> Any:
+        spec = self.spec or self._steps.element_spec
+        return spec.batch if isinstance(spec, rows.Part) else spec
+
+    def cardinality(self) -> tf.Tensor:
+        if self.batches_per_epoch is not None:
+            return tf.constant(self.batches_per_epoch, tf.int64)
+        return self._steps.cardinality()
+
+    def reduce(self, initial_state: Any, reduce_func: Callable) -> Any:
+        """Reduces the dataset; AutoGraph converts a `for` loop in a `tf.function` to this."""
+        iterator = iter(self)
+
+        def body(batch: Any, state: Any) -> tuple:
+            state = reduce_func(state, batch.get_value())
+            return iterator.get_next_as_optional(), state
+
+        _, state = tf.while_loop(
+            lambda batch, state: batch.has_value(),
+            body,
+            [iterator.get_next_as_optional(), initial_state],
+            parallel_iterations=1,
+        )
+        return state
+
+
+class _FitIterator(Iterator):
+    """Reads the batches of one step at a time for `fit`, and starts reading only when asked.
+
+    For a tf.data iterator, Keras unwraps an `Optional` in each step, which takes as long as reading
+    the batch. Splitting a step's batches in the pipeline would cost a small model a tenth of a
+    step. `OutOfRangeError` ends the epoch.
+    """
+
+    def __init__(self, source: WorkerDataset, begin: Callable[[], tf.data.Iterator]) -> None:
+        self._source = source
+        self._begin = begin
+
+    @functools.cached_property
+    def _elements(self) -> tf.data.Iterator:
+        return self._begin()
+
+    def __next__(self) -> Any:
+        elements, started = self._elements, time.monotonic()
+        batch = self._read(elements)
+        self._source.on_wait(time.monotonic() - started)
+        return batch
+
+    def _read(self, elements: tf.data.Iterator) -> Any:
+        source = self._source
+        if source.skip_control is not None:
+            return source.skip_control.read(elements)
+        if source.parts == 1:
+            return elements.get_next()
+        if source.size is None:
+            return adapter.per_replica([elements.get_next() for _ in range(source.parts)])
+        stacked = elements.get_next()
+        # Otherwise all batches would pass through the first GPU.
+        with tf.device("/CPU:0"):
+            columns = [tf.split(tensor, source.parts) for tensor in tf.nest.flatten(stacked)]
+        return adapter.per_replica(
+            [tf.nest.pack_sequence_as(stacked, part) for part in zip(*columns, strict=True)]
+        )
+
+
+def position(epochs: int, steps_per_epoch: int | None, length: int) -> tuple[int, int]:
+    """Returns how many whole passes and further batches some epochs of `fit` read.
+
+    Args:
+        epochs: The number of epochs.
+        steps_per_epoch: The argument of `fit`.
+        length: The number of batches in a pass; negative if it is endless or unknown.
+    """
+    if not steps_per_epoch:
+        return epochs, 0
+    # An epoch ends early if the pass ends.
+    passes, epochs = divmod(epochs, -(-length // steps_per_epoch)) if length > 0 else (0, epochs)
+    return passes, epochs * steps_per_epoch
+
+
+def _prefetched(dataset: tf.data.Dataset, device: str | None) -> tf.data.Dataset:
+    """Copies each batch to a GPU while the previous step computes.
+
+    TensorFlow keeps some types in host memory; batches that contain them are not copied.
+    """
+    can_move = all(
+        isinstance(s, tf.TensorSpec) and s.dtype not in (tf.string, tf.int32, tf.variant)
+        for s in tf.nest.flatten(dataset.element_spec)
+    )
+    if device is None or device.endswith("CPU:0") or not can_move:
+        return dataset
+    return dataset.apply(tf.data.experimental.prefetch_to_device(device, 1))

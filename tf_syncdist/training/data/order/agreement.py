@@ -1,0 +1,87 @@
+"""Sends the state that determines the order of an input from worker 0 to the other workers."""
+
+import collections
+from collections.abc import Callable, Sequence
+
+import tensorflow as tf
+
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.data.order.input_order import InputOrder, Inputs, OrderState
+from tf_syncdist.training.data.order.python_code import derive_seed
+from tf_syncdist.training.tf_internals.datasets import nodes
+from tf_syncdist.transport.session.session import Session
+
+_UINT64 = 2**64
+
+
+class OrderAgreement:
+    """Creates the `InputOrder`s of one worker.
+
+    Args:
+        session: The worker's session.
+        count_steps: Returns how many steps the worker has done.
+        is_synchronous: Whether workers may wait for worker 0. If not, the first worker that reaches
+            an input is the reference.
+        slices_batches: Whether workers take different rows of a batch, rather than whole batches.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        count_steps: Callable[[], int],
+        is_synchronous: bool,
+        slices_batches: bool,
+    ) -> None:
+        self._session = session
+        self._count_steps = count_steps
+        self._is_synchronous = is_synchronous
+        self._slices_batches = slices_batches
+        self._occurrences: collections.Counter[int] = collections.Counter()
+
+    def for_fit(self, inputs: Inputs, fit: int, is_past: bool) -> InputOrder:
+        """Returns the order of a `fit`; `is_past` says that the other workers have finished it."""
+        order = self._create(inputs, 2 * fit)
+        # Worker 0 cannot know whether the others have state: their validation data may differ.
+        is_needed = order.state or (self._is_synchronous and self._session.config.worker == 0)
+        order.adopt(self._exchange(order, 2 * fit) if is_needed and not is_past else {})
+        return order
+
+    def for_loop(self, inputs: Inputs, exchanges: bool = True) -> InputOrder:
+        """Returns the order of a dataset that the program distributes itself.
+
+        Args:
+            inputs: The dataset.
+            exchanges: Whether all workers have the same pipeline, so that they can agree on it.
+        """
+        # A count of all datasets would be wrong on a restarted worker, and after a dataset that
+        # only one worker has distributed.
+        step = self._count_steps() if self._is_synchronous else 0
+        place = derive_seed(step, [nodes.kind(node) for node in nodes.walk(*inputs.datasets)])
+        self._occurrences[place] += 1
+        key = 2 * derive_seed(place, self._occurrences[place]) + 1
+        order = self._create(inputs, key)
+        order.adopt(self._exchange(order, key) if order.state and exchanges else {})
+        return order
+
+    def _create(self, inputs: Inputs, key: int) -> InputOrder:
+        with tf.init_scope():
+            return InputOrder(inputs, key, self._session.config.worker, self._slices_batches)
+
+    def _exchange(self, order: InputOrder, serial: int) -> OrderState:
+        kind = pb.ORDER_OF_CHIEF if self._is_synchronous else pb.ORDER_OF_FIRST
+        step = self._session.exchanges.finished if self._is_synchronous else 0
+        return _decode(self._session.gather(kind, serial, step, hashes=_encode(order.state)).hashes)
+
+
+def _encode(state: OrderState) -> list[int]:
+    return [word % _UINT64 for key, words in state.items() for word in (key, len(words), *words)]
+
+
+def _decode(words: Sequence[int]) -> OrderState:
+    signed = [word - _UINT64 if word >= _UINT64 // 2 else word for word in words]
+    state, place = {}, 0
+    while place + 2 <= len(signed):
+        key, count = signed[place], max(signed[place + 1], 0)
+        state[key] = signed[place + 2 : place + 2 + count]
+        place += 2 + count
+    return state

@@ -1,0 +1,185 @@
+"""The order in which all workers read the inputs of one `fit` or custom loop.
+
+The order of a pass is a function of three things: the state of the pipeline on a reference worker
+when the `fit` began, the job's common seed, and the number of the pass. It depends neither on what
+a worker has read before or meanwhile, nor on its number of cores.
+"""
+
+import dataclasses
+from collections.abc import Sequence
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.cluster.common_seed import common_seed
+from tf_syncdist.training.data.order import own_data, python_code
+from tf_syncdist.training.data.order.python_code import GlobalGenerators, derive_seed
+from tf_syncdist.training.data.order.randomness import Randomness
+from tf_syncdist.training.data.order.shuffles import (
+    SHUFFLES,
+    SharedShuffle,
+    ShuffleState,
+    Usage,
+    usages,
+)
+from tf_syncdist.training.tf_internals.datasets import eager_seeds, nodes
+
+# The state that determines an order, as lists of integers under keys that all workers share.
+OrderState = dict[int, list[int]]
+
+
+@dataclasses.dataclass(frozen=True)
+class Inputs:
+    """What a `fit` or a custom loop reads.
+
+    Attributes:
+        datasets: The tf.data pipelines: the training input first, then the validation input.
+        has_python_source: Whether a generator or a `PyDataset` is read.
+        has_python_threads: Whether several threads read a `PyDataset`.
+        is_per_worker: Whether each worker reads its own training data.
+    """
+
+    datasets: Sequence[tf.data.Dataset] = ()
+    has_python_source: bool = False
+    has_python_threads: bool = False
+    is_per_worker: bool = False
+
+
+class InputOrder:
+    """The state that determines the order; `OrderedPipeline` applies it.
+
+    Args:
+        inputs: What is read.
+        key: Identifies this `fit` or custom loop in the job; the same on all workers.
+        worker: The index of this worker.
+        slices_batches: Whether workers take different rows of a batch, rather than whole batches.
+
+    Attributes:
+        seed: A seed of these inputs that all workers share.
+        state: This worker's state. The caller must `adopt` the reference worker's.
+        may_divide_python: Whether a worker may run Python code on its own elements only.
+    """
+
+    def __init__(self, inputs: Inputs, key: int, worker: int, slices_batches: bool) -> None:
+        global_seed = eager_seeds.global_seed()
+        self.seed = derive_seed(common_seed.seed if global_seed is None else global_seed, key)
+        self.key, self.worker = key, worker
+        self.slices_batches = slices_batches
+        self.state: OrderState = {}
+        self._inputs = inputs
+        self._nodes = list(nodes.walk(*inputs.datasets))
+        self._shuffles: dict[int, SharedShuffle] = {}
+        self._generators: GlobalGenerators | None = None
+        self._open_pass: int | None = None
+        self._own_nodes = self._find_own_nodes()
+
+        analyses = [Randomness(dataset, slices_batches) for dataset in inputs.datasets]
+        relevant = {id(n) for n in self._nodes if any(a.is_order_relevant(n) for a in analyses)}
+        common = [node for node in self._nodes if not self.is_per_worker(node)]
+        self._states = [v for n in common for f in nodes.functions(n) for v in f.generator_states]
+        in_python = [n for n in self._nodes if any(f.python_calls for f in nodes.functions(n))]
+        in_threads = [node for node in in_python if nodes.parallel_calls(node) not in (None, 1)]
+        self._has_python = inputs.has_python_source or bool(in_python)
+        self._has_threads = inputs.has_python_threads or bool(in_threads)
+        # All Python code shares the global generators, so either all of it needs one sequence on
+        # all workers, or none of it does.
+        self.may_divide_python = not inputs.has_python_source and not any(
+            nodes.parallel_calls(node) in (None, 1) or id(node) in relevant for node in in_python
+        )
+        self.has_own_python = inputs.is_per_worker and all(map(self.is_per_worker, in_python))
+        self._collect_state()
+
+    def _find_own_nodes(self) -> set[int]:
+        if not self._inputs.is_per_worker:
+            return set()
+        training, *others = self._inputs.datasets
+        common = own_data.nodes_before_partition(training) | set(map(id, nodes.walk(*others)))
+        return set(map(id, nodes.walk(training))) - common
+
+    def is_per_worker(self, node: tf.data.Dataset) -> bool:
+        """Returns whether a node belongs to the data that each worker reads for itself."""
+        return id(nodes.origin(node)) in self._own_nodes
+
+    def _collect_state(self) -> None:
+        by_dataset = [usages(dataset) for dataset in self._inputs.datasets]
+        caches = [node for node in self._nodes if nodes.kind(node) in nodes.CACHES]
+        for place, node in enumerate(self._nodes):
+            if self.is_per_worker(node):
+                continue
+            if nodes.kind(node) in SHUFFLES:
+                found = [each[id(node)] for each in by_dataset if id(node) in each]
+                usage: Usage = dataclasses.replace(
+                    found[0], caches=tuple(cache for each in found for cache in each.caches)
+                )
+                behind = [cache for cache in caches if any(n is node for n in nodes.walk(cache))]
+                self._shuffles[id(node)] = shuffle = SharedShuffle(node, usage, behind)
+                self.state[derive_seed("shuffle", place)] = list(shuffle.state)
+            elif nodes.has_default_cycle(node) or any(f.interleaves for f in nodes.functions(node)):
+                calls = nodes.parallel_calls(node) if nodes.has_default_cycle(node) else None
+                self.state[derive_seed("cycle", calls)] = [nodes.default_cycle_length(calls)]
+        for place, variable in enumerate(self._states):
+            self.state[derive_seed("variable", place)] = variable.numpy().tolist()
+        for place, generator in enumerate(common_seed.generators if self._has_python else ()):
+            self.state[derive_seed("python", place)] = python_code.seeded_state(generator)
+
+    def adopt(self, reference: OrderState) -> None:
+        """Copies the reference worker's state for every node that both workers have."""
+        self.state = state = {key: reference.get(key, own) for key, own in self.state.items()}
+        for place, node in enumerate(self._nodes):
+            if id(node) in self._shuffles:
+                agreed = ShuffleState(*state[derive_seed("shuffle", place)])
+                self._shuffles[id(node)].adopt(agreed, derive_seed(self.seed, place))
+        for place, variable in enumerate(self._states):
+            values = np.array(state[derive_seed("variable", place)])
+            if values.shape == variable.shape and np.any(values != variable.numpy()):
+                variable.assign(values.astype(variable.dtype.as_numpy_dtype))
+        if self._has_python:
+            generators = common_seed.generators
+            states = [state[derive_seed("python", place)] for place in range(len(generators))]
+            if self.has_own_python:
+                states = [python_code.seeded_state(generator) for generator in generators]
+            self._generators = GlobalGenerators(
+                generators, states, self.seed, self.worker, self._has_threads
+            )
+            self._generators.adopt()
+
+    def cycle_length(self, calls: int | None) -> int:
+        """Returns the reference worker's default `cycle_length` of an `interleave`."""
+        agreed = self.state.get(derive_seed("cycle", calls))
+        return agreed[0] if agreed else nodes.default_cycle_length(calls)
+
+    def shuffle(self, node: tf.data.Dataset) -> SharedShuffle | None:
+        """Returns the shared state of a node, or of the node that it is a copy of."""
+        return self._shuffles.get(id(nodes.origin(node)))
+
+    def begin_python_pass(self, number: int, creates_own: bool) -> None:
+        """Prepares the global generators for a training pass.
+
+        Args:
+            number: The number of the pass.
+            creates_own: Whether each worker creates only its own batches of a `PyDataset`.
+        """
+        self._open_pass = number
+        if self._generators is not None:
+            is_divided = creates_own or self.may_divide_python
+            # A program that seeds its workers' own data has chosen their sequences itself.
+            is_per_worker = is_divided or self.has_own_python
+            self._generators.begin_pass(number, is_per_worker, includes_seeded=is_divided)
+
+    def end_python_pass(self) -> None:
+        """Returns the global generators to a shared state, unless that has been done."""
+        number, self._open_pass = self._open_pass, None
+        if number is not None:
+            self.share_python_state(number)
+
+    def share_python_state(self, key: int | str) -> None:
+        """Puts the global generators into a state that all workers share."""
+        if self._generators is not None:
+            self._generators.end_pass(key)
+
+    def finish(self) -> None:
+        """Leaves the program's generators as one process would; call it when a `fit` ends."""
+        self._open_pass = None
+        self.share_python_state("finished")
+        for shuffle in self._shuffles.values():
+            shuffle.finish()

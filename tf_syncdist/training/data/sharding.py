@@ -1,0 +1,157 @@
+"""Chooses how a training input is distributed, according to its auto-shard policy.
+
+Every batch of the program's dataset is a global batch. By default it is sliced into N pieces, and
+the pieces of consecutive batches are assigned to the N + b workers round-robin; b is the number of
+backup workers. With the policies OFF, FILE and HINT, each worker has batches of its own instead.
+"""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.training.data.batches import rows
+from tf_syncdist.training.data.batches.assignment import Assignment
+from tf_syncdist.training.data.batches.elements import map_elements, no_autograph, on_elements
+from tf_syncdist.training.data.division import divider
+from tf_syncdist.training.data.division.divider import Divided, DivisionRequest
+from tf_syncdist.training.data.division.rules import Rules
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.datasets import nodes
+
+_Policy = tf.data.experimental.AutoShardPolicy
+_UNKNOWN = tf.data.UNKNOWN_CARDINALITY
+
+
+def is_per_worker(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a dataset's auto-shard policy gives each worker batches of its own."""
+    return _policy(dataset) in (_Policy.OFF, _Policy.FILE, _Policy.HINT)
+
+
+def is_unsharded(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a dataset's auto-shard policy lets each worker read all of it."""
+    return _policy(dataset) is _Policy.OFF
+
+
+def _policy(dataset: tf.data.Dataset) -> tf.data.experimental.AutoShardPolicy:
+    return dataset.options().experimental_distribute.auto_shard_policy
+
+
+def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Overrides a program's `Options.deterministic = False`, unless the data is a worker's own."""
+    if is_per_worker(dataset):
+        return dataset
+    options = tf.data.Options()
+    options.deterministic = True
+    return dataset.with_options(options)
+
+
+def pieces_of_batches(rules: Rules, request: DivisionRequest, whole_batches: bool) -> Divided:
+    """Returns one piece of a global batch for each step.
+
+    The result has as many elements as `rules.dataset`, or no end if `request.repeats`.
+
+    Args:
+        rules: The pipeline, and what may be deferred in it.
+        request: What this worker needs; its assignment is completed here.
+        whole_batches: Whether each worker prepares whole batches, and slices them for N steps.
+    """
+    dataset, assignment = rules.dataset, request.assignment
+    count = int(dataset.cardinality())
+    if assignment.pieces > 1:
+        rows.check_static_rows(adapter.zipped(dataset))
+    if whole_batches or is_per_worker(dataset):
+        own = own_batches(rules, dataclasses.replace(request, repeats=count != _UNKNOWN))
+        # Workers' shares may differ in length, but an epoch has the announced number of steps.
+        limit = -1 if request.repeats or count < 0 else count
+        return Divided(in_pieces(own.dataset, assignment.pieces).take(limit))
+    # If the length is unknown, no worker can tell when the others' input ends.
+    assignment = assignment._replace(overlaps=count == _UNKNOWN)
+    repeats = count != _UNKNOWN and (request.repeats or assignment.skips_batches)
+    own = divider.divide(
+        rules, dataclasses.replace(request, assignment=assignment, repeats=repeats)
+    )
+    if repeats and count >= 0 and not request.repeats:
+        return dataclasses.replace(own, dataset=own.dataset.take(count))
+    return own
+
+
+def own_batches(rules: Rules, request: DivisionRequest) -> Divided:
+    """Returns the whole batches that one worker reads, by the dataset's auto-shard policy."""
+    dataset, (_, worker, num_workers, _) = rules.dataset, request.assignment
+    request = dataclasses.replace(request, with_shares=False, skip_control=None)
+    if not is_per_worker(dataset):
+        assignment = Assignment(1, worker, num_workers)
+        return divider.divide(rules, dataclasses.replace(request, assignment=assignment))
+    if is_unsharded(dataset):
+        return divider.divide(rules, dataclasses.replace(request, assignment=Assignment(1, 0, 1)))
+    dataset = adapter.shard_by_files(dataset, num_workers, worker)
+    return Divided(dataset.repeat() if request.repeats else dataset)
+
+
+def in_pieces(dataset: tf.data.Dataset, pieces: int) -> tf.data.Dataset:
+    """Slices each of a worker's own batches into pieces for consecutive steps."""
+
+    def slices(batch: Any) -> tf.data.Dataset:
+        numbers = tf.data.Dataset.range(pieces)
+        return map_elements(numbers, lambda number: rows.piece(batch, number, pieces))
+
+    count = int(dataset.cardinality())
+    sliced = dataset.flat_map(on_elements(slices, dataset.element_spec))
+    if count == _UNKNOWN:
+        return sliced
+    return sliced.apply(tf.data.experimental.assert_cardinality(max(count * pieces, count)))
+
+
+def choose(datasets: Sequence[tf.data.Dataset], choices: tf.data.Dataset) -> tf.data.Dataset:
+    """Like `tf.data.Dataset.choose_from_datasets`, but keeps the Python functions of `choices`.
+
+    TensorFlow 2.22 frees a Python function together with its dataset, and the result refers to
+    `datasets` but not to `choices`.
+    """
+    return nodes.keep_alive(tf.data.Dataset.choose_from_datasets(datasets, choices), choices)
+
+
+def without_optionals(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Replaces the empty `Optional`s that Keras makes of a generator's `None`s by `None`.
+
+    Keras treats them as `None`, but does not find them inside per-replica values.
+    """
+    spec, nothing = dataset.element_spec, tf.OptionalSpec(None)
+    if all(leaf != nothing for leaf in tf.nest.flatten(spec)):
+        return dataset
+
+    def without(batch: Any) -> Any:
+        return tf.nest.map_structure(lambda v, leaf: None if leaf == nothing else v, batch, spec)
+
+    return map_elements(dataset, without)
+
+
+def group(dataset: tf.data.Dataset, devices: int) -> tf.data.Dataset:
+    """Groups consecutive batches into per-replica values; an incomplete last group is dropped."""
+    if devices == 1:
+        return dataset
+    spec = dataset.element_spec
+    # `window` cannot hold `None`.
+    is_present = [not nodes.has_none(leaf) for leaf in tf.nest.flatten(spec)]
+
+    def present_leaves(batch: Any) -> tuple:
+        return tuple(leaf for leaf in tf.nest.flatten(batch) if leaf is not None)
+
+    def join(*batches: tuple) -> Any:
+        columns = zip(*batches, strict=True)
+        leaves = [adapter.per_replica(next(columns)) if each else None for each in is_present]
+        return tf.nest.pack_sequence_as(spec, leaves)
+
+    def grouped(*windows: tf.data.Dataset) -> tf.data.Dataset:
+        batches = tf.data.Dataset.zip(windows)
+        singles = tuple(batches.skip(i).take(1) for i in range(devices))
+        return tf.data.Dataset.zip(singles).map(no_autograph(join))
+
+    windows = map_elements(dataset, present_leaves).window(devices, drop_remainder=True)
+    groups = windows.flat_map(no_autograph(grouped))
+    count = int(dataset.cardinality())
+    if count < 0:
+        return groups
+    return groups.apply(tf.data.experimental.assert_cardinality(count // devices))

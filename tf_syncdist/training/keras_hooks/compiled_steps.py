@@ -1,0 +1,239 @@
+"""`jit_compile` with several workers: XLA compiles forward and backward pass, and no more.
+
+What workers exchange leaves a step through Python, which XLA cannot do. And the update has to give
+the same bits on all workers, which compilers of different machines do not promise.
+"""
+
+import contextlib
+import functools
+import inspect
+import re
+import warnings
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.training.job.membership import say
+from tf_syncdist.training.keras_hooks.method_hooks import optimizers_of, wrap_for_ours
+from tf_syncdist.training.losses.counts_ahead import CountsAhead
+from tf_syncdist.training.losses.loss_scale import LossScale
+from tf_syncdist.training.tf_internals import adapter, graph_effects
+
+# Whether a step compiles does not depend on sizes, so those that are not known may be any.
+_SOME_SIZE = 64
+_MOST_TEXT = 200
+_COMPOSITE = (tf.RaggedTensor, tf.RaggedTensorSpec, tf.SparseTensor, tf.SparseTensorSpec)
+# How TensorFlow names an operation in its errors.
+_NODE = re.compile(r"\{\{node ([^}]+)\}\}")
+_OPERATION = re.compile(r"(\w+) \(No registered")
+
+
+# Models whose steps XLA is to compile, and whether it was seen that it can.
+_asked: weakref.WeakKeyDictionary[keras.Model, bool] = weakref.WeakKeyDictionary()
+
+
+def install() -> None:
+    """Takes note of what models of our strategies are compiled with; done once."""
+    # Keras compares the method with that of the class that defines it when it loads a model.
+    owner = next(c for c in keras.Model.__mro__ if "compile" in vars(c))
+    wrap_for_ours(owner, "compile", _compile)
+
+
+def compiles(model: Any) -> bool:
+    """Returns whether the steps of a model are to be compiled, as far as that is known."""
+    if not isinstance(model, keras.Model) or model.distribute_strategy.num_workers == 1:
+        return False
+    if model.jit_compile:
+        # Set after `compile`.
+        _take_over(model)
+    return model in _asked
+
+
+def give_up(model: keras.Model, why: str = "") -> None:
+    """Leaves the steps of a model as they are, and tells the user why, if that is given."""
+    _asked.pop(model, None)
+    if why:
+        say(f"the steps are not compiled by XLA, because {why}")
+
+
+def _compiles_by_default(model: keras.Model, strategy: Any) -> bool:
+    """Returns what "auto" means, which is what Keras does without a strategy."""
+    on_gpus = any("GPU" in device for device in strategy.extended.worker_devices)
+    return on_gpus and all(layer.supports_jit for layer in adapter.all_layers(model))
+
+
+def _compile(original: Callable, model: keras.Model, /, *args: Any, **kwargs: Any) -> None:
+    with warnings.catch_warnings():
+        # Keras 3.16 says that it does not compile for several replicas.
+        warnings.filterwarnings("ignore", ".*not supported with a multi-replica")
+        original(model, *args, **kwargs)
+    strategy = model.distribute_strategy
+    _asked.pop(model, None)
+    bound = inspect.signature(original).bind(model, *args, **kwargs)
+    given = bound.arguments.get("jit_compile", "auto")
+    if model.run_eagerly or adapter.is_op_determinism_enabled():
+        # As Keras does: XLA cannot compile all operations then.
+        return
+    if given is True or (given == "auto" and _compiles_by_default(model, strategy)):
+        if strategy.num_workers > 1:
+            _take_over(model)
+        elif given == "auto" and strategy.num_replicas_in_sync == 1:
+            model.jit_compile = True
+
+
+def _take_over(model: keras.Model) -> None:
+    """Lets Keras leave a model's functions as they are."""
+    model.jit_compile = False
+    _asked[model] = False
+
+
+def compiled(model: keras.Model, train_step: Callable, scale: LossScale) -> Callable:
+    """Returns a replica's step of which XLA compiles all but exchanges and the update."""
+
+    @adapter.own_code
+    def step(data: Any) -> Any:
+        # Each trace is one of its own, as with steps that are not compiled.
+        divided = DividedStep(model, train_step)
+
+        def backward(data: Any, totals: tf.Tensor) -> Any:
+            scale.counts = CountsAhead(data, totals)
+            return divided.backward(data)
+
+        function = tf.function(backward, autograph=False, jit_compile=True)
+        traced = function.get_concrete_function(data, tf.TensorSpec([None]))
+        counts, scale.counts = scale.counts, None
+        assert counts is not None
+        logs, gradients = traced(data, counts.emit(data, scale.add_up))
+        divided.update(gradients)
+        return logs
+
+    return step
+
+
+class NotDivisibleError(Exception):
+    """A training step does not end with its only update."""
+
+
+class DividedStep:
+    """One trace of a `train_step` in two parts, of which the second one is the update.
+
+    Attributes:
+        tables: The shape of each gradient that is some rows of a table; `None` for the others.
+    """
+
+    tables: list[tf.TensorShape | None]
+
+    def __init__(self, model: keras.Model, train_step: Callable) -> None:
+        self._train_step = train_step
+        self._optimizers = list(optimizers_of(model).values())
+
+    def update(self, gradients: Sequence) -> None:
+        """Emits the second part; what `backward` gives as rows of a table may be all of it."""
+        given = [
+            tf.IndexedSlices(*g, tf.constant(table.as_list(), tf.int64))
+            if table is not None and isinstance(g, tuple)
+            else g
+            for g, table in zip(gradients, self.tables, strict=True)
+        ]
+        self._optimizer.apply(given, self._variables)
+
+    def backward(self, data: Any) -> tuple[Any, list]:
+        """Emits the first part, and returns the logs and the gradients."""
+        with _held_back(self._optimizers) as updates:
+            logs = self._train_step(data)
+        if len(updates) != 1:
+            raise NotDivisibleError(f"the model's train_step makes {len(updates)} updates")
+        self._optimizer, gradients, self._variables, graph, begin = updates[0]
+        if graph is not tf.compat.v1.get_default_graph():
+            raise NotDivisibleError(
+                "the model's train_step makes the update in a condition or a loop"
+            )
+        changed = (*adapter.trained_by(self._optimizer), *self._optimizer.variables)
+        used = graph_effects.first_used(graph, begin, [v.value for v in changed])
+        if used:
+            raise NotDivisibleError(f"the model's train_step uses {used!r} after the update")
+        # Outside, only the shape that is known here tells which table rows are of.
+        self.tables = [
+            g.shape if isinstance(g, tf.IndexedSlices) and g.shape.is_fully_defined() else None
+            for g in gradients
+        ]
+        return logs, [
+            g if table is None else (g.values, g.indices)
+            for g, table in zip(gradients, self.tables, strict=True)
+        ]
+
+
+@contextlib.contextmanager
+def _held_back(optimizers: Sequence[Any]) -> Iterator[list[tuple]]:
+    """Has optimizers leave out their updates, and yields these.
+
+    Each is the optimizer, gradients, variables, and where in which graph it would have begun.
+    """
+    updates: list[tuple] = []
+
+    def hold(optimizer: Any, grads: Sequence, trainable_variables: Sequence | None = None) -> None:
+        graph = tf.compat.v1.get_default_graph()
+        variables = None if trainable_variables is None else list(trainable_variables)
+        begin = len(graph.get_operations())
+        updates.append((optimizer, list(grads), variables, graph, begin))
+
+    with contextlib.ExitStack() as stack:
+        for optimizer in optimizers:
+            held = {"apply": functools.partial(hold, optimizer)}
+            stack.enter_context(adapter.changed(optimizer, held))
+        yield updates
+
+
+def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
+    """Says why XLA cannot compile a model's forward and backward pass, as it is to; or nothing.
+
+    TensorFlow knows only when it compiles, which is when a step is executed.
+    """
+    if not compiles(model) or _asked[model] or spec is None:
+        return ""
+    _asked[model] = True
+    for layer in adapter.all_layers(model):
+        if not layer.supports_jit:
+            return f"the layer {layer.name!r} does not support it"
+    device = strategy.extended.worker_devices[0]
+    step = DividedStep(model, tf.autograph.experimental.do_not_convert(model.train_step))
+
+    def lower() -> None:
+        example = tf.nest.map_structure(_example, spec)
+        function = tf.function(step.backward, autograph=False, jit_compile=True)
+        make = function.experimental_get_compiler_ir(example)
+        with warnings.catch_warnings():
+            # Without a name TensorFlow draws a random number to find one, which later seeds depend
+            # on.
+            warnings.filterwarnings("ignore", "device_name is being deprecated")
+            make(stage="hlo", device_name=device)
+
+    try:
+        with strategy.scope():
+            strategy.extended.call_for_each_replica(lower)
+    except NotDivisibleError as e:
+        return str(e)
+    except Exception as e:  # noqa: BLE001 - a mistake of the program's shows in the step itself
+        return _in_short(str(e))
+    return ""
+
+
+def _example(spec: Any) -> tf.Tensor | None:
+    if spec is None:
+        return None
+    if isinstance(spec, _COMPOSITE):
+        raise NotDivisibleError("it cannot compile ragged or sparse input")
+    return tf.zeros([size or _SOME_SIZE for size in spec.shape], spec.dtype)
+
+
+def _in_short(error: str) -> str:
+    """Returns what an error of TensorFlow's says of the operation that cannot be compiled."""
+    node, operation = _NODE.search(error), _OPERATION.search(error)
+    if node is None:
+        lines = [line.strip() for line in error.splitlines() if line.strip()]
+        return " ".join(lines)[:_MOST_TEXT]
+    kind = f"{operation[1]} " if operation else ""
+    return f"it cannot compile the operation {kind}{node[1]!r}"

@@ -1,0 +1,50 @@
+"""What legacy Keras needs: tf_keras, which is tf.keras with TF_USE_LEGACY_KERAS=1.
+
+Its models are told of like those of Keras 3. Its optimizers reduce gradients in a merge_call, which
+`replicas.WorkerExtended` sees.
+"""
+
+import contextlib
+import importlib
+import os
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import keras
+
+from tf_syncdist.training.keras_hooks import method_hooks
+from tf_syncdist.training.tf_internals import adapter
+
+
+def install() -> None:
+    """Wraps the methods of legacy Keras' models, if the program uses it."""
+    if os.environ.get("TF_USE_LEGACY_KERAS", "").lower() in ("1", "true"):
+        with contextlib.suppress(ImportError):  # `tf.keras` says itself what is missing.
+            importlib.import_module("tf_keras")
+    model = getattr(sys.modules.get("tf_keras"), "Model", None)
+    if model is not None:
+        method_hooks.wrap_methods(model, "_legacy_keras_call")
+
+
+def check(fn: Callable[..., Any]) -> None:
+    """Checks that a function given to `strategy.run` is not of a method that was not wrapped.
+
+    Each worker would train such a model on its own, or evaluate it on a share of the data.
+    """
+    if adapter.is_legacy(fn) and method_hooks.current() is None:
+        raise ValueError(
+            "Expected a model of Keras 3 with several workers, or one of legacy Keras under "
+            "SyncReplicasStrategy that was told of it. Received: another model of legacy Keras. "
+            "Build it with `import keras`, or under a SyncReplicasStrategy, and import `tf_keras` "
+            "before `with strategy.scope():`."
+        )
+
+
+def adapted(callback: keras.callbacks.Callback) -> Any:
+    found = sys.modules["tf_keras"].callbacks.Callback()
+    # Legacy Keras reads all metrics after each batch for whoever hears of it.
+    hooks = [n for n in dir(callback) if n.startswith("on_") and "batch" not in n]
+    for name in ("set_model", "set_params", *hooks):
+        setattr(found, name, getattr(callback, name))
+    return found

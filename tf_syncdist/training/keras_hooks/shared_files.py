@@ -1,0 +1,255 @@
+"""Lets worker 0 alone write the files that callbacks of several workers name.
+
+Most programs give every worker the same callbacks. A file that worker 0's callbacks write too is
+left to it; a path that only this worker has is its own. The callbacks themselves are called as
+ever, so what they remember and decide is the same on every worker.
+"""
+
+import contextlib
+import functools
+import os
+import platform
+import re
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.errors import (
+    AggregatorUnreachableError,
+    ServiceError,
+    SyncDistError,
+    WaitTimeoutError,
+)
+from tf_syncdist.propagation.slices import layout_of
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.transport.session.session import Session
+
+# File systems that several machines mount from one source. What is not known to be one of them
+# counts as a machine's own, so that nothing that a program asks for is left out.
+_NETWORK = set(
+    "afs beegfs ceph cifs gfs2 glusterfs gpfs lustre nfs nfs4 ocfs2 orangefs panfs smb3 "
+    "wekafs".split()
+)
+# Of those that programs provide, all but these are remote storage.
+_LOCAL_FUSE = {"encfs", "fuse-overlayfs", "gocryptfs", "lxcfs", "mergerfs", "portal"}
+_ESCAPED = re.compile(r"\\([0-7]{3})")
+
+
+def identity(path: str, mounts: Iterable[str], machine: str) -> str:
+    """Returns a name that two paths have in common if they are one place in one file system.
+
+    The path has no symbolic links, no other machine has the name of this one, and its mounts are
+    those of `/proc/self/mountinfo`.
+    """
+    found, longest = f"{machine}:{path}", 0
+    for line in mounts:
+        place, _, origin = line.partition(" - ")
+        kind, source = origin.split()[:2]
+        _, _, device, root, point, *_ = map(_plain, place.split())
+        # Of several on one directory the last one hides the others.
+        if os.path.commonpath([point, path]) == point and len(point) >= longest:
+            longest = len(point)
+            inside = os.path.join(root, os.path.relpath(path, point))
+            of_all = f"{_plain(source)}/{inside}"
+            of_machine = f"{machine}:{device}:{os.path.normpath(inside)}"
+            found = os.path.normpath(of_all) if _is_network(kind) else of_machine
+    return found
+
+
+def _is_network(kind: str) -> bool:
+    """Returns whether other machines may mount the same."""
+    kind, _, program = kind.partition(".")
+    return kind in _NETWORK or (kind == "fuse" and program not in _LOCAL_FUSE)
+
+
+def file_identity(path: str | os.PathLike[str]) -> str:
+    """Returns a name that two paths, on whatever workers, have in common if they are one file.
+
+    A path of another scheme, such as "gs://bucket/file", is the same place everywhere.
+    """
+    path = os.fspath(path)
+    if "://" in path and not path.startswith("file://"):
+        return path.rstrip("/")
+    path = os.path.realpath(path.removeprefix("file://"))
+    try:
+        mounts = Path("/proc/self/mountinfo").read_text("utf-8", "surrogateescape").splitlines()
+        machine = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        mounts, machine = [], platform.node()
+    return identity(path, mounts, machine)
+
+
+def _plain(escaped: str) -> str:
+    return _ESCAPED.sub(lambda match: chr(int(match[1], 8)), escaped)
+
+
+_PATHS = {
+    keras.callbacks.ModelCheckpoint: "filepath",
+    keras.callbacks.CSVLogger: "filename",
+    keras.callbacks.TensorBoard: "log_dir",
+    keras.callbacks.BackupAndRestore: "backup_dir",
+}
+
+
+class SharedFiles:
+    """Finds out which files worker 0 writes; who does not wait asks in the first fit only."""
+
+    def __init__(self, session: Session, waits: bool) -> None:
+        self._session = session
+        self._waits = waits
+        self._is_chief = session.config.worker == 0
+        # Fingerprints of all that worker 0 has written, as far as this worker has heard.
+        self._of_chief: set[int] = set()
+
+    @contextlib.contextmanager
+    def fitting(self, fit: int, callbacks: Any, is_past: bool) -> Iterator[None]:
+        """Keeps callbacks from writing what worker 0 writes, for the time of a fit.
+
+        It asks worker 0, so it begins when the fit surely does: for a mistake in its arguments
+        nobody is to wait. If the job `is_past` this fit, this worker only goes through it.
+        """
+        files = _files_of(callbacks)
+        # Without an answer, as in earlier fits.
+        of_chief = self._of_chief
+        if self._is_chief:
+            self._tell(3 * fit, hashes=[file for _, file in files])
+        elif files and not is_past and (self._waits or fit == 1 or self._has_told(3 * fit)):
+            found = self._tell(3 * fit)
+            if found.reference == 0:
+                of_chief = set(found.hashes)
+                self._of_chief |= of_chief
+        if self._session.chief == self._session.config.worker:
+            # Worker 0's heir writes what worker 0 would.
+            of_chief = set()
+        quiet = [c for c, file in files if is_past or file in of_chief]
+        try:
+            with _left_out(quiet, callbacks):
+                yield
+        except Exception:
+            if self._is_chief and self._waits:
+                # The program may go on after it, and others wait.
+                with contextlib.suppress(SyncDistError):
+                    self._tell(3 * fit + 2)
+            raise
+        if self._waits and (self._is_chief or (quiet and not is_past)):
+            # Who reads the file next is to find all of it. The training is done, whatever comes.
+            with contextlib.suppress(AggregatorUnreachableError, ServiceError, WaitTimeoutError):
+                self._tell(3 * fit + 2)
+
+    def testing(self, callbacks: Any) -> contextlib.AbstractContextManager[None]:
+        """As `fitting`, for evaluate and predict: any worker may call them, so nobody is asked."""
+        files = _files_of(callbacks) if self._of_chief else []
+        return _left_out([c for c, file in files if file in self._of_chief], callbacks)
+
+    def settings_of_chief(self, fit: int, own: Sequence[int], waits: bool) -> Sequence[int]:
+        """Returns with which settings worker 0 begins a fit; nothing if that will not be known.
+
+        If this worker `waits`, it is there from the beginning of the fit.
+        """
+        if not waits and not self._has_told(3 * fit + 1):
+            return ()
+        return self._tell(3 * fit + 1, hashes=own if self._is_chief else ()).hashes
+
+    def _tell(self, serial: int, **said: Any) -> Any:
+        """Tells what this worker says if it is worker 0, and returns what worker 0 has said."""
+        return self._session.gather(pb.CHIEF, serial, 0, **said)
+
+    def _has_told(self, serial: int) -> bool:
+        return self._session.has_gathered(pb.CHIEF, serial)
+
+
+def _each(callbacks: Any) -> Iterator[keras.callbacks.Callback]:
+    """Yields callbacks one by one; lists of them may stand in others."""
+    for callback in tf.nest.flatten(callbacks or []):
+        if isinstance(callback, keras.callbacks.CallbackList):
+            yield from _each(callback.callbacks)
+        else:
+            yield callback
+
+
+def _files_of(callbacks: Any) -> list[tuple[keras.callbacks.Callback, int]]:
+    """Returns the callbacks that write a file, with a fingerprint of that."""
+    return [
+        (callback, layout_of([file_identity(getattr(callback, attribute))]))
+        for callback in _each(callbacks)
+        for kind, attribute in _PATHS.items()
+        if isinstance(callback, kind) and getattr(callback, attribute, None)
+    ]
+
+
+@contextlib.contextmanager
+def _left_out(quiet: list[keras.callbacks.Callback], callbacks: Any) -> Iterator[None]:
+    """Keeps some callbacks from writing for a while."""
+    with contextlib.ExitStack() as stack:
+        for callback in quiet:
+            instead: dict[str, Any] = {}
+            if isinstance(callback, keras.callbacks.ModelCheckpoint):
+                decide = functools.partial(adapter.decide_without_saving, callback)
+                instead = {adapter.SAVE_CHECKPOINT: decide}
+            elif isinstance(callback, keras.callbacks.BackupAndRestore):
+                instead = {"save_freq": sys.maxsize, "delete_checkpoint": False}
+            elif isinstance(callback, keras.callbacks.CSVLogger):
+                instead = _opens(callback, "on_train_begin", filename=os.devnull)
+            elif isinstance(callback, keras.callbacks.TensorBoard):
+                scratch = tempfile.TemporaryDirectory(
+                    prefix="tf_syncdist-", ignore_cleanup_errors=True
+                )
+                folder = stack.enter_context(scratch)
+                instead = _opens(callback, "set_model", log_dir=folder)
+            stack.enter_context(adapter.changed(callback, instead))
+            if isinstance(callbacks, keras.callbacks.CallbackList):
+                # Keras has told it of the model already, and it has chosen its files by that.
+                callback.set_model(callback.model)
+        yield
+
+
+def _opens(callback: keras.callbacks.Callback, method: str, **elsewhere: str) -> dict[str, Any]:
+    """Returns a method that opens files elsewhere; the program sees the path as it is."""
+    original = getattr(callback, method)
+
+    def call(*args: Any, **kwargs: Any) -> None:
+        with adapter.changed(callback, elsewhere):
+            original(*args, **kwargs)
+
+    return {method: call}
+
+
+_SUFFIXES = (".keras", ".h5")
+_LONGEST_NAME = 240
+
+
+@contextlib.contextmanager
+def written_whole(path: str | os.PathLike[str], worker: int) -> Iterator[str | os.PathLike[str]]:
+    """Gives a name for a file to be written, which then takes the place of the file that is meant.
+
+    Where that cannot be done, as with a path that is no local file, it is the path itself.
+    """
+    target = os.path.realpath(path)
+    folder, name = os.path.split(target)
+    can_be_replaced = (
+        "://" not in os.fspath(path)
+        and name.endswith(_SUFFIXES)
+        and len(os.fsencode(name)) <= _LONGEST_NAME
+        and os.access(folder, os.W_OK | os.X_OK)
+        and (os.path.isfile(target) or not os.path.lexists(target))
+    )
+    if not can_be_replaced:
+        yield path
+        return
+    unfinished = os.path.join(folder, f".{worker}.{name}")
+    try:
+        yield unfinished
+        if os.path.exists(target):
+            shutil.copymode(target, unfinished)
+        os.replace(unfinished, target)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            os.unlink(unfinished)
+        raise

@@ -1,0 +1,175 @@
+"""What workers have to train with alike that is in no variable: activations, losses, batch sizes.
+
+Worker 0 tells the others its settings where a fit begins, and each compares them with its own. What
+layers have learned by `adapt` is among them: vocabularies are in tables, and a model with another
+one reads other words than those it was trained on. `Normalization` computes with constants, which
+all workers take from worker 0.
+"""
+
+import contextlib
+import hashlib
+import json
+import numbers
+import os
+import warnings
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import keras
+import numpy as np
+
+from tf_syncdist.propagation.variable_names import renumbered
+from tf_syncdist.training.keras_hooks.method_hooks import optimizers_of
+from tf_syncdist.training.tf_internals import adapter
+
+_MOST_BYTES = 2**22
+_MOST_ITEMS = 64
+_MOST_SHOWN = 60
+# What one worker does not know is not compared.
+_UNKNOWN = "(unknown)"
+# Worker 0's initial values count for all, and tables are compared as a whole. The rest differs by
+# how a process was started, by its memory, or where workers draw their own numbers.
+_MAY_DIFFER = set(
+    "name seed module registered_name shared_object_id build_config vocabulary vocabulary_size "
+    "bin_boundaries".split()
+)
+
+_TABLES = (
+    keras.layers.TextVectorization,
+    keras.layers.StringLookup,
+    keras.layers.IntegerLookup,
+    keras.layers.Discretization,
+)
+
+Settings = Mapping[str, Any]
+
+
+def settings_of(model: Any, **arguments: Any) -> dict[str, Any]:
+    """Returns by name what a fit does, as far as programs can choose it."""
+    found = dict(_flat(arguments, "fit"))
+    if not isinstance(model, keras.Model):
+        return found
+    for name, optimizer in optimizers_of(model).items():
+        told = dict(_flat(optimizer, name))
+        if optimizer.iterations.numpy():
+            # It is a variable, and one worker may have loaded it from a file.
+            told |= {k: _UNKNOWN for k in told if k.endswith(".learning_rate")}
+        found |= told
+    for name in ("loss", "steps_per_execution"):
+        found |= _flat(getattr(model, name, None), name)
+    # A program's own layers may differ in anything, such as where they write.
+    layers = [
+        layer
+        for layer in adapter.all_layers(model)
+        if type(layer).__module__.startswith("keras.")
+        and not isinstance(layer, keras.Model | keras.layers.Identity)
+    ]
+    for layer, name in zip(layers, renumbered(layer.name for layer in layers), strict=True):
+        found |= _flat(layer, name)
+        if isinstance(layer, _TABLES):
+            found[f"what {name} has learned by `adapt`"] = _learned(layer)
+    return found
+
+
+def of_arrays(arguments: Mapping[str, Any], compares: bool) -> dict[str, str]:
+    """Returns settings that tell which arrays a fit is given, if any; unknown unless it `compares`.
+
+    Fractions are rounded, since machines may differ in the last digits of what they prepare.
+    """
+    found = {}
+    for name in ("x", "y"):
+        arrays = [a for a in keras.tree.flatten(arguments.get(name)) if isinstance(a, np.ndarray)]
+        samples = [
+            a[:: len(a) // _MOST_ITEMS + 1] for a in arrays if a.ndim and a.dtype.kind in "biuf"
+        ]
+        sums = [
+            np.abs(sample, dtype=np.float64).sum(where=np.isfinite(sample)) for sample in samples
+        ]
+        if sums:
+            found[f"the sum of some rows of {name}"] = f"{sum(sums):.5g}" if compares else _UNKNOWN
+    return found
+
+
+def _learned(layer: keras.Layer) -> str:
+    is_lookup = hasattr(layer, "get_vocabulary")
+    items = (layer.get_vocabulary() if is_lookup else layer.bin_boundaries) or ()
+    text = "\0".join(map(str, items))
+    return f"{len(items)} items ({hashlib.blake2b(text.encode(), digest_size=8).hexdigest()})"
+
+
+def _adapted(model: keras.Model) -> list[keras.layers.Normalization]:
+    return [
+        layer
+        for layer in adapter.all_layers(model)
+        if isinstance(layer, keras.layers.Normalization) and layer.input_mean is None
+    ]
+
+
+def statistics(model: keras.Model) -> list[keras.Variable]:
+    return [v for layer in _adapted(model) for v in (layer.adapt_mean, layer.adapt_variance)]
+
+
+def normalize_by(model: keras.Model, values: Sequence[np.ndarray]) -> None:
+    """Lets a model normalize by another worker's `statistics`."""
+    for variable, value in zip(statistics(model), values, strict=True):
+        variable.assign(value)
+    for layer in _adapted(model):
+        layer.finalize_state()
+
+
+def _flat(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+    """Yields the numbers, texts and kinds of objects that a setting consists of."""
+    if value is None or isinstance(value, bool):
+        yield path, value
+    elif isinstance(value, numbers.Real):
+        # Variables hold fewer digits than programs write.
+        yield path, f"{float(value):.7g}"
+    elif isinstance(value, str):
+        # A path, or the address of an object, is each worker's own.
+        if os.sep not in value and " at 0x" not in value:
+            yield path, value
+    elif isinstance(value, Mapping):
+        if value.get("class_name") == "__lambda__":
+            return
+        for key, item in value.items():
+            if key not in _MAY_DIFFER and not str(key).endswith("_initializer"):
+                yield from _flat(item, path if key == "config" else f"{path}.{key}")
+    elif isinstance(value, list | tuple):
+        for index, item in enumerate(value[:_MOST_ITEMS]):
+            yield from _flat(item, f"{path}[{index}]")
+    elif isinstance(value, type) or not hasattr(value, "get_config"):
+        # Of functions and classes; anything else has no such name.
+        yield from _flat(getattr(value, "__name__", ()), path)
+    else:
+        yield f"{path}.class_name", type(value).__name__
+        with warnings.catch_warnings(), contextlib.suppress(Exception):
+            # Keras warns of lambdas, and cannot describe all that a program has made itself.
+            warnings.simplefilter("ignore")
+            yield from _flat(value.get_config(), path)
+
+
+def packed(settings: Settings) -> list[int]:
+    data = zlib.compress(json.dumps(settings).encode())
+    return np.frombuffer(data + bytes(-len(data) % 8), "<u8").tolist()
+
+
+def _unpacked(words: Sequence[int]) -> Settings:
+    """Returns the settings that `packed` was given; none if they are too many."""
+    data = np.array(words, "<u8").tobytes()
+    try:
+        return dict(json.loads(zlib.decompressobj().decompress(data, _MOST_BYTES)))
+    except (ValueError, zlib.error):
+        return {}
+
+
+def first_difference(packed_of_chief: Sequence[int], own: Settings, worker: int) -> str:
+    """Says in what a worker trains otherwise than worker 0; an empty string for nothing."""
+    of_chief = _unpacked(packed_of_chief)
+    for name in {**of_chief, **own} if of_chief else ():
+        pair = [settings.get(name, "(nothing)") for settings in (of_chief, own)]
+        if pair[0] != pair[1] and _UNKNOWN not in pair:
+            if max(len(str(value)) for value in pair) > _MOST_SHOWN:
+                return f"{name} is another one on worker {worker} than on worker 0"
+            return f"{name} is {pair[0]} on worker 0 and {pair[1]} on worker {worker}"
+    return ""

@@ -1,0 +1,1 @@
+"""How metrics, logs and other per-worker state are combined over the workers."""

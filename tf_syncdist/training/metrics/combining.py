@@ -1,0 +1,179 @@
+"""How what workers hold apart becomes one value after an epoch.
+
+A program says so with the `aggregation` of a variable. Keras' metrics say "sum" by default and its
+layers "none", so for these it is read from how training updates the variable.
+"""
+
+import enum
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.propagation.slices import layout_of
+from tf_syncdist.training.tf_internals import variables as vars_lib
+from tf_syncdist.training.tf_internals.update_rules import UpdateRule
+from tf_syncdist.transport.session.session import Gathered, Session
+
+_WORD = 8
+
+
+class Combination(enum.Enum):
+    """What the common value is."""
+
+    SUM = "the sum of the workers' ones"
+    MEAN = "their mean, weighted by the runs that each worker computed"
+    LARGEST = "the largest one"
+    SMALLEST = "the smallest one"
+    ONE = "worker 0's"
+    # What was there before, and what each worker has added to it since.
+    INCREASES = "the sum of what workers have added"
+
+
+_SAID = {
+    tf.VariableAggregation.MEAN: Combination.MEAN,
+    tf.VariableAggregation.ONLY_FIRST_REPLICA: Combination.ONE,
+}
+_METRICS = {
+    UpdateRule.ADDED: Combination.SUM,
+    UpdateRule.LARGEST: Combination.LARGEST,
+    UpdateRule.SMALLEST: Combination.SMALLEST,
+    UpdateRule.AVERAGED: Combination.MEAN,
+    UpdateRule.OTHER: Combination.ONE,
+}
+
+
+_OVER_REPLICAS: dict[Combination, Callable] = {
+    Combination.SUM: np.sum,
+    Combination.MEAN: np.mean,
+    Combination.LARGEST: np.max,
+    Combination.SMALLEST: np.min,
+}
+
+
+def over_replicas(combination: Combination, copies: Iterable[np.ndarray]) -> np.ndarray:
+    """Returns what the copies of one worker's devices are together."""
+    return _OVER_REPLICAS[combination]([c.astype(np.float64) for c in copies], axis=0)
+
+
+def of_metric(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
+    if variable.aggregation is tf.VariableAggregation.SUM:
+        return Combination.SUM if rule is None else _METRICS[rule]
+    return _SAID.get(variable.aggregation, Combination.ONE)
+
+
+def of_state(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
+    """Returns how other state that training writes is combined, as that of layers."""
+    if variable.aggregation is tf.VariableAggregation.SUM:
+        return Combination.INCREASES
+    said = _SAID.get(variable.aggregation)
+    if said is not None:
+        return said
+    is_mean = rule is UpdateRule.AVERAGED or vars_lib.is_batch_statistic(variable)
+    return Combination.MEAN if is_mean and variable.dtype.is_floating else Combination.ONE
+
+
+def doubt(variable: tf.Variable, rule: UpdateRule | None) -> str:
+    """Says how a metric's state is combined, if that may not be what the program means."""
+    is_sum = variable.aggregation is tf.VariableAggregation.SUM
+    if not is_sum or rule not in (UpdateRule.AVERAGED, UpdateRule.OTHER):
+        return ""
+    name = variable.name.split(":")[0]
+    return (
+        f"the state {name!r} of a metric is no sum, so logs after an epoch are made of "
+        f"{of_metric(variable, rule).value}. To choose, make it with "
+        "self.add_variable(..., aggregation='mean') or aggregation='only_first_replica'; or let "
+        "update_state add to it, and divide in result"
+    )
+
+
+def check_rows_stay(variables: Iterable[tf.Variable], why_not: str) -> None:
+    """Raises a `ValueError` with `why_not`, if there is any, where a layer keeps states of rows."""
+    found = next((v for v in variables if vars_lib.is_recurrent_state(v)), None)
+    if why_not and found is not None:
+        raise ValueError(
+            "Expected recurrent layers without `stateful=True`, since they would go on from the "
+            f"states of other rows: {why_not} Received: {found.name.split(':')[0]!r}."
+        )
+
+
+# What can become of values that travel; all other combinations are made of these.
+_GATHERED = (Combination.SUM, Combination.LARGEST, Combination.ONE)
+
+# A worker's own value; of increases, what was there before and what is there now.
+Said = tuple[Combination, np.ndarray]
+
+
+def gather(
+    session: Session,
+    kind: int,
+    serial: int,
+    run: int,
+    values: Sequence[Said],
+    layout: Sequence = (),
+    weight: float = 1.0,
+    **others: Any,
+) -> tuple[list[np.ndarray], float, Gathered]:
+    """Returns what has become of the values of all workers, their weights, and what else they say.
+
+    They travel as one vector of float64: first sums, then those of which the largest one counts,
+    element by element, and at its end those of one worker, bit for bit. It is one that has a
+    `weight`, if there is any.
+    """
+    parts = [(Combination.SUM, np.array(weight))]
+    for combination, value in values:
+        if combination is Combination.MEAN:
+            # 0 times infinity is no number, but a worker without runs has none to say.
+            parts.append((Combination.SUM, value * weight if weight else np.zeros(value.shape)))
+        elif combination is Combination.SMALLEST:
+            parts.append((Combination.LARGEST, -value))
+        elif combination is Combination.INCREASES:
+            parts += [(Combination.ONE, value[0]), (Combination.SUM, value[1] - value[0])]
+        else:
+            parts.append((combination, value))
+    order = sorted(range(len(parts)), key=lambda i: _GATHERED.index(parts[i][0]))
+    sent = {i: _as_sent(*parts[i]) for i in order}
+    sizes = {
+        combination: sum(sent[i].size for i in order if parts[i][0] is combination)
+        for combination in _GATHERED
+    }
+    found = session.gather(
+        kind,
+        serial,
+        run,
+        np.concatenate([*sent.values()]),
+        layout=layout_of(layout),
+        largest=sizes[Combination.LARGEST],
+        copied=sizes[Combination.ONE],
+        empty=not weight,
+        **others,
+    )
+    ends = np.cumsum([part.size for part in sent.values()])
+    common = dict(zip(order, np.split(found.values, ends[:-1]), strict=True))
+    remaining = (_as_said(common[i], *part) for i, part in enumerate(parts))
+    weights = float(next(remaining))
+    combined = []
+    for combination, _ in values:
+        value = next(remaining)
+        if combination is Combination.MEAN:
+            value = value / (weights or 1)
+        elif combination is Combination.SMALLEST:
+            value = -value
+        elif combination is Combination.INCREASES:
+            value = value + next(remaining)
+        combined.append(value)
+    return combined, weights, found
+
+
+def _as_sent(combination: Combination, value: np.ndarray) -> np.ndarray:
+    if combination is not Combination.ONE:
+        return np.ravel(value).astype(np.float64)
+    data = value.tobytes()
+    return np.frombuffer(data + bytes(-len(data) % _WORD), np.float64)
+
+
+def _as_said(common: np.ndarray, combination: Combination, value: np.ndarray) -> np.ndarray:
+    if combination is Combination.ONE:
+        common = np.frombuffer(common.tobytes()[: value.nbytes], value.dtype)
+    return common.reshape(value.shape)

@@ -1,0 +1,146 @@
+"""Finds out how many learners a device is given, before a fit begins.
+
+Several workers measure at the same time, each for itself, and then choose alike from the figures of
+all. A worker that comes later is told these by the service, which keeps them for the whole job.
+"""
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.mixing import tuning
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.data import iterators, peeking
+from tf_syncdist.training.data.learner_input import learner_batches
+from tf_syncdist.training.job.membership import say
+from tf_syncdist.training.keras_hooks.method_hooks import KerasCall
+from tf_syncdist.training.model_mixing.learners import LearnerRuns
+from tf_syncdist.training.tf_internals import adapter, devices
+from tf_syncdist.training.tf_internals import variables as vars_lib
+from tf_syncdist.training.tf_internals.replicas import Lifted
+from tf_syncdist.transport.session.session import Session
+
+# Each measurement is the median of so many, of so many seconds or more, each.
+_WINDOWS, _WINDOW_SECONDS = 5, 0.04
+# Much more than one has ever been worth while; each takes memory.
+_MOST = 32
+
+
+def tune(runs: LearnerRuns, call: KerasCall, dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Gives this worker as many learners as it should have, and says what was tried.
+
+    It trains with a batch of the training input, if there is one, over and over while learners are
+    added; then all variables are what they were. No value of a model travels meanwhile. Returns the
+    dataset to train with.
+    """
+    strategy, learners, model = runs.strategy, runs.learners, call.model
+    session: Session | None = None if strategy._member is None else strategy._member.session
+    batch = call.first_batch
+    if batch is None and call.batch_size is not None:  # Keras makes batches of arrays.
+        batch = next(iter(dataset.take(1)), None)
+    elif batch is None and int(dataset.cardinality()) != tf.data.UNKNOWN_CARDINALITY:
+        batch, dataset = peeking.read_first(dataset, call.order)
+    # Who comes late is told what the job has chosen.
+    is_late = session is not None and session.wait_started().in_progress
+    try:
+        rates = [] if is_late or batch is None else _tried(runs, model, batch)
+        if session is not None:
+            rates = tuning.common(_gathered(session, rates))
+    finally:
+        runs.tried = None
+        # What was traced here keeps the copies of learners that were tried, and with several
+        # workers it would go on without the others.
+        model.train_function = None
+        strategy._lifted = Lifted(strategy.run)
+        learners.forget()
+        learners.per_device = 1
+    learners.per_device = chosen = tuning.chosen(rates, _MOST) or max(len(rates), 1)
+    tells = strategy.is_chief and not is_late
+    if tells and rates:
+        say("learners per device\n" + tuning.table(rates, chosen))
+        if devices.cuts_operations():
+            say(
+                "TensorFlow cuts each operation over several cores, where learners get into each "
+                f"other's way; try with {devices.INTRAOP_THREADS}=1 in the environment, too"
+            )
+    elif tells:
+        say("learners_per_device='auto' is 1, since input of unknown length is not read twice")
+    return dataset
+
+
+def _gathered(session: Session, mine: list[float]) -> list[list[float]]:
+    """Returns what workers have measured, without those that have not."""
+    rates = np.zeros((session.config.num_workers, _MOST))
+    rates[session.config.worker, : len(mine)] = mine
+    found = session.gather(pb.LEARNERS, 0, 0, values=rates.reshape(-1)).values
+    return [[r for r in row if r] for row in found.reshape(rates.shape) if row.any()]
+
+
+def _tried(runs: LearnerRuns, model: keras.Model, batch: Any) -> list[float]:
+    """Returns examples per second with 1, 2, ... learners on a device."""
+    adapter.build(model, batch)
+    model.train_function = None
+    model.make_train_function()
+    shape = tf.nest.flatten(batch)[0].shape
+    size = int(shape[0]) if shape.rank else 1
+    runs.tried, learners = {}, runs.learners
+    # A trace makes what training needs, and trains nothing. There is a central model from two on.
+    learners.per_device = 2
+    batches = adapter.per_replica([batch] * learners.count)
+    run = tf.function(runs.strategy.run, autograph=False)
+    with contextlib.suppress(tf.errors.ResourceExhaustedError):
+        run.get_concrete_function(model.train_step, (batches,))
+    learners.forget()
+    rates: list[float] = []
+    variables = runs.registry.alive()
+    before = vars_lib.read(variables)
+    try:
+        while tuning.chosen(rates, _MOST) is None:
+            learners.per_device = len(rates) + 1
+            rate = _runs_per_second(model, batch, learners.count)
+            rates.append(rate * learners.count * size)
+    except tf.errors.ResourceExhaustedError:
+        # There is no memory for one more.
+        if not rates:
+            raise
+    finally:
+        vars_lib.assign(variables, before)
+        runs.forget_count()
+    return rates
+
+
+def _same_again(batch: Any, learners: int, by_steps: bool) -> Iterator:
+    """Returns an iterator that gives one batch to all learners, over and over, read as in a fit."""
+    mine = learner_batches(tf.data.Dataset.from_tensors(batch).repeat(), learners)
+    return iter(
+        iterators.WorkerDataset(
+            mine.dataset,
+            None,
+            lambda: None,
+            parts=learners,
+            size=mine.size,
+            is_for_fit=by_steps,
+        )
+    )
+
+
+def _runs_per_second(
+    model: keras.Model, batch: Any, learners: int, clock: Callable[[], float] = time.perf_counter
+) -> float:
+    steps = model.steps_per_execution
+    iterator = _same_again(batch, learners, by_steps=steps == 1)
+    for _ in range(2):
+        model.train_function(iterator)
+    rates = []
+    for _ in range(_WINDOWS):
+        begin, count = clock(), 0
+        while (seconds := clock() - begin) < _WINDOW_SECONDS:
+            model.train_function(iterator)
+            count += steps
+        rates.append(count / seconds)
+    return float(np.median(rates))

@@ -1,0 +1,357 @@
+"""The learners of a worker: each makes its own step, with copies of the variables that it writes.
+
+A training function is traced once, with the variables as the program has made them. It is then
+called for every learner, with that learner's variables in the place of the ones that were traced:
+so learners cost no trace each, and what is outside of training knows nothing of them.
+
+What the program has made is the *central model*. Each learner has its own copy of what is trained
+and of other state that training writes, such as the statistics of batch normalization. Of metrics,
+of what optimizers hold and of the states of random generators, the first learner's copy is the
+program's own variable.
+"""
+
+import functools
+import math
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.training.job.seeds import other_state
+from tf_syncdist.training.metrics import combining
+from tf_syncdist.training.step.step_tracing import Runs
+from tf_syncdist.training.step.traced_step import TracedStep, Updates
+from tf_syncdist.training.tf_internals import adapter, graph_effects, update_rules
+from tf_syncdist.training.tf_internals import variables as vars_lib
+from tf_syncdist.transport.session.state_transfer import Spec
+from tf_syncdist.transport.wire import int8_blocks
+
+# What int8 with their scale are to TensorFlow; see `int8_blocks`.
+_BLOCKS = tf.uint64
+
+
+class LearnerStep:
+    """A training function as it was traced for one learner.
+
+    Attributes:
+        function: The concrete function; it takes the tensors among its arguments.
+        updates: Optimizers with the variables that each of them updates.
+        rules: How the function updates metrics and what layers keep; see `update_rules`.
+        written: Variables that it writes, as the program knows them.
+        trained: Those of them that are trained.
+        statistics: Others that are averaged over learners for the central model.
+    """
+
+    def __init__(
+        self, function: Any, updates: Updates, registry: vars_lib.VariableRegistry
+    ) -> None:
+        self.function = function
+        self.updates = updates
+        held = [v.value for optimizer, _ in updates for v in optimizer.variables]
+        self.rules = update_rules.of_kept(function, registry, held)
+        writes = graph_effects.count_writes(function)
+        self.written = registry.containers(v for v in function.graph.variables if writes[id(v)])
+        trained = {id(v) for _, variables in updates for v in variables}
+        # Averages of models over time become the model at the end of a fit.
+        averages = {id(v.value) for optimizer, _ in updates for v in adapter.averages_of(optimizer)}
+        averages |= {id(v) for v in filter(vars_lib.is_kept, self.written) if self._is_mean(v)}
+        self.trained = [v for v in self.written if id(v) in trained]
+        self.statistics = [v for v in self.written if id(v) in averages - trained]
+
+    def _is_mean(self, variable: tf.Variable) -> bool:
+        rule = self.rules.get(id(adapter.components(variable)[0]))
+        return combining.of_state(variable, rule) is combining.Combination.MEAN
+
+
+class MixedVariables:
+    """What is mixed of one training function: what it trains, and batch statistics.
+
+    It may outlive the function, and does not keep its variables. On the wire they are float32, or
+    float64 if they are that wide.
+    """
+
+    def __init__(self, step: LearnerStep) -> None:
+        common = [*step.trained, *step.statistics]
+        # Keras' names of its own, such as "sequential/dense/kernel".
+        trained = [v for optimizer, _ in step.updates for v in adapter.trained_by(optimizer)]
+        names = {id(v.value): v.path for v in trained}
+        specs = zip(common, vars_lib.specs(common, names), strict=True)
+        self.specs: list[Spec] = [(name, wire_dtype(v).name, s) for v, (name, _, s) in specs]
+        self._refs = [weakref.ref(v) for v in common]
+
+    @property
+    def is_alive(self) -> bool:
+        return all(ref() is not None for ref in self._refs)
+
+    @property
+    def own(self) -> list[tf.Variable]:
+        """What this worker trains with."""
+        return [v.copies[0] for v in self._common]
+
+    @property
+    def _common(self) -> list[tf.Variable]:
+        return [ref() for ref in self._refs]
+
+    def is_like(self, other: "MixedVariables") -> bool:
+        return [id(v) for v in self._common] == [id(v) for v in other._common]
+
+    def has(self, variable: object) -> bool:
+        """Returns whether a variable of the program's is one of them."""
+        return any(variable is v for v in self._common)
+
+    def read(self, own: bool) -> list[np.ndarray]:
+        """Returns the values with which this worker trains, or else those that are seen outside.
+
+        They are flat arrays, as wide as on the wire.
+        """
+        variables = self.own if own else [adapter.components(v)[0] for v in self._common]
+        return [tf.cast(v.read_value(), wire_dtype(v)).numpy().reshape(-1) for v in variables]
+
+    def assign(self, values: Sequence[np.ndarray], own: bool) -> None:
+        """Writes what is seen outside of training, and, if `own`, what this worker trains with."""
+        for variable, copy, value in zip(self._common, self.own, values, strict=True):
+            shaped = tf.cast(value.reshape(variable.shape), variable.dtype)
+            # A component says nothing to those who watch what the program writes.
+            adapter.components(variable)[0].assign(shaped)
+            if own:
+                copy.assign(shaped)
+
+
+class Learners:
+    """How many learners a worker has; they are dealt out to devices in turn.
+
+    Each variable that training writes has its `copies`, one for every learner.
+    """
+
+    def __init__(self, strategy: Any, per_device: int, devices: Sequence[str]) -> None:
+        self.per_device = per_device
+        self._strategy = strategy
+        self._devices = devices
+
+    @property
+    def count(self) -> int:
+        return self.per_device * len(self._devices)
+
+    def forget(self) -> None:
+        """Gives all copies up; they are made anew where a function is traced anew."""
+        for variable in self._strategy._registry.alive():
+            variable.copies = variable.copies[: adapter.is_sync_on_read(variable)]
+
+    def device_of(self, learner: int) -> str:
+        return self._devices[learner % len(self._devices)]
+
+    def prepare(self, step: LearnerStep) -> None:
+        """Makes the copies that a step needs and that are not there."""
+
+        def copy(variable: tf.Variable, number: int) -> tf.Variable:
+            value, name = self._first_value(variable, number), variable.name.split(":")[0]
+            with tf.device(self.device_of(number)):
+                return tf.Variable(value, trainable=False, name=f"{name}/{number}")
+
+        common = {id(v) for v in (*step.trained, *step.statistics)}
+
+        def make() -> None:
+            for variable in step.written:
+                first = () if id(variable) in common else adapter.components(variable)[:1]
+                there = variable.copies or first
+                missing = range(len(there), self.count)
+                variable.copies = (*there, *(copy(variable, n) for n in missing))
+
+        vars_lib.untraced(make)
+
+    def captured(self, step: LearnerStep, learner: int) -> list[tf.Tensor]:
+        """Returns what a training function captures when it is a learner's."""
+        instead = {
+            id(adapter.components(v)[0].handle): v.copies[learner].handle for v in step.written
+        }
+        return [instead.get(id(t), t) for t in step.function.captured_inputs]
+
+    def distances(self) -> tuple[list[float], float | None]:
+        """Returns how far each learner is from the central model, in lengths of that.
+
+        And the root mean square of all their differences from it, if there are any.
+        """
+        apart, length, size = [0.0] * self.count, 0.0, 0
+        for variable in filter(lambda v: v.trainable, self._copied()):
+            model = adapter.components(variable)[0].numpy().astype(np.float64)
+            length += float(np.sum(model**2))
+            size += model.size
+            for number, copy in enumerate(variable.copies):
+                apart[number] += float(np.sum((copy.numpy() - model) ** 2))
+        each = [math.sqrt(a / length) if length else 0.0 for a in apart]
+        return each, math.sqrt(sum(apart) / (size * self.count)) if size else None
+
+    def restart(self, variables: Iterable[tf.Variable] | None = None) -> None:
+        """Gives every learner the program's own values of these variables, or of all."""
+        for variable in self._copied() if variables is None else variables:
+            for number, copy in enumerate(variable.copies):
+                copy.assign(self._first_value(variable, number))
+
+    def _copied(self) -> list[tf.Variable]:
+        """Returns what learners have copies of, but for metrics."""
+        there = self._strategy._registry.alive()
+        return [v for v in there if v.copies and not adapter.is_sync_on_read(v)]
+
+    def _first_value(self, variable: tf.Variable, number: int) -> Any:
+        value = adapter.components(variable)[0].read_value()
+        if number and adapter.is_sync_on_read(variable):
+            return tf.zeros_like(value)
+        if number and vars_lib.is_random_state(variable):
+            # Numbers that no other learner of the job has.
+            job = self._strategy
+            return other_state(value.numpy(), job.worker_index + job.num_workers * number)
+        return value
+
+
+class LearnerRuns(Runs):
+    """Runs of learners, with mixing around their steps, which the strategy emits.
+
+    Attributes:
+        tried: What was traced while this worker tries numbers of learners for itself, as if it were
+            the only one: what does for one number does for others. `None` otherwise.
+    """
+
+    has_learners = True
+
+    def __init__(self, strategy: Any, learners: Learners, compression: tf.DType | None) -> None:
+        super().__init__(strategy, needs_all=True, compression=compression)
+        self.learners = learners
+        self.tried: dict[Any, LearnerStep] | None = None
+
+    def emit(self, call: Callable, args: tuple, kwargs: dict) -> Any:
+        """Emits one run, and returns what `call` does, in PerReplica values of learners.
+
+        `call` executes the user's function for one replica. Of a PerReplica value among the
+        arguments, each learner takes its part.
+        """
+        parts = _parts((args, kwargs))
+        given = [adapter.select_replica(n, (args, kwargs)) for n in range(parts or 1)]
+        tensors = [
+            [t for t in tf.nest.flatten(g, expand_composites=True) if _is_tensor(t)] for g in given
+        ]
+        step = self._trace(call, given[0], tensors)
+        function = step.function
+        if not step.updates:
+            with tf.control_dependencies(self.strategy._before_test()):
+                found = [adapter.call_with(function, t, function.captured_inputs) for t in tensors]
+            return adapter.per_replica(found) if parts else found[0]
+        used = self.registry.containers(function.graph.variables)
+        combining.check_rows_stay(used, self.strategy._why_rows_move())
+        learners = self.learners
+        if parts and parts != learners.count:
+            raise ValueError(
+                "Expected a PerReplica value to have a part for each learner of this worker, as "
+                "datasets have that this strategy distributes. "
+                f"Received: {parts} parts for {learners.count} learners."
+            )
+        learners.prepare(step)
+
+        def compute() -> Any:
+            found = []
+            for number in range(learners.count):
+                captured = learners.captured(step, number)
+                with tf.device(learners.device_of(number)):
+                    own = tensors[number % len(tensors)]
+                    found.append(adapter.call_with(function, own, captured))
+            for variable in step.statistics:
+                mean = tf.reduce_mean(tf.stack([c.read_value() for c in variable.copies]), axis=0)
+                adapter.components(variable)[0].assign(mean, read_value=False)
+            return found[0] if learners.count == 1 else adapter.per_replica(found)
+
+        if self.site is not None:
+            self.site.updates = list(step.updates)
+            self.site.rules = step.rules
+        found = self.strategy._mix(step, compute)
+        if self.controller is None:
+            self.count_alone()
+        return found
+
+    def _trace(
+        self, call: Callable, given: tuple, tensors: Sequence[Sequence[tf.Tensor]]
+    ) -> LearnerStep:
+        """Traces a function for what is `given` to a learner; others have `tensors` like these."""
+        specs = []
+        for same in zip(*tensors, strict=True):
+            shapes = [tensor.shape for tensor in same]
+            shape = functools.reduce(tf.TensorShape.most_specific_compatible_shape, shapes)
+            specs.append(tf.TensorSpec(shape, same[0].dtype))
+        if self.tried and tuple(specs) in self.tried:
+            return self.tried[tuple(specs)]
+        flat = tf.nest.flatten(given, expand_composites=True)
+        site = TracedStep()
+
+        def compute(*tensors: tf.Tensor) -> Any:
+            site.reset()
+            self.fold_seed()
+            remaining = iter(tensors)
+            filled = [next(remaining) if _is_tensor(v) else v for v in flat]
+            args, kwargs = tf.nest.pack_sequence_as(given, filled, expand_composites=True)
+            with self.at(site):
+                return call(args, kwargs)
+
+        function = tf.function(compute, autograph=False).get_concrete_function(*specs)
+        step = LearnerStep(function, list(site.updates), self.registry)
+        if self.tried is not None and not any(map(tf.is_symbolic_tensor, function.captured_inputs)):
+            self.tried[tuple(specs)] = step
+        return step
+
+    def _as_sent(self, value: tf.Tensor) -> tf.Tensor:
+        if self._compression is not _BLOCKS or value.dtype != tf.float32:
+            return super()._as_sent(value)
+        flat = tf.reshape(value, [-1])
+        spec = tf.TensorSpec([-(-value.shape.num_elements() // int8_blocks.VALUES)], _BLOCKS)
+        return adapter.call_python(lambda v: [int8_blocks.encode(v)], [flat], [spec])[0]
+
+    def _as_summed(self, result: tf.Tensor, value: tf.Tensor) -> tf.Tensor:
+        if result.dtype != _BLOCKS:
+            return super()._as_summed(result, value)
+        (flat,) = adapter.call_python(lambda b: [int8_blocks.decode(b)], [result], [tf.float32])
+        return tf.reshape(flat[: value.shape.num_elements()], value.shape)
+
+    # Hooks.
+
+    def leaves_worker(self) -> bool:
+        # A learner's step is its own; what leaves the worker is emitted by `mix`.
+        return False
+
+    def on_older_optimizer(self, optimizer: object) -> None:
+        if self.site is not None:
+            raise ValueError(
+                "Expected an optimizer of Keras 3, because a strategy that mixes models has to "
+                "know what is trained. Received: one of legacy Keras or of tf.compat.v1. Use one "
+                "of `keras.optimizers`, or SyncReplicasStrategy."
+            )
+
+    def update(self, optimizer: object, variables: list, *given: Any) -> Any:
+        if self.site is None:
+            return super().update(optimizer, variables, *given)
+        self.site.updates.append((optimizer, variables))
+        gradients, learning_rate, apply = given
+        return apply(gradients, learning_rate)
+
+    def on_variable(self, variable: tf.Variable) -> None:
+        variable.on_use, variable.on_write = self.strategy._before_use, self.on_update
+        self.registry.add(variable)
+
+    def on_update(self, variable: tf.Variable, by: Any) -> None:
+        # Keras' optimizers overwrite a model with its average over time like this, too.
+        if self.site is None:
+            after = [by] if tf.is_symbolic_tensor(by) or isinstance(by, tf.Operation) else []
+            with tf.control_dependencies(after):
+                self.strategy._after_outside_write(variable)
+
+
+def wire_dtype(value: tf.Variable | tf.Tensor) -> tf.DType:
+    return tf.float64 if value.dtype == tf.float64 else tf.float32
+
+
+def _parts(values: Any) -> int:
+    """Returns how many parts the PerReplica values of a nest have; 0 if there are none."""
+    given = [v for v in tf.nest.flatten(values) if isinstance(v, tf.distribute.DistributedValues)]
+    return next((len(v.values) for v in given if not isinstance(v, tf.Variable)), 0)
+
+
+def _is_tensor(value: Any) -> bool:
+    return tf.is_tensor(value) and not isinstance(value, tf.Variable)

@@ -1,0 +1,496 @@
+"""The training runs of one worker as they are executed, and what became of each."""
+
+import copy
+import enum
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from tf_syncdist.observability.reports import LocalReport
+from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.runtime.input_passes import InputPasses
+from tf_syncdist.training.runtime.propagation_chooser import PropagationChooser
+from tf_syncdist.training.runtime.step_exchanges import RunExchanges, RunTimeline, zeros
+from tf_syncdist.transport.session.session import Session
+
+if TYPE_CHECKING:
+    from tf_syncdist.training.step.common_variables import CommonState
+    from tf_syncdist.training.step.traced_step import TracedStep
+
+
+class Mode(enum.IntEnum):
+    """What a run does; the graph branches on it.
+
+    Where updates are made in the next run, that run continues the one before: it applies that one's
+    result and computes.
+    """
+
+    COMPUTE = 0
+    REPLAY = 1
+    SKIP = 2
+    CONTINUE = 3
+
+
+class remember_first_error:
+    """Remembers an error that TensorFlow would otherwise bury in one of its own."""
+
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
+
+    def __enter__(self) -> None:
+        if self._owner.error is not None:
+            raise self._owner.error
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and self._owner.error is None:
+            self._owner.error = error
+
+
+class RunController:
+    """Takes a worker through its runs. TensorFlow's graph calls it; it knows no TensorFlow.
+
+    `cut` cuts the tensors of an exchange, given when the forward pass uses each first if that is
+    known.
+
+    Attributes:
+        offers_early: Whether parts of an exchange may be offered before all of it is there.
+        share: How much of its last run's batch this worker has computed.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        store: "CommonState",
+        cut: Callable[[Sequence[TensorSpec], Sequence[int] | None], ExchangePlan],
+        on_begin: Callable[[], None],
+        on_notice: Callable[[str], None],
+        clock: Callable[[], float] = time.monotonic,
+        nonfinite: str = "pass",
+        overlaps: bool = True,
+        chooses: bool = False,
+    ) -> None:
+        self.run, self.share = 0, 0.0
+        self.error: BaseException | None = None
+        self.is_running = False
+        self._session = session
+        self._store = store
+        self._exchanges = RunExchanges(session, nonfinite)
+        self.input = InputPasses(session)
+        self._updates_at_once = False
+        self._said: set[str] = set()
+        # The functions of which it was said that they are executed whole.
+        self._explained: weakref.WeakSet[TracedStep] = weakref.WeakSet()
+        self.offers_early = overlaps and not self._exchanges.looks
+        self._cut = cut
+        self._on_begin = on_begin
+        self._on_notice = on_notice
+        self._clock = clock
+        session.on_state_request = self.answer_state_requests
+        self._plans: dict[tuple, ExchangePlan] = {}
+        self._mode = Mode.COMPUTE
+        self._timeline = RunTimeline(session.config.timeline)
+        self._auto = PropagationChooser(session, self.say_once) if chooses else None
+        self._begun_at = self._sent_at = self._received_at = 0.0
+        # The run whose update waits for the next one.
+        self._pending: RunExchanges | None = None
+        # Whoever reads a variable, and makes the pending update first, may be on any thread.
+        self._lock = threading.RLock()
+        self._settles = False
+        self._is_past_end = self._is_idle = False
+        self._resume_at = 0
+        # The common variables as they were when workers compared them last, until the next run.
+        self._kept: tuple[list[np.ndarray], list[tuple[str, str, tuple[int, ...]]]] | None = None
+        self._computed = 0
+        self._first_end = self._last_end = 0.0
+
+    def plan(
+        self, specs: Sequence[TensorSpec], priorities: Sequence[int] | None = None
+    ) -> ExchangePlan:
+        key = (tuple(specs), None if priorities is None else tuple(priorities))
+        if key not in self._plans:
+            self._plans[key] = self._cut(*key)
+        return self._plans[key]
+
+    # Called by the graph, in this order.
+
+    def begin(self, site: "TracedStep", *shares: float) -> Mode:
+        """Decides what a run does.
+
+        `shares` say how much of the batch each device has, if that is not the same for all.
+        """
+        self.input.times.begin_run()
+        with remember_first_error(self):
+            self._on_begin()
+            self._session.begin_run()
+            self._exchanges.begin(self.run, site)
+            self._kept = None
+            self.answer_state_requests()
+            if self._pending is not None and self._pending.site is not site:
+                self.settle()
+            self._is_past_end = self.input.is_past(self.run)
+            if not self._is_past_end:
+                self.input.leave_ended(self.run)
+            mode = self._decide(site)
+            if mode is not Mode.COMPUTE and self._pending is not None:
+                self.settle()
+                mode = self._decide(site)
+            if self._auto is not None and site.deferral is not None and not self._is_past_end:
+                self._auto.begin(self.run, sum(site.deferral.plan.num_slices))
+            self._begun_at = self._clock()
+            self._exchanges.gives = mode is Mode.COMPUTE
+            # A worker without examples has nothing to compute, and gives zeros.
+            self.share = float(sum(shares or [1])) if mode is Mode.COMPUTE else 0.0
+            self._is_idle = mode is Mode.COMPUTE and not self.share and site.may_give_zeros
+            if self._is_idle:
+                mode = Mode.REPLAY
+            elif mode is Mode.COMPUTE:
+                self._session.compute(self.run)
+            elif mode is Mode.REPLAY and site.unlike_replay:
+                self._explain(site)
+                mode = Mode.COMPUTE
+            self._mode = mode
+            # Another thread may be looking at a variable just now.
+            with self._lock:
+                self.is_running = True
+                continues = mode is Mode.COMPUTE and self._pending is not None
+            return Mode.CONTINUE if continues else mode
+
+    def exchange(self, arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
+        plan = self.plan([TensorSpec(a.dtype.name, a.shape) for a in arrays])
+        return self.exchange_last(plan, 0, [arrays[t] for b in plan.buckets for t in b.tensors])
+
+    def offer(self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
+        """Gives this worker's values for one bucket of the next exchange, as soon as it has them.
+
+        A tensor that travels by rows is two arrays: the numbers of the rows, and the rows.
+        """
+        with remember_first_error(self):
+            self._exchanges.send(self._used(plan), plan, plan.buckets[number : number + 1], arrays)
+
+    def exchange_last(
+        self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]
+    ) -> list[np.ndarray]:
+        """Gives the values from this bucket on, and returns the result of the exchange."""
+        with remember_first_error(self):
+            used = self._used(plan)
+            self._exchanges.send(used, plan, plan.buckets[number:], arrays)
+            self._timeline.computed(self.run, self._begun_at)
+            found = self._exchanges.receive(used)
+            self._timeline.applies(self.run)
+            return found
+
+    def offer_last(self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
+        """Gives the values from this bucket on; the result is applied in the next run.
+
+        Before the values are a learning rate and a step, which the update needs besides.
+        """
+        settings, arrays = arrays[:2], arrays[2:]
+        with remember_first_error(self):
+            used = self._used(plan)
+            self._exchanges.send(used, plan, plan.buckets[number:], arrays)
+            # TensorFlow may use the memory of the settings again.
+            self._exchanges.leave(used, [np.array(s) for s in settings])
+            self._sent_at = self._clock()
+            self._timeline.computed(self.run, self._begun_at)
+
+    # Called by the graph of a run that continues the one before, in this order. What they are given
+    # besides tells TensorFlow the order, and is returned.
+
+    def pending_settings(self, *_: np.ndarray) -> list[np.ndarray]:
+        with remember_first_error(self):
+            return self._pending.settings
+
+    def pending_part(self, number: int, *token: np.ndarray) -> list[np.ndarray]:
+        with remember_first_error(self):
+            self._timeline.applied()
+            found = self._pending.receive_part(number)
+            self._timeline.applies(self._pending.run, self._pending.plan.buckets[number])
+            return [*map(np.asarray, token), *found]
+
+    def finish_pending(self, *token: np.ndarray) -> list[np.ndarray]:
+        with remember_first_error(self):
+            self._timeline.applied()
+            pending, self._pending = self._pending, None
+            if pending.lost:
+                # What this run computes begins with nonsense, so it goes to nobody. Another state
+                # takes its place when all of it is done, and not while it still writes.
+                self._exchanges.lost, self._exchanges.gives = True, False
+            else:
+                self._session.finish(pending.run, *pending.ended)
+            return [*map(np.asarray, token)]
+
+    def keep_unless_known(self, flags: Sequence[np.ndarray]) -> list[np.ndarray]:
+        """Keeps back values that are not finite if the others go on as if all were.
+
+        `flags` are this worker's and the sum of those that were in time.
+        """
+        own, total = flags
+        with remember_first_error(self):
+            if np.any(own) and not np.any(total):
+                self._exchanges.withhold()
+            return [total]
+
+    def stored(self, plan: ExchangePlan) -> list[np.ndarray]:
+        with remember_first_error(self):
+            used = self._used(plan)
+            if self._is_idle:
+                self._exchanges.send(used, plan, plan.buckets, zeros(plan))
+            return self._exchanges.receive(used)
+
+    def finish(self, site: "TracedStep", outputs: Sequence[np.ndarray] | None) -> None:
+        """Ends a run. `outputs` are kept for later replays of the site."""
+        with remember_first_error(self):
+            self.is_running = False
+            self.input.times.end_run()
+            self._timeline.applied()
+            if self._is_past_end:
+                return
+            if self._exchanges.lost or self._session.exchanges.is_void:
+                self._refresh()
+                while self._resume_at <= self.run:
+                    # Only the run before is in that state. This one is left to the others.
+                    self._session.send_late(self.run)
+                    self._session.wait_over(self.run)
+                    self._refresh()
+            elif self._session.exchanges.differs and not self.is_ahead:
+                self._take_over(may_keep=True)
+            if self.run < self._resume_at:
+                self.run += 1
+                return
+            computed = self._mode is Mode.COMPUTE
+            if computed:
+                site.outputs = None if outputs is None else [np.array(o) for o in outputs]
+                self._computed += 1
+            ended = self._exchanges.ended
+            if site.local_steps is not None:
+                count, outcome, _ = ended
+                site.local_steps.note(computed, count > 0, outcome == pb.CONTRIBUTED)
+            # A thread that reads ahead may give this worker's state as soon as the run is finished.
+            done, self.run = self.run, self.run + 1
+            if self._exchanges.settings is None:
+                self._session.finish(done, *ended)
+            else:
+                self._pending = copy.copy(self._exchanges)
+                in_order = self._auto is not None and self._auto.in_order
+                if self.input.may_end or self._updates_at_once or in_order:
+                    self.settle()
+                if in_order:
+                    waited = self._received_at - self._sent_at
+                    self._auto.measured(done, self._sent_at - self._begun_at, waited)
+            self._last_end = self._clock()
+            self._first_end = self._first_end or self._last_end
+
+    # Called from outside of runs.
+
+    def settle(self) -> None:
+        """Makes the update that waits for the next run, if there is one; does nothing in a run."""
+        if self._pending is None or self.error is not None:
+            return
+        with remember_first_error(self), self._lock:
+            pending = self._pending
+            if pending is None or self.is_running or self._settles:
+                return
+            self._settles = True
+            try:
+                for number in reversed(range(len(pending.plan.buckets))):
+                    self.pending_part(number)
+                self._received_at = self._clock()
+                if not pending.lost:
+                    pending.site.deferral.apply_pending(pending.results, pending.settings)
+                    self.finish_pending()
+            finally:
+                self._settles = False
+            if pending.lost:
+                self._refresh()
+
+    def update_at_once(self, why: str) -> None:
+        self.settle()
+        self._updates_at_once = True
+        self.say_once(f"updates are made at the end of each run, not in the next one: {why}")
+
+    def say_once(self, text: str, is_common: bool = True) -> None:
+        """Tells the user something once; worker 0 does, if it is the same on all workers."""
+        if text not in self._said and not (is_common and self._session.config.worker):
+            self._on_notice(text)
+        self._said.add(text)
+
+    def is_pending(self, variable: int) -> bool:
+        pending = None if self.is_running else self._pending
+        return pending is not None and variable in pending.site.deferral.variables
+
+    def take_trained(self) -> set[int] | None:
+        """Returns what runs have used since it was asked last; `None` for all there is."""
+        return None
+
+    @property
+    def runs_done(self) -> tuple[int, int]:
+        return self.run, self._computed
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether this worker's variables are those of a later run, so that it skips runs."""
+        return self.run < self._resume_at
+
+    def replays(self, run: int) -> bool:
+        """Returns whether a coming run is surely not going to be computed."""
+        site, started = self._exchanges.site, self._session.started
+        if run < max(self._resume_at, started.run - 1 if started else 0):
+            return True
+        if site is None or site.unlike_replay or site.outputs is None:
+            return False
+        return self._session.exchanges_of(run) is not None
+
+    def report(self) -> LocalReport:
+        outcomes, job = self._session.counts, self._session.config
+        return LocalReport(
+            worker=job.worker,
+            num_workers=job.num_workers,
+            rounds=sum(outcomes.values()),
+            contributed=outcomes[pb.CONTRIBUTED],
+            late=outcomes[pb.LATE],
+            replayed=outcomes[pb.REPLAYED] + outcomes[pb.MISSED],
+            missed=outcomes[pb.MISSED],
+            wall_seconds=self._last_end - self._first_end,
+            nonfinite=self._exchanges.nonfinite_rounds,
+        )
+
+    def answer_state_requests(self) -> None:
+        """Gives this worker's variables to workers that fell too far behind.
+
+        Not while a run updates them. A worker that skips runs holds the state after these.
+        """
+        if self._exchanges.lost or not self._session.state_requests:
+            return
+        requests = self._session.take_state_requests()
+        if requests:
+            self.settle()
+        for request in requests:
+            run = max(self.run, self._resume_at)
+            rounds = sum(self._session.counts.values())
+            values, specs = self._kept or (self._store.read(), self._store.specs())
+            self._session.give_variables(request, run, values, specs, rounds)
+
+    def keep_state(self, keeps: bool = True) -> None:
+        """Has other workers given the variables as they are now, whatever the program writes.
+
+        A callback may write some for a while, on this worker alone. Who is given a state has the
+        same callbacks ahead of it, if it has them at all. It lasts until the next run.
+        """
+        self._kept = (self._store.read(), self._store.specs()) if keeps else None
+
+    def start_at(self, run: int) -> None:
+        """Counts this worker's runs from a later one: it has come while the job was in progress."""
+        self.run = max(self.run, run)
+
+    def mend(
+        self, giver: int, names: Sequence[str], values: Sequence[np.ndarray] | None = None
+    ) -> None:
+        """Takes over the variables of a worker from which this one differs, unless it has them."""
+        more = f" and {len(names) - 1} more variable(s)" if len(names) > 1 else ""
+        self.settle()
+        self._on_notice(
+            f"worker {self._session.config.worker} differs from worker {giver} in {names[0]!r}"
+            f"{more} after {self.run} run(s): it takes over that worker's variables"
+        )
+        if values is None:
+            self._take_over(giver)
+        else:
+            self._store.assign(values)
+
+    # How.
+
+    def _used(self, plan: ExchangePlan) -> ExchangePlan:
+        """Returns how an exchange travels now, of which a trace knows how it may."""
+        in_order = self._auto is not None and self._auto.in_order
+        plan = self.plan(plan.specs) if in_order else plan
+        shares = self._session.shares
+        return plan if shares is None else shares.shared_out(self.run, plan)
+
+    def _decide(self, site: "TracedStep") -> Mode:
+        over = self._session.job_state.job_over
+        if over is not None and self.run >= over.run:
+            self._is_past_end = True
+            self.say_once(
+                f"worker {over.worker}'s program ended, and the job with it after {over.run} "
+                "run(s); further training runs do nothing",
+                is_common=False,
+            )
+        if self._is_past_end:
+            return Mode.SKIP
+        self._synchronise(site)
+        if self.run < self._resume_at:
+            return Mode.SKIP
+        if self._session.exchanges_of(self.run) is None:
+            local = site.local_steps
+            rests = local is not None and site.outputs is not None and local.rests()
+            return Mode.REPLAY if rests else Mode.COMPUTE
+        there = self._session.exchanges_of(self.run) == 0 or self._session.wait_results(self.run)
+        if there is False:
+            self._refresh()
+        if not there:
+            return self._decide(site)
+        return Mode.COMPUTE if site.outputs is None else Mode.REPLAY
+
+    def _explain(self, site: "TracedStep") -> None:
+        if site not in self._explained:
+            self._explained.add(site)
+            self._on_notice(
+                f"worker {self._session.config.worker} executes the whole training function, with "
+                f"stored results, also in rounds that are over, because {site.unlike_replay}"
+            )
+
+    def _synchronise(self, site: "TracedStep") -> None:
+        """Takes over worker 0's values of variables that this site trains for the first time."""
+        if site.synchronized:
+            return
+        specs = self._store.unsynchronized(site)
+        site.synchronized = True
+        if not specs:
+            return
+        self._session.wait_started()
+        # A worker that takes over a state has to do so on all shards.
+        self._session.spread()
+        others_train = self._session.agree(self.run, specs, self._store.read_new())
+        if not others_train and self._session.config.worker == 0:
+            self._session.give_variables(0, self.run, self._store.read_new())
+        elif not others_train:
+            state = self._session.receive_variables(specs)
+            others_train = state is None
+            if state is not None:
+                self._store.assign_new(state.values)
+                if list(state.names) != [name for name, _, _ in specs]:
+                    # Worker 0 has built other models besides, so Keras counts from elsewhere there.
+                    self._store.rename_new(state.names)
+        self._store.commit()
+        if others_train:
+            self._session.hold(specs)
+            self._take_over(level_will_do=True)
+            self._on_notice(
+                f"worker {self._session.config.worker} has taken over the state of round "
+                f"{self._resume_at} and goes on from there"
+            )
+
+    def _refresh(self) -> None:
+        """Takes over the state of an up-to-date worker."""
+        self._take_over()
+        self._on_notice(
+            f"worker {self._session.config.worker} was too far behind in round {self.run}: it has "
+            f"taken over the state of round {self._resume_at} and skips the rounds between"
+        )
+
+    def _take_over(self, giver: int | None = None, **how: bool) -> None:
+        """Takes over another worker's state; runs before it are skipped."""
+        self._session.request_variables(self.run, giver, **how)
+        state = self._session.receive_variables(self._store.specs())
+        if not state.told.keep:
+            # The state has the pending update.
+            self._pending = self._kept = None
+            self._store.assign(state.values)
+            self._resume_at = state.run
+        missed = state.rounds - sum(self._session.counts.values())
+        self._session.resume(state.run, max(0, missed), state.told)

@@ -1,0 +1,273 @@
+"""The exchanges of one run: what a worker gives, what it keeps back, and what it is given.
+
+The result of the last one may be received in parts, where the next run begins.
+"""
+
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from tf_syncdist.errors import NonFiniteGradientError
+from tf_syncdist.observability.timeline import Timeline
+from tf_syncdist.propagation.rows import Rows
+from tf_syncdist.propagation.slices import Bucket, ExchangePlan, TensorSpec
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.transport.session.session import Session
+from tf_syncdist.transport.wire.message_socket import SMALL_BYTES
+
+if TYPE_CHECKING:
+    from tf_syncdist.training.step.traced_step import TracedStep
+
+
+_ALIGNMENT = 64
+_MOST_BLOCKS = 8
+
+
+class _Block:
+    """Memory for the results of an exchange, used again once TensorFlow has forgotten them.
+
+    TensorFlow takes an array without a copy if it begins at a whole cache line. Fresh memory costs
+    as much as a copy: the system clears it page by page at the first use.
+    """
+
+    def __init__(self, specs: Sequence[TensorSpec]) -> None:
+        self.specs = specs
+        sizes = [np.dtype(s.dtype).itemsize * s.elements for s in specs]
+        starts = np.cumsum([0, *(-(-n // _ALIGNMENT) * _ALIGNMENT for n in sizes)]).tolist()
+        memory = np.empty(starts[-1] + _ALIGNMENT, np.uint8)
+        skip = -memory.ctypes.data % _ALIGNMENT
+        self.arrays = [
+            memory[skip + start : skip + start + size].view(spec.dtype).reshape(spec.shape)
+            for start, size, spec in zip(starts, sizes, specs, strict=False)
+        ]
+        # A view of an array refers to the memory itself, and whoever was given the array to it.
+        self._known = [memory, *self.arrays]
+        del memory
+        self._references = self._count()
+
+    @property
+    def is_unused(self) -> bool:
+        return self._count() == self._references
+
+    def _count(self) -> list[int]:
+        return [sys.getrefcount(array) for array in self._known]
+
+
+POLICIES = ("pass", "drop", "error")
+
+
+def first_nonfinite(tensors: Mapping[int, np.ndarray | Rows]) -> int | None:
+    for number in sorted(tensors):
+        tensor = tensors[number]
+        if not np.isfinite(tensor.values if isinstance(tensor, Rows) else tensor).all():
+            return number
+    return None
+
+
+class RunExchanges:
+    """Sends this worker's values of the run in progress and receives the results.
+
+    Attributes:
+        looks: Whether values are looked at before any of them is sent; if so, an exchange is sent
+            when all of it is there.
+        nonfinite_rounds: In how many runs values were not finite, and
+        nonfinite: whether they were in this one.
+        lost: Whether a result can no longer be had.
+        settings: What the update needs besides, such as a learning rate, if that waits for the next
+            run; `None` otherwise.
+    """
+
+    def __init__(self, session: Session, nonfinite: str) -> None:
+        self.looks = nonfinite != "pass"
+        self.nonfinite_rounds = 0
+        self._raises = nonfinite == "error"
+        self._session = session
+        self._blocks: list[_Block] = []
+        self.begin(0, None)
+
+    def begin(self, run: int, site: "TracedStep | None") -> None:
+        self.count = 0
+        self._collected: dict[int, np.ndarray | Rows] = {}
+        # Where the result of the next exchange is going to be, and how that is cut.
+        self._awaited: tuple[ExchangePlan, list[np.ndarray]] | None = None
+        self.gives = False
+        self.late = self.lost = self.withheld = self.nonfinite = False
+        self.run = run
+        self.site = site
+        self.results: list[np.ndarray] = []
+        self.settings: list[np.ndarray] | None = None
+
+    @property
+    def ended(self) -> tuple[int, int, bool]:
+        """How many exchanges the run had, its outcome, and whether values were not finite."""
+        outcome = pb.LATE if self.late else pb.CONTRIBUTED
+        if self.count and not self.gives:
+            outcome = pb.REPLAYED
+        return self.count, outcome, self.nonfinite
+
+    def send(
+        self,
+        used: ExchangePlan,
+        plan: ExchangePlan,
+        buckets: Sequence[Bucket],
+        arrays: Sequence[np.ndarray],
+    ) -> None:
+        """Sends buckets of `plan`; by another plan, as far as that one's buckets are complete."""
+        if not self.gives:
+            return
+        tensors = _by_number(plan, buckets, arrays)
+        if self.looks and not self.withheld:
+            self._look_at(tensors)
+        if used is not plan:
+            before = set(self._collected)
+            tensors = self._collected = self._collected | tensors
+            buckets = [
+                b
+                for b in used.buckets
+                if not before.issuperset(b.tensors) and tensors.keys() >= set(b.tensors)
+            ]
+        if self._session.exchanges_of(self.run) is not None:
+            if not self.late:
+                self._session.send_late(self.run)
+            self.late = True
+            return
+        if self._awaited is None and sum(used.nbytes) > SMALL_BYTES:
+            self._awaited = (used, self._memory(used.specs))
+            self._session.expect(self.run, self.count, *self._awaited)
+        given = {} if self.withheld else tensors
+        self._session.send(self.run, self.count, used, given, buckets)
+
+    def _look_at(self, tensors: Mapping[int, np.ndarray | Rows]) -> None:
+        """Keeps the values of an exchange back if they are not finite, or raises an error."""
+        tensor = first_nonfinite(tensors)
+        if tensor is None:
+            return
+        self.nonfinite_rounds += not self.nonfinite
+        self.nonfinite = True
+        if self._raises:
+            name = self.site.name_of(self.count, tensor)
+            variable = f", that of {name!r}," if name else ""
+            raise NonFiniteGradientError(
+                'Expected finite gradients, because nonfinite="error" was given. Received: NaN or '
+                f"Inf in tensor {tensor}{variable} of exchange {self.count} in run {self.run} on "
+                f"worker {self._session.config.worker}. Look at this worker's input of that run "
+                'and at the learning rate, or use nonfinite="drop" to go on without such '
+                "contributions."
+            )
+        self.withhold()
+
+    def withhold(self) -> None:
+        if self.gives:
+            self.withheld = self.late = True
+
+    def _end(self, plan: ExchangePlan) -> list[np.ndarray]:
+        """Ends the current exchange; returns the memory for its results."""
+        awaited, self._awaited = self._awaited, None
+        self._collected = {}
+        self.count += 1
+        if awaited is not None and awaited[0] is plan:
+            return awaited[1]
+        return self._memory(plan.specs)
+
+    def receive(self, plan: ExchangePlan) -> list[np.ndarray]:
+        results = self._end(plan)
+        in_place: dict[int, np.ndarray] = {}
+        if self._receive(plan, results, in_place=in_place):
+            # If it has kept values back, all have, and one is to go on with the run.
+            self.withheld = False
+        for tensor, array in in_place.items():
+            results[tensor] = array
+        return [np.zeros_like(r) for r in results] if self.lost else results
+
+    def leave(self, plan: ExchangePlan, settings: list[np.ndarray]) -> None:
+        """Ends the last exchange, of which `receive_part` is going to return the result."""
+        self.plan, self.results, self.settings = plan, self._end(plan), settings
+
+    def receive_part(self, number: int) -> list[np.ndarray]:
+        bucket = self.plan.buckets[number]
+        if not self.lost:
+            self._receive(self.plan, self.results, bucket.slices)
+        found = [self.results[t] for t in bucket.tensors]
+        return [np.zeros_like(r) for r in found] if self.lost else found
+
+    def _receive(
+        self, plan: ExchangePlan, results: list[np.ndarray], *parts: Any, **how: Any
+    ) -> int:
+        """Returns in how many slices this worker's values are."""
+        found = self._session.receive(self.run, self.count - 1, plan, results, *parts, **how)
+        if found is None:
+            # The service heard so late of this run that it had forgotten the results. What is made
+            # of zeros is overwritten by another worker's state.
+            self.lost = True
+            return 0
+        used, total = found
+        self.late = self.late or (self.gives and used < total)
+        return used
+
+    def _memory(self, specs: Sequence[TensorSpec]) -> list[np.ndarray]:
+        """Returns one uninitialised array per spec, contiguous and aligned."""
+        for block in self._blocks:
+            if block.specs is specs and block.is_unused:
+                return block.arrays.copy()
+        block = _Block(specs)
+        self._blocks = [*self._blocks[1 - _MOST_BLOCKS :], block]
+        return block.arrays.copy()
+
+
+def zeros(plan: ExchangePlan) -> list[np.ndarray]:
+    """Returns an exchange's values of a worker that has none, as the graph gives them."""
+    found: list[np.ndarray] = []
+    for spec in (plan.specs[t] for bucket in plan.buckets for t in bucket.tensors):
+        if spec.by_rows:
+            found += [np.zeros(1, np.int64), np.zeros((1, *spec.shape[1:]), spec.dtype)]
+        else:
+            found.append(np.zeros(spec.shape, spec.dtype))
+    return found
+
+
+def _by_number(
+    plan: ExchangePlan, buckets: Sequence[Bucket], arrays: Sequence[np.ndarray]
+) -> dict[int, np.ndarray | Rows]:
+    found: dict[int, np.ndarray | Rows] = {}
+    remaining = iter(arrays)
+    for tensor in (t for bucket in buckets for t in bucket.tensors):
+        array = next(remaining)
+        if plan.specs[tensor].by_rows:
+            values = next(remaining)
+            # NumPy cannot infer the width of zero rows.
+            width = int(np.prod(values.shape[1:]))
+            array = Rows(array.astype(np.int64), values.reshape(len(array), width))
+        found[tensor] = array
+    return found
+
+
+class RunTimeline:
+    """Records when a worker computed, and when it applied which results.
+
+    TensorFlow does not tell when an update is over. It is taken to end when the next bucket is
+    asked for, or the run.
+    """
+
+    def __init__(self, timeline: Timeline | None) -> None:
+        self._timeline = timeline
+        self._applying: tuple[int, int, float] | None = None
+
+    def computed(self, run: int, begun_at: float) -> None:
+        if self._timeline is not None:
+            now = time.monotonic()
+            self._timeline.record(f"run {run}", "compute", begun_at, now, run=run)
+
+    def applies(self, run: int, bucket: Bucket | None = None) -> None:
+        self.applied()
+        if self._timeline is not None:
+            priority = bucket.slices[0].priority if bucket is not None and bucket.slices else 0
+            self._applying = (run, priority, time.monotonic())
+
+    def applied(self) -> None:
+        if self._applying is not None:
+            (run, priority, began), self._applying = self._applying, None
+            now = time.monotonic()
+            self._timeline.record(f"update {run}", "apply", began, now, run=run, priority=priority)

@@ -1,0 +1,99 @@
+"""Executes training runs that have no graph: in custom loops, and with `run_eagerly=True`."""
+
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.training.runtime.controller import Mode, RunController
+from tf_syncdist.training.step.step_tracing import Runs
+from tf_syncdist.training.step.traced_step import TracedStep, TrainingFound, foreign_change
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.variables import is_local
+
+
+class EagerRuns:
+    """Finds out what a function does by executing it."""
+
+    def __init__(self, runs: Runs, controller: RunController) -> None:
+        self._runs, self._controller = runs, controller
+        self._sites: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
+
+    def run(self, given: Callable, fn: Callable[[], Any], training: bool) -> Any:
+        """Executes one run of a replica function without a graph.
+
+        `given` is the function as the user gave it, which tells one place from another.
+        """
+        # A bound method is made anew for each call; its object and its function stay.
+        owner, function = getattr(given, "__self__", given), getattr(given, "__func__", given)
+        sites = self._sites.setdefault(owner, weakref.WeakKeyDictionary())
+        if function not in sites:
+            # What a step of Keras' changes may be averaged although nothing else is exchanged.
+            is_run = training or self._runs.loss_scale is not None
+            outputs = [] if is_run else self._outputs_without_exchange(fn)
+            if outputs:
+                return outputs[0]
+            sites[function] = TracedStep()
+        site = sites[function]
+        mode = self._controller.begin(site, *self._runs.shares)
+        with self._runs.at(site):
+            if mode is Mode.COMPUTE:
+                self._compute(site, fn, training)
+            elif mode is Mode.REPLAY:
+                self._runs.replay(site)
+        self._controller.finish(site, [])
+        return site.eager_outputs
+
+    def _compute(self, site: TracedStep, fn: Callable[[], Any], training: bool) -> None:
+        earlier = site.updates
+        found = [] if earlier else self._runs.registry.alive()
+        before = [(v, v.numpy()) for v in found if not is_local(v)]
+        site.reset()
+        site.eager_outputs = fn()
+        if self._runs.loss_scale is not None and not training:
+            updated = {id(v) for _, variables in site.updates for v in variables}
+            site.averaged = site.averaged or [
+                v
+                for v, value in before
+                if v.trainable
+                and v.dtype.is_floating
+                and id(v) not in updated
+                and value.tobytes() != v.numpy().tobytes()
+            ]
+            self._runs.average(site.averaged)
+        expected = len(site.updates) + len(site.scalers)
+        # Runs that accumulate gradients, or whose gradients overflow, update nothing.
+        site.updates = site.updates or earlier
+        # Only now is it known which optimizers there are, and what they hold.
+        site.synchronized = False
+        self._runs.strategy._on_traced(site)
+        if not training:
+            site.unlike_replay = "it runs without a graph and is not Keras' own train_step"
+        elif site.replay is None and len(site.exchanges) != expected:
+            site.unlike_replay = "some of its exchanges are not those of a Keras optimizer"
+        elif site.updates and not earlier:
+            site.unlike_replay = foreign_change(site.updates, before)
+        elif not site.updates:
+            site.unlike_replay = "its optimizer has not updated anything so far"
+
+    def _outputs_without_exchange(self, fn: Callable[[], Any]) -> list[Any]:
+        """Returns what a function returns; nothing, and has done nothing, if it is a run."""
+        probe = TracedStep(is_probe=True)
+        self._runs.was_outside = False
+        # If it is no run it may read what waits for the next one.
+        self._controller.settle()
+        copies = [c for v in self._runs.registry.alive() for c in adapter.components(v)]
+        before = [(c, c.read_value()) for c in copies]
+        try:
+            with self._runs.at(probe):
+                return [fn()]
+        except TrainingFound:
+            pass
+        except tf.errors.OpError:
+            # The exchange is in a tf.function that was traced in another run.
+            if not self._runs.was_outside:
+                raise
+        for variable, value in before:
+            variable.assign(value)
+        return []

@@ -1,0 +1,203 @@
+"""Builds the graph of a training run: compute, or replay, or skip.
+
+    if this round is still open:     fn()    forward, backward, push, receive, apply
+    else if it is over:              replay  apply the stored result, skip forward and backward
+    else if the state is further:    skip    nothing
+
+`fn` is traced once, into a function of its own, which tells whether it has an exchange at all and
+which optimizers apply the result. A function without exchange is called as it is.
+"""
+
+import functools
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.training.runtime.controller import Mode
+from tf_syncdist.training.step.deferred_update_graph import DeferredUpdate
+from tf_syncdist.training.step.step_tracing import Runs
+from tf_syncdist.training.step.traced_step import TracedStep
+from tf_syncdist.training.tf_internals import adapter, graph_effects, update_rules
+from tf_syncdist.training.tf_internals.variables import is_local
+
+
+def run_in_graph(
+    runs: Runs, fn: Callable[[], Any], inputs: Any, averaged: Sequence[tf.Variable] = ()
+) -> Any:
+    """Emits one run of a replica function into the graph that is being built.
+
+    A run begins when its `inputs` are there: an iterator that has come to its end must not begin
+    one. Variables are `averaged` at its end if it changes them without an optimizer.
+    """
+    site = TracedStep()
+
+    def trace(begin: Callable[[], None] = lambda: None) -> Any:
+        def compute() -> Any:
+            site.reset()
+            runs.fold_seed()
+            with runs.at(site):
+                begin()
+                result = fn()
+                runs.average(averaged)
+                return result
+
+        return tf.function(compute, autograph=False).get_concrete_function()
+
+    traced = _trace(runs, site, trace)
+    if runs.loss_scale is not None and not averaged and not runs.stays_local():
+        updated = {id(v) for _, variables in site.updates for v in variables}
+        apart = update_rules.come_apart(traced, runs.registry, updated)
+        if apart:
+            return run_in_graph(runs, fn, inputs, apart)
+    if not site.exchanges and (runs.stays_local() or not graph_effects.has_exchange(traced)):
+        site.deferral = None
+        return _called_alone(runs, traced)
+    check_not_compiled()
+    site.variables = list(traced.graph.variables)
+    writes = graph_effects.count_writes(traced)
+    if site.deferral is not None:
+        with runs.at(site):
+            update = site.deferral.prepare()
+        writes += graph_effects.count_writes(update)
+        # What an optimizer holds is used there only; whoever takes over a state needs it as well.
+        known = {id(v) for v in site.variables}
+        site.variables += [v for v in update.graph.variables if id(v) not in known]
+    site.written = [v for v in site.variables if writes[id(v)]]
+    # A strategy that has traced a learner's step knows better.
+    owned = [v.value for optimizer, _ in site.updates for v in optimizer.variables]
+    site.rules = update_rules.of_kept(traced, runs.registry, owned) | site.rules
+    runs.strategy._on_traced(site)
+    outputs = tf.nest.flatten(traced.structured_outputs, expand_composites=True)
+    _check_outputs([o for o in outputs if tf.is_tensor(o)])
+
+    apply = tf.function(lambda: runs.replay(site), autograph=False)
+    replay = None
+    if site.replay is not None:
+        replay = apply.get_concrete_function()
+    elif runs.has_learners:
+        # A stored result is only what they are corrected by.
+        site.unlike_replay = "its learners take steps of their own"
+    else:
+        try:
+            replay = apply.get_concrete_function()
+            site.unlike_replay = _first_difference(
+                runs, site, writes, graph_effects.count_writes(replay)
+            )
+        except Exception as e:  # noqa: BLE001 - whatever an optimizer of the user's own objects to
+            site.unlike_replay = f"its optimizer cannot apply stored results ({e})"
+
+    def finish(values: Sequence[tf.Tensor]) -> None:
+        after = graph_effects.last_call()
+        with tf.control_dependencies([after] if after is not None else []):
+            done = adapter.call_python(
+                lambda *arrays: runs.controller.finish(site, arrays) or [], values, []
+            )
+        with tf.control_dependencies([done]):
+            runs.token.assign_add(1, read_value=False)
+
+    def computed(traced: Any = traced) -> Any:
+        result = traced()
+        flat = tf.nest.flatten(result, expand_composites=True)
+        finish([o for o in flat if tf.is_tensor(o)])
+        return result
+
+    def skipped(replay: Callable[[], Any] = lambda: None) -> Any:
+        replay()
+        finish([])
+        # Only a run that is skipped before any other has no outputs to return.
+        return graph_effects.remembered(traced.structured_outputs, lambda: site.outputs)
+
+    given = tf.nest.flatten(inputs, expand_composites=True)
+    ready = [runs.token.read_value(), *filter(tf.is_symbolic_tensor, given)]
+    if site.warm_up is not None:
+        with tf.control_dependencies(ready):
+            (is_cold,) = adapter.call_python(
+                lambda: [np.array(runs.controller.is_cold(site))], [], [tf.TensorSpec((), tf.bool)]
+            )
+        ready.append(tf.cond(is_cold, lambda: site.warm_up() or is_cold, lambda: is_cold))
+    with tf.control_dependencies(ready):
+        (mode,) = adapter.call_python(
+            lambda *shares: [np.array(runs.controller.begin(site, *shares), np.int32)],
+            runs.shares,
+            [tf.TensorSpec((), tf.int32)],
+            "begin_run",
+        )
+    choice = skipped
+    branches = {} if site.unlike_replay else {Mode.REPLAY: functools.partial(skipped, replay)}
+    branches[Mode.COMPUTE] = computed
+    if site.deferral is not None:
+        steady = trace(lambda: site.deferral.emit_update(mode))
+        branches[Mode.CONTINUE] = functools.partial(computed, steady)
+    # tf.switch_case would send a batch that is on a GPU through the host.
+    for value, branch in branches.items():
+        choice = functools.partial(tf.cond, tf.equal(mode, value), branch, choice)
+    return choice()
+
+
+def check_not_compiled() -> None:
+    if adapter.is_compiled():
+        raise ValueError(
+            "Expected a training function that is not compiled as a whole, because what workers "
+            "exchange leaves it through Python, which XLA cannot do. Received: one in a "
+            "tf.function(jit_compile=True). Leave jit_compile out there, and compile parts that "
+            "exchange nothing, such as the forward pass."
+        )
+
+
+def _called_alone(runs: Runs, traced: Any) -> Any:
+    """Calls a function that is no run; an update that waits for the next run is made first."""
+    if not runs.watches_variables:
+        return traced()
+    with tf.control_dependencies([runs.token.read_value()]):
+        settled = tf.numpy_function(runs.controller.settle, [], [])
+    with tf.control_dependencies([settled]):
+        return traced()
+
+
+def _trace(runs: Runs, site: TracedStep, trace: Callable[[], Any]) -> Any:
+    """Traces a training function; its update waits for the next run, if it may."""
+    if runs.watches_variables and not runs.stays_local():
+        site.deferral = DeferredUpdate(runs.strategy, runs.controller)
+    traced = trace()
+    if site.deferral is None or not site.exchanges:
+        return traced
+    is_complete = site.deferral.check(traced.graph)
+    if site.deferral.why_not:
+        runs.controller.say_once(
+            "the update of a training function is made at its end, not in the next run: "
+            f"{site.deferral.why_not}"
+        )
+        site.deferral = None
+    return traced if is_complete else trace()
+
+
+def _first_difference(
+    runs: Runs, site: TracedStep, computed: Counter[int], replayed: Counter[int]
+) -> str:
+    """Says what the function does that a replay of its updates does not, or nothing."""
+    if site.exchanges != site.replayed_exchanges:
+        return (
+            "its exchanges are not one after the other inside of the same Keras optimizers, but "
+            "for instance in a condition, in a loop or applied by hand"
+        )
+    inside = runs.registry.containers(site.variables)
+    outside = [v for v in site.variables if not runs.registry.knows(v)]
+    for variable in (*inside, *outside):
+        copies = () if is_local(variable) else adapter.components(variable)
+        if any(computed[id(v)] != replayed[id(v)] for v in copies):
+            return f"it writes the variable {variable.name.split(':')[0]!r} besides"
+    return ""
+
+
+def _check_outputs(tensors: Sequence[tf.Tensor]) -> None:
+    for tensor in tensors:
+        if tensor.dtype in (tf.variant, tf.resource):
+            raise TypeError(
+                "Expected a training function that returns tensors of numbers or strings, because "
+                "a worker that skips a round returns its previous outputs. "
+                f"Received: a tensor of dtype {tensor.dtype.name} ({tensor.name}). Do not return "
+                "TensorArrays, datasets or iterators from the function given to strategy.run."
+            )

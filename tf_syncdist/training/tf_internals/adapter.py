@@ -1,0 +1,464 @@
+"""Imports the private parts of TensorFlow and Keras; `early_adapter.py` has the only others.
+
+Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.22 and Keras 3.10 to
+3.16; with another version that has moved one of them, the error names what has moved.
+"""
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.errors import UnsupportedVersionError
+from tf_syncdist.training.tf_internals.early_adapter import context as _context
+from tf_syncdist.training.tf_internals.early_adapter import private as _private
+
+
+def wrap_once(owner: Any, name: str, instead: Callable[..., Any]) -> None:
+    """Has `instead` called in place of a method, and given that method before its arguments."""
+    original = getattr(owner, name)
+    if not hasattr(original, "_tf_syncdist"):
+
+        @functools.wraps(original)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return instead(original, *args, **kwargs)
+
+        vars(call)["_tf_syncdist"] = True
+        setattr(owner, name, call)
+
+
+@contextlib.contextmanager
+def changed(owner: object, attributes: Mapping[str, Any]) -> Iterator[None]:
+    """Gives an object other attributes for a while, in place of its own or its class' ones."""
+    own = vars(owner)
+    before = {name: own[name] for name in attributes if name in own}
+    own.update(attributes)
+    try:
+        yield
+    finally:
+        for name in attributes:
+            own.pop(name, None)
+        own.update(before)
+
+
+if keras.config.backend() != "tensorflow":
+    raise UnsupportedVersionError(
+        "Expected Keras with the backend 'tensorflow', because the strategies are those of "
+        f"tf.distribute. Received: the backend {keras.config.backend()!r}. Set the environment "
+        'variable KERAS_BACKEND=tensorflow on every task, or "backend" in ~/.keras/keras.json.'
+    )
+
+
+def _seam(owner: Any, name: str) -> str:
+    """Returns the name of something private, or says that it has moved."""
+    _private(owner, name)
+    return name
+
+
+# `tf_convert` is what Strategy.run applies to a replica function; it has to be applied before a
+# tf.function of our own hides the caller's AutoGraph status.
+_AUTOGRAPH = "tensorflow.python.autograph"
+_control_status_ctx = _private(f"{_AUTOGRAPH}.core.ag_ctx", "control_status_ctx")
+_ControlStatusCtx = _private(f"{_AUTOGRAPH}.core.ag_ctx", "ControlStatusCtx")
+_Status = _private(f"{_AUTOGRAPH}.core.ag_ctx", "Status")
+_tf_convert = _private(f"{_AUTOGRAPH}.impl.api", "tf_convert")
+
+# Keeps AutoGraph from converting a method of ours that a tf.function calls. Unlike
+# tf.autograph.experimental.do_not_convert, it leaves the status as it is for the user's functions
+# that the method calls.
+own_code: Callable[[Callable], Callable] = _private(f"{_AUTOGRAPH}.impl.api", "autograph_artifact")
+
+# The batch size that a tf.data pipeline was given; public code reads element_spec only, which says
+# None as soon as a last partial batch is possible. And sharding by files, which a user can ask for.
+_DATA = "tensorflow.python.data.experimental.ops.distribute"
+_compute_batch_size = _private(_DATA, "compute_batch_size")
+_AutoShardDataset = _private(_DATA, "_AutoShardDataset")
+
+# Determinism can be asked for in a public way, but not whether somebody has.
+is_op_determinism_enabled: Callable[[], bool] = _private(
+    "tensorflow.python.framework.config", "is_op_determinism_enabled"
+)
+
+# What a dataset was zipped of, which no public name tells.
+_OPS = "tensorflow.python.data.ops"
+_UnchangedDataset = _private(f"{_OPS}.dataset_ops", "UnaryUnchangedStructureDataset")
+_ZipDataset = _private(f"{_OPS}.zip_op", "_ZipDataset")
+
+# Elements of datasets as the tensors that their functions take and return. Functions are added
+# under other names to draw other random numbers, and generators' states are copied beside whatever
+# strategy makes variables now.
+_STRUCTURE = "tensorflow.python.data.util.structure"
+to_flat_tensors = _private(_STRUCTURE, "to_tensor_list")
+from_flat_tensors = _private(_STRUCTURE, "from_compatible_tensor_list")
+flat_tensor_specs = _private(_STRUCTURE, "get_flat_tensor_specs")
+register_function = _private(
+    "tensorflow.python.eager.polymorphic_function.atomic_function", "from_function_def"
+)
+op_definition = _private("tensorflow.python.framework.op_def_registry", "get")
+plain_variable = _private("tensorflow.python.ops.resource_variable_ops", "ResourceVariable")
+
+# Only iterators of this class can be passed to a tf.function, so ours is a subclass.
+OwnedIterator = _private(f"{_OPS}.iterator_ops", "OwnedIterator")
+
+# tf.distribute.StrategyExtended is public, but an implementation with mirrored variables is not.
+MirroredExtended = _private("tensorflow.python.distribute.mirrored_strategy", "MirroredExtended")
+
+# PerReplica values cannot be made in a public way, nor can nests of them be taken apart.
+_regroup = _private("tensorflow.python.distribute.distribute_utils", "regroup")
+select_replica = _private("tensorflow.python.distribute.distribute_utils", "select_replica")
+PerReplicaSpec = _private("tensorflow.python.distribute.values", "PerReplicaSpec")
+
+# The Python functions that graphs call. `tf.numpy_function` makes each result an array anew, for
+# which it parses NumPy's version number: 40 us for each gradient of each step. Only functions of
+# the class that tf.py_function uses are called as they are.
+_SCRIPTS = "tensorflow.python.ops.script_ops"
+_FUNCTIONS = _private(_SCRIPTS, "_py_funcs")
+_EagerFunc = _private(_SCRIPTS, "EagerFunc")
+_BY_TOKEN = _seam(_FUNCTIONS, "_funcs")
+
+# TensorFlow's threads look for work for a while before they sleep. Only the configuration tells
+# them not to, and the context has been made when this package is imported.
+_CONFIG, _HAS_BEGUN = _seam(_context(), "_config"), _seam(_context(), "_initialized")
+
+# Sums over GPUs get numbers where a function is called, which fails in a condition, as in any step.
+_Launcher = _private("tensorflow.python.distribute.cross_device_utils", "CollectiveReplicaLauncher")
+
+# How variables tell what they are; tf.VariableSynchronization is public, the classes are not.
+SyncOnReadVariable = _private("tensorflow.python.distribute.values", "SyncOnReadVariable")
+MirroredVariable = _private("tensorflow.python.distribute.values", "MirroredVariable")
+
+# A function that was traced once can be called with the variables of any learner.
+_ConcreteFunction = _private(
+    "tensorflow.python.eager.polymorphic_function.concrete_function", "ConcreteFunction"
+)
+_CALL_FLAT = _seam(_ConcreteFunction, "_call_flat")
+
+# Keras takes the number of batches of an epoch from the user's dataset, and asks no strategy.
+EpochIterator = _private("keras.src.backend.tensorflow.trainer", "TFEpochIterator")
+
+# What Keras takes for arrays, and how it takes rows of them: data frames and sparse matrices have
+# other ways than NumPy's.
+_DATA_ADAPTERS = "keras.src.trainers.data_adapters"
+can_convert_arrays = _private(f"{_DATA_ADAPTERS}.array_data_adapter", "can_convert_arrays")
+_convert_to_sliceable = _private(f"{_DATA_ADAPTERS}.array_slicing", "convert_to_sliceable")
+
+# Keras 3.16.0 shuffles arrays with the same seed in every epoch; others have no such method.
+ArrayDataAdapter = _private(f"{_DATA_ADAPTERS}.array_data_adapter", "ArrayDataAdapter")
+
+# Keras builds models of a strategy from a first batch, which it reads and throws away.
+BUILD = _seam(keras.Model, "_maybe_symbolic_build")
+
+# Whether a graph is one that XLA compiles; it has no clock.
+_in_xla = _private("tensorflow.python.ops.control_flow_util", "GraphOrParentsInXlaContext")
+
+# Whether Keras only wants to know shapes; it reads variables in a graph that nobody executes.
+in_symbolic_scope = _private("keras.src.backend.common.symbolic_scope", "in_symbolic_scope")
+
+# Keras' optimizers say in no public way that they are about to update variables, or that they ask
+# whether gradients are finite; the names of the methods that they hand to tf.distribute do.
+UPDATE_STEP = _seam(keras.optimizers.Optimizer, "_distributed_tf_update_step")
+CHECK_FINITE = _seam(keras.optimizers.LossScaleOptimizer, "check_finite")
+APPLY_FINITE = _seam(keras.optimizers.LossScaleOptimizer, "_stateful_handle_finite_grads")
+
+# Keras' checkpoints decide and save in one method, and a worker that leaves the file to another one
+# is to decide all the same.
+SAVE_CHECKPOINT = _seam(keras.callbacks.ModelCheckpoint, "_save_model")
+_DECIDE = _seam(keras.callbacks.ModelCheckpoint, "_should_save_model")
+_FILE_PATH = _seam(keras.callbacks.ModelCheckpoint, "_get_file_path")
+
+# How SwapEMAWeights swaps under TensorFlow, and with every other backend.
+SWAP = _seam(keras.callbacks.SwapEMAWeights, "_tf_swap_variables")
+_SWAP_EXACTLY = _seam(keras.callbacks.SwapEMAWeights, "_backend_swap_variables")
+
+# Where Python's numbers become tensors. What a number has to say for itself is asked too late, when
+# it is no longer known of which type the tensor is to be.
+CONVERSIONS = _private("tensorflow.python.framework", "tensor_conversion_registry")
+_seam(CONVERSIONS, "convert")
+
+# What AutoGraph calls for conditions, and so does tf.cond.
+CONDITIONS = _private("tensorflow.python.ops", "cond")
+
+# What `tf.function` makes has no public class.
+FUNCTION = type(tf.function(lambda: None))
+
+# A graph that is not to become a function as a whole.
+FuncGraph = _private("tensorflow.python.framework.func_graph", "FuncGraph")
+
+# A gradient that another tape records is a part of what is learnt. Tapes tell nobody.
+_is_recorded = _private("tensorflow.python.eager.record", "could_possibly_record")
+_IS_RECORDING = _seam(tf.GradientTape(), "_recording")
+
+# Keras divides by the number of replicas what it has reduced itself, and nothing else.
+LOSSES = _private("keras.src.losses", "loss")
+SCALE_LOSS = _seam("keras.src.losses.loss", "scale_loss_for_distribution")
+UNSCALE_LOSS = _seam("keras.src.losses.loss", "unscale_loss_for_distribution")
+# And what it divides a loss by, if there are masks or weights, is known only where it does so.
+REDUCE_LOSS = _seam("keras.src.losses.loss", "reduce_weighted_values")
+apply_mask = _private("keras.src.losses.loss", "apply_mask")
+COMPILED_LOSSES = _private("keras.src.trainers.compile_utils", "CompileLoss")
+
+# An optimizer clips a replica's gradients by this, before it adds up those of all.
+CLIP = _seam(keras.optimizers.Optimizer, "_clip_gradients")
+
+# After an epoch Keras takes the metrics, or the last step's logs if these have other keys.
+METRICS_OR_LOGS = _seam(keras.Model, "_get_metrics_result_or_logs")
+# What `train_on_batch` makes of its logs without `return_dict`.
+LOGS_IN_ORDER = _seam(keras.Model, "_flatten_metrics_in_order")
+
+
+def convert(fn: Callable) -> Callable:
+    """Returns a replica function converted by AutoGraph as its caller's status asks for."""
+    return _tf_convert(fn, _control_status_ctx(), convert_by_default=False)
+
+
+def call_in_place(_: Callable, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Stands for the call of a tf.function: calls what that traces, converted by AutoGraph."""
+    status = _ControlStatusCtx(_Status.ENABLED)
+    return _tf_convert(function.python_function, status, convert_by_default=True)(*args, **kwargs)
+
+
+class _CalledAsItIs(_EagerFunc):
+    def __init__(self, fn: Callable[..., list[np.ndarray]]) -> None:
+        self._fn = fn
+
+    def __call__(self, device: str, token: str, args: Sequence[np.ndarray]) -> list[np.ndarray]:
+        return self._fn(*args)
+
+
+def call_python(
+    fn: Callable[..., list[np.ndarray]],
+    inputs: Sequence[tf.Tensor],
+    outputs: Sequence[tf.DType | tf.TensorSpec | tf.Tensor],
+    name: str | None = None,
+    stateful: bool = True,
+) -> Any:
+    """Emits what `tf.numpy_function` emits into a graph, with less work for each call.
+
+    `fn` is called with arrays, and returns a list of contiguous arrays, one for each output. Of
+    these the dtype has to be known; specs and other tensors tell the shape, too. If it is not
+    stateful, it is only called if somebody uses its results.
+
+    Returns a list of tensors, or the operation if there are no outputs.
+    """
+    if tf.executing_eagerly():
+        return [
+            tf.convert_to_tensor(r) for r in fn(*(tf.convert_to_tensor(i).numpy() for i in inputs))
+        ]
+    made = tf.numpy_function(fn, inputs, [getattr(o, "dtype", o) for o in outputs], stateful, name)
+    operation = made[0].op if outputs else made
+    for tensor, output in zip(made if outputs else (), outputs, strict=True):
+        tensor.set_shape(getattr(output, "shape", None))
+    functions = getattr(_FUNCTIONS, _BY_TOKEN)
+    token = operation.get_attr("token").decode()
+    # The graph keeps what TensorFlow has registered for as long as it needs it.
+    registered = functions[token]
+    registered.called_as_it_is = functions[token] = _CalledAsItIs(fn)
+    return made
+
+
+def python_function(token: str) -> Callable | None:
+    """Returns the Python function that operations call under a token."""
+    registered = getattr(_FUNCTIONS, _BY_TOKEN).get(token)
+    return _private(registered, "_func") if isinstance(registered, _EagerFunc) else registered
+
+
+def let_threads_sleep() -> None:
+    """See `_context`; has no effect once TensorFlow has begun."""
+    context = _context()
+    if not getattr(context, _HAS_BEGUN):
+        config = getattr(context, _CONFIG) or tf.compat.v1.ConfigProto()
+        config.experimental.disable_thread_spinning = True
+        setattr(context, _CONFIG, config)
+
+
+def number_sums_over_gpus_while_tracing() -> None:
+    """See `_Launcher`."""
+    setattr(_Launcher, _seam(_Launcher, "_prefer_unique_instance_key"), False)
+
+
+def is_watched_by_another(tape: tf.GradientTape) -> bool:
+    """Returns whether what is computed now is recorded, and not only by this tape."""
+    return _is_recorded() and not getattr(tape, _IS_RECORDING)
+
+
+def is_tf_function(fn: Callable) -> bool:
+    return hasattr(fn, "python_function") and hasattr(fn, "get_concrete_function")
+
+
+def is_legacy(fn: Callable) -> bool:
+    """Returns whether a function is one of legacy Keras, which tells a strategy of nothing."""
+    module = getattr(getattr(fn, "python_function", fn), "__module__", None) or ""
+    return module.startswith("tf_keras.")
+
+
+def is_legacy_update(fn: Callable) -> bool:
+    """Returns whether a function is the one by which legacy Keras' optimizers update a variable."""
+    return getattr(fn, "__name__", "") == "apply_grad_to_update_var" and is_legacy(fn)
+
+
+def with_python_function(fn: Callable, python_function: Callable) -> Callable:
+    return fn._clone(python_function=python_function)
+
+
+def is_sync_on_read(value: object) -> bool:
+    """Returns whether a value is a metric-like variable, local to replicas until it is read."""
+    return isinstance(value, SyncOnReadVariable)
+
+
+def components(variable: tf.Variable) -> tuple[tf.Variable, ...]:
+    return tuple(getattr(variable, "values", None) or (variable,))
+
+
+def static_batch_size(dataset: tf.data.Dataset) -> int | None:
+    """Returns the batch size that a dataset was given, or `None` if it does not tell."""
+    shapes = [s.shape for s in tf.nest.flatten(dataset.element_spec) if hasattr(s, "shape")]
+    sizes = {shape[0] for shape in shapes if shape.rank}
+    if len(sizes) == 1 and None not in sizes:
+        return sizes.pop()
+    if any(shape.rank == 0 for shape in shapes):
+        return None  # TensorFlow would look for a batch dimension there, too.
+    size = int(_compute_batch_size(dataset).numpy())
+    return size if size > 0 else None
+
+
+def zipped(dataset: tf.data.Dataset) -> list[tf.data.Dataset]:
+    """Returns the datasets whose elements a dataset puts side by side; one if it does not."""
+    while isinstance(dataset, _UnchangedDataset):
+        dataset = dataset._input_dataset
+    if not isinstance(dataset, _ZipDataset):
+        return [dataset]
+    return [part for one in tf.nest.flatten(dataset._datasets) for part in zipped(one)]
+
+
+def is_compiled() -> bool:
+    return not tf.executing_eagerly() and _in_xla(tf.compat.v1.get_default_graph())
+
+
+def set_components(variable: tf.Variable, components: tuple[tf.Variable, ...]) -> None:
+    variable._values = components
+
+
+def call_with(function: Any, tensors: Sequence[tf.Tensor], captured: Sequence[tf.Tensor]) -> Any:
+    """Calls a concrete function with other captured tensors than those it was traced with."""
+    return getattr(function, _CALL_FLAT)(list(tensors), list(captured))
+
+
+def per_replica(values: Sequence[Any]) -> Any:
+    return _regroup(tuple(values), always_wrap=True)
+
+
+def shard_by_files(dataset: tf.data.Dataset, num_workers: int, worker: int) -> tf.data.Dataset:
+    return _AutoShardDataset(dataset, num_workers, worker, num_workers)
+
+
+def strategy_of(optimizer: object) -> tf.distribute.Strategy:
+    return _private(optimizer, "_distribution_strategy")
+
+
+def move_optimizer(optimizer: object, variables: Sequence[keras.Variable]) -> None:
+    """Lets an optimizer belong to the current strategy, with some of its variables made anew."""
+    setattr(optimizer, _seam(optimizer, "_distribution_strategy"), tf.distribute.get_strategy())
+    for variable in variables:
+        make_anew(variable)
+
+
+def _inner(optimizer: Any) -> Any:
+    """Returns the optimizer that updates; the lists of one that scales losses may be empty."""
+    scales = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
+    return optimizer.inner_optimizer if scales else optimizer
+
+
+def trained_by(optimizer: object) -> list:
+    return list(_private(_inner(optimizer), "_trainable_variables"))
+
+
+def averages_of(optimizer: object) -> list:
+    """Returns the Keras variables in which an optimizer averages what it trains over time."""
+    inner = _inner(optimizer)
+    uses = getattr(inner, "use_ema", False)
+    return list(_private(inner, "_model_variables_moving_average")) if uses else []
+
+
+def rows(array: Any, start: int, stop: int) -> Any:
+    return _convert_to_sliceable(array)[start:stop]
+
+
+def needs_batch(model: keras.Model, spec: Any) -> bool:
+    """Returns whether Keras needs a batch to build a model, given what tf.data knows of one."""
+    shapes = [s.shape for s in tf.nest.flatten(spec) if hasattr(s, "shape")]
+    if any(shape.rank is None for shape in shapes):
+        return True
+    known = all(shape[1:].is_fully_defined() for shape in shapes)
+    return not known and not all(layer.built for layer in all_layers(model))
+
+
+def decide_without_saving(
+    checkpoint: keras.callbacks.ModelCheckpoint,
+    epoch: int,
+    batch: int | None,
+    logs: dict | None,
+) -> None:
+    """Lets a checkpoint take note of the best value, as if it had saved the model."""
+    with changed(checkpoint, {"verbose": 0}):
+        path = getattr(checkpoint, _FILE_PATH)(epoch, batch, logs)
+        getattr(checkpoint, _DECIDE)(epoch, batch, logs, path)
+
+
+def make_anew(variable: keras.Variable) -> None:
+    """Lets a Keras variable, made once by Keras, stand for a new one of the current strategy."""
+    _private(variable, "_initialize")(variable.numpy())
+
+
+def slots_of_adam(optimizer: Any, variable: tf.Variable) -> tuple[tf.Variable, tf.Variable]:
+    """Returns Adam's two moments of a variable; in public they are told apart by names only."""
+    number = _private(optimizer, "_get_variable_index")(variable)
+    moments = (_private(optimizer, name)[number] for name in ("_momentums", "_velocities"))
+    first, second = (moment.value for moment in moments)
+    return first, second
+
+
+def mark_as_used(variable: tf.Variable) -> None:
+    """Lets a graph list a variable of which it takes the handle only; reading it would do so."""
+    for copy in components(variable):
+        _private("tensorflow.python.ops.resource_variable_ops", "variable_accessed")(copy)
+
+
+# Layers to which losses have been added.
+with_losses: weakref.WeakSet[keras.Layer] = weakref.WeakSet()
+
+
+@contextlib.contextmanager
+def keeping_losses() -> Iterator[None]:
+    """Gives layers back the losses of this replica after others have had their turn.
+
+    Keras keeps them in the layer, for all threads together, and has no public way to set them.
+    """
+    lists = [_private(layer, "_losses") for layer in with_losses]
+    before = [list(losses) for losses in lists]
+    yield
+    for losses, own in zip(lists, before, strict=True):
+        losses[:] = own
+
+
+def all_layers(model: keras.Model) -> list[keras.Layer]:
+    """Returns the layers of a model and theirs; `model.layers` has the outermost ones only."""
+    return list(_private(model, "_flatten_layers")())
+
+
+def build(model: keras.Model, batch: Any) -> None:
+    getattr(model, BUILD)(data_batch=batch)
+
+
+def swap_exactly(original: Callable, callback: Any, optimizer: Any) -> None:
+    """Lets Keras' SwapEMAWeights give weights back as they were.
+
+    Under TensorFlow it swaps by additions, which round: a worker that has the callback alone would
+    come back with other weights than the others have.
+    """
+    del original
+    getattr(callback, _SWAP_EXACTLY)(optimizer)

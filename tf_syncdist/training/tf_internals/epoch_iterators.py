@@ -1,0 +1,125 @@
+"""How Keras goes through its epochs and their input, which it tells a strategy nothing of."""
+
+import contextlib
+import types
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.training.tf_internals import adapter
+
+
+class CountedBatches:
+    """Keras' data adapter, with another number of batches in an epoch."""
+
+    def __init__(self, data_adapter: Any, num_batches: int | None) -> None:
+        self._adapter = data_adapter
+        self.num_batches = num_batches
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._adapter, name)
+
+
+def is_validation(arguments: dict[str, Any]) -> bool:
+    """Returns whether `evaluate` is called by `fit`; only this says so (Keras 3.10 to 3.16)."""
+    return bool(arguments.get("kwargs", {}).get("_use_cached_eval_dataset"))
+
+
+def validation_batches(model: keras.Model) -> int | None:
+    """Returns how many batches the validation of a fit has, if that is known."""
+    return model._eval_epoch_iterator.num_batches
+
+
+@contextlib.contextmanager
+def validating(model: keras.Model, dataset: Any) -> Iterator[Any]:
+    """Lets `evaluate`, called by `fit`, read another dataset to its end; yields Keras' iterator.
+
+    `fit` makes that iterator once, and there is no public way to give `evaluate` another one.
+    """
+    batches = model._eval_epoch_iterator
+    as_unknown = {
+        "_distributed_dataset": dataset,
+        "data_adapter": CountedBatches(batches.data_adapter, None),
+        "steps_per_epoch": None,
+        "_num_batches": None,
+        # Keras 3.10 would say at the end that there is too little data.
+        "_interrupted_warning": lambda: None,
+    }
+    with adapter.changed(batches, as_unknown):
+        yield batches
+
+
+def validating_with(model: keras.Model, dataset: Any) -> contextlib.AbstractContextManager:
+    """Lets `evaluate`, called by `fit`, read another dataset of the same length."""
+    return adapter.changed(model._eval_epoch_iterator, {"_distributed_dataset": dataset})
+
+
+def replica_spec(iterator: Any) -> Any:
+    """Returns what batches of Keras' iterator are like for one replica.
+
+    `None` stands for values that are left out.
+    """
+
+    def single(leaf: Any) -> Any:
+        if isinstance(leaf, adapter.PerReplicaSpec):
+            leaf = leaf._value_specs[0]
+        return leaf if hasattr(leaf, "shape") else None
+
+    return tf.nest.map_structure(single, iterator._distributed_dataset.element_spec)
+
+
+def initial_epoch(model: keras.Model) -> int:
+    return getattr(model, "_initial_epoch", None) or 0
+
+
+def set_initial_epoch(model: Any, epoch: int | None) -> None:
+    """Lets a fit that is about to begin start with an epoch, `None` for the one it was given.
+
+    Keras keeps it for later fits. `fit` reads the private attribute after `on_train_begin`, as
+    Keras' own BackupAndRestore relies on; there is no public way from a callback.
+    """
+    if isinstance(model, keras.Model):
+        model._initial_epoch = epoch
+    else:
+        # Legacy Keras asks what its own BackupAndRestore has left there: for the epoch and a step.
+        begin = types.SimpleNamespace(
+            maybe_load_initial_counters_from_ckpt=lambda *_, **__: (epoch, 0)
+        )
+        model._training_state = None if epoch is None else begin
+
+
+def shuffle_arrays_anew(is_ours: Callable[[], bool]) -> None:
+    def shuffle(original: Callable, data_adapter: Any, tensor: tf.Tensor) -> tf.Tensor:
+        return tf.random.shuffle(tensor) if is_ours() else original(data_adapter, tensor)
+
+    if hasattr(adapter.ArrayDataAdapter, "_tf_shuffle"):
+        adapter.wrap_once(adapter.ArrayDataAdapter, "_tf_shuffle", shuffle)
+
+
+def count_batches_of_shares() -> None:
+    """Lets Keras ask a distributed dataset how many batches an epoch has.
+
+    Where a run takes several of the user's batches, an epoch has fewer runs than batches. A dataset
+    tells by an attribute `batches_per_epoch`; or, if that is `None` because only Keras knows how
+    many batches there are, by how many of them a run takes, `batches_per_run`. One that begins in
+    the middle of a pass calls `shorten_pass`.
+    """
+
+    def initialize(original: Callable, iterator: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(iterator, *args, **kwargs)
+        count = getattr(iterator._distributed_dataset, "batches_per_epoch", None)
+        each = getattr(iterator._distributed_dataset, "batches_per_run", 1)
+        if count is None and each > 1 and iterator._num_batches is not None:
+            count = iterator._num_batches // each
+        if count is not None:
+            iterator.data_adapter = CountedBatches(iterator.data_adapter, count)
+            iterator._num_batches = count
+        length, batches = iterator._num_batches, weakref.proxy(iterator)
+        dataset = iterator._distributed_dataset
+        if length and iterator.steps_per_epoch and hasattr(dataset, "shorten_pass"):
+            dataset.shorten_pass = lambda missed: setattr(batches, "_num_batches", length - missed)
+
+    adapter.wrap_once(adapter.EpochIterator, "__init__", initialize)

@@ -1,0 +1,61 @@
+"""Has other functions called in place of methods of TensorFlow and Keras, on one thread."""
+
+import collections
+import contextlib
+import functools
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from tf_syncdist.training.tf_internals.adapter import own_code
+
+
+class _Here(threading.local):
+    """What is called in place of methods on this thread."""
+
+    def __init__(self) -> None:
+        self.instead: dict[tuple[Any, str], Callable[..., Any]] = {}
+
+
+_here, _replacing = _Here(), threading.Lock()
+# How many threads have replaced a method.
+_replaced: collections.Counter[tuple[Any, str]] = collections.Counter()
+
+
+@contextlib.contextmanager
+def replaced_here(owner: Any, name: str, instead: Callable[..., Any]) -> Iterator[None]:
+    """Has `instead` called in place of a method for a while, on this thread only.
+
+    It is given that method before its arguments.
+    """
+    key = (owner, name)
+    with _replacing:
+        if not _replaced[key]:
+            setattr(owner, name, _for_each_thread(key, vars(owner)[name]))
+        _replaced[key] += 1
+    before = _here.instead.get(key)
+    _here.instead[key] = instead if before is None else functools.partial(_around, instead, before)
+    try:
+        yield
+    finally:
+        _here.instead.pop(key)
+        if before is not None:
+            _here.instead[key] = before
+        with _replacing:
+            _replaced[key] -= 1
+            if not _replaced[key]:
+                setattr(owner, name, vars(owner)[name].original)
+
+
+def _around(inner: Callable, outer: Callable, original: Callable, /, *args: Any, **how: Any) -> Any:
+    return inner(functools.partial(outer, original), *args, **how)
+
+
+def _for_each_thread(key: tuple[Any, str], original: Callable[..., Any]) -> Callable[..., Any]:
+    @own_code
+    def call(*args: Any, **kwargs: Any) -> Any:
+        found = _here.instead.get(key)
+        return original(*args, **kwargs) if found is None else found(original, *args, **kwargs)
+
+    vars(call)["original"] = original
+    return call

@@ -1,0 +1,331 @@
+"""TensorFlow's machinery of replicas, for the devices of one worker."""
+
+import functools
+import itertools
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.training.tf_internals import adapter, fused_adam, number_variables
+from tf_syncdist.training.tf_internals.variables import BATCH_STATISTICS
+
+# With one device these options lead to tf.data's own iterator. MultiDeviceIterator, the default,
+# crashes now and then when it is destroyed at the end of an epoch, and takes seconds to end.
+_PLAIN_ITERATOR = tf.distribute.InputOptions(
+    experimental_fetch_to_device=False,
+    experimental_replication_mode=tf.distribute.InputReplicationMode.PER_REPLICA,
+)
+
+# Sums of gradients of several GPUs: a part can be sent while others are still being computed.
+_IN_PACKS = tf.distribute.experimental.CommunicationOptions(bytes_per_pack=16 * 2**20)
+
+
+class WorkerReplicaContext(tf.distribute.ReplicaContext):
+    """The replica context of one device of a worker.
+
+    With one device its merge_call is inline. MirroredStrategy's threads refuse a merge_call inside
+    tf.cond, which breaks gradient accumulation and EMA overwriting of Keras' optimizers. With
+    several, `inner` is the context of MirroredStrategy's thread.
+    """
+
+    def __init__(
+        self,
+        strategy: tf.distribute.Strategy,
+        replica_id: int,
+        hooks: Any,
+        inner: tf.distribute.ReplicaContext | None = None,
+    ) -> None:
+        super().__init__(strategy, replica_id)
+        self._hooks = hooks
+        self._inner = inner
+
+    @property
+    def replica_id_in_sync_group(self) -> Any:
+        piece = self._hooks.piece
+        return super().replica_id_in_sync_group if piece is None else piece
+
+    @adapter.own_code
+    def merge_call(self, merge_fn: Callable, args: tuple = (), kwargs: dict | None = None) -> Any:
+        optimizer = getattr(merge_fn, "__self__", None)
+        if optimizer is None or getattr(merge_fn, "__name__", "") != adapter.UPDATE_STEP:
+            # Older optimizers hand over one of their methods, or a part of it.
+            older = optimizer or getattr(getattr(merge_fn, "func", None), "__self__", None)
+            is_keras = isinstance(older, keras.optimizers.Optimizer)
+            if hasattr(older, "apply_gradients") and not is_keras:
+                self._hooks.on_older_optimizer(older)
+            return self._merge(merge_fn, args, kwargs)
+
+        clip = self._hooks.clip_of(optimizer)
+
+        # Converted, it would be slow, and so would all that graphs call in Python in each step.
+        @adapter.own_code
+        def update(strategy: tf.distribute.Strategy, pairs: Any, learning_rate: Any) -> Any:
+            pairs = [(g, v) for g, v in pairs if g is not None]
+            gradients, variables = [g for g, _ in pairs], [v for _, v in pairs]
+
+            def apply(gradients: list, learning_rate: Any, numbers: Sequence[int] = ()) -> Any:
+                chosen = [variables[n] for n in numbers] or variables
+                if clip is not None:
+                    totals = adapter.select_replica(0, gradients)
+                    gradients = clip([tf.convert_to_tensor(total) for total in totals])
+                pairs = list(zip(gradients, chosen, strict=True))
+                if self._hooks.exchanges_gradients:
+                    # A single worker ends with the bits of plain Keras.
+                    pairs = fused_adam.update(strategy, optimizer, pairs, learning_rate)
+                return merge_fn(strategy, pairs, learning_rate)
+
+            return self._hooks.update(optimizer, variables, gradients, learning_rate, apply)
+
+        return self._merge(update, args, kwargs)
+
+    def _merge(self, merge_fn: Callable, args: Sequence, kwargs: dict | None = None) -> Any:
+        if self._inner is None:
+            return adapter.select_replica(0, super().merge_call(merge_fn, args, kwargs))
+        try:
+            with adapter.keeping_losses():
+                return self._inner._merge_call(merge_fn, args, kwargs or {})
+        except RuntimeError as e:
+            if "`merge_call` called while defining a new graph" not in str(e):
+                raise
+            raise NotImplementedError(
+                "Expected one device per worker for a training function that updates or reduces "
+                "inside of a condition or loop, such as an optimizer with "
+                "`gradient_accumulation_steps` or `ema_overwrite_frequency`. Received: "
+                f"{len(self.strategy.extended.worker_devices)} devices. Start one worker per "
+                "device, or leave the option out."
+            ) from e
+
+    @adapter.own_code
+    def all_reduce(self, reduce_op: Any, value: Any, options: Any = None) -> Any:
+        reduce = functools.partial(self._reduced, reduce_op, options=options)
+        return self._hooks.reduce_in_step(reduce_op, value, reduce)
+
+    @adapter.own_code
+    def _reduced(self, reduce_op: Any, value: Any, options: Any = None) -> Any:
+        if not self._hooks.leaves_worker():
+            alone = self._inner is None
+            return value if alone else super().all_reduce(reduce_op, value, options)
+
+        @adapter.own_code
+        def over_all(strategy: tf.distribute.Strategy, *values: Any) -> list:
+            return strategy.extended.batch_reduce_to(reduce_op, [(v, v) for v in values])
+
+        @tf.custom_gradient
+        def reduce(*values: tf.Tensor) -> tuple:
+            def gradient(*upstream: tf.Tensor) -> Any:
+                self._hooks.on_gradient_of_exchange()
+                # The gradient of an all-sum is itself an all-sum.
+                return self._reduced(reduce_op, list(upstream))
+
+            return self._merge(over_all, values), gradient
+
+        flat = tf.nest.flatten(value)
+        if self._inner is None and any(map(_is_table, flat)):
+            # They come from a gradient, so nobody differentiates further.
+            flat = [v if _is_table(v) else tf.convert_to_tensor(v) for v in flat]
+            return tf.nest.pack_sequence_as(value, self._merge(over_all, flat))
+        flat = [tf.convert_to_tensor(v) for v in flat]
+        reduced = tf.nest.flatten(reduce(*flat)) if flat else []
+        return tf.nest.pack_sequence_as(value, reduced)
+
+    def all_gather(self, value: Any, axis: int, options: Any = None) -> Any:
+        if self._hooks.leaves_worker():
+            raise NotImplementedError(
+                "Expected no `all_gather` in a function of several workers, because a round closes "
+                "without the values of late workers. Use `all_reduce`."
+            )
+        return super().all_gather(value, axis, options)
+
+
+def _is_table(value: Any) -> bool:
+    """Returns whether a value is rows of a table whose shape is known."""
+    return (
+        isinstance(value, tf.IndexedSlices)
+        and not tf.executing_eagerly()
+        and value.shape.is_fully_defined()
+        and value.shape.rank > 1
+    )
+
+
+def zero_unless_finite(optimizer: keras.optimizers.LossScaleOptimizer, gradients: list) -> list:
+    """Returns gradients that a worker can add to its own although the others did not see them.
+
+    A round may have closed as finite without this worker, whose gradients are not.
+    """
+    finite = optimizer.check_finite(gradients)
+
+    def cleaned(value: tf.Tensor | None) -> tf.Tensor | None:
+        is_number = value is not None and value.dtype.is_floating
+        return tf.where(finite, value, tf.zeros_like(value)) if is_number else value
+
+    return tf.nest.map_structure(cleaned, gradients, expand_composites=True)
+
+
+class Lifted:
+    """Puts a run inside of a tf.function: the one that is the replica function, or a new one."""
+
+    def __init__(self, run: Callable) -> None:
+        self._run = run
+        self._of_python: dict[Callable, Callable] = {}
+        # A program may make one for each model.
+        self._of_graphs: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
+
+    def __call__(self, fn: Any) -> Callable:
+        is_graph = adapter.is_tf_function(fn)
+        lifted = self._of_graphs if is_graph else self._of_python
+        if fn not in lifted:
+            python_function = fn.python_function if is_graph else fn
+
+            def run(*args: Any, **kwargs: Any) -> Any:
+                return self._run(python_function, args, kwargs)
+
+            if is_graph:
+                lifted[fn] = adapter.with_python_function(fn, run)
+            else:
+                lifted[fn] = tf.function(run, autograph=False, reduce_retracing=True)
+        return lifted[fn]
+
+
+class WorkerExtended(adapter.MirroredExtended):
+    """MirroredStrategy's machinery for the devices of one worker.
+
+    The strategy's `Runs` are told of what happens.
+    """
+
+    # MirroredStrategy counts from what its strategy says; two of them must not share their keys.
+    _collective_keys = itertools.count(10_000_000, 100_000)
+
+    def __init__(self, strategy: Any, devices: Sequence[str]) -> None:
+        strategy._collective_key_base = next(self._collective_keys)
+        self._first_replica_id = strategy.worker_index * len(devices)
+        self._hooks = strategy._runs
+        self._lifted = Lifted(
+            lambda fn, args, kwargs: self._call_replicas(adapter.convert(fn), args, kwargs)
+        )
+        # Collectives, the default, fail on CPUs within a loop (steps_per_execution > 1).
+        ops = tf.distribute.ReductionToOneDevice()
+        if len(devices) > 1 and all("GPU" in d for d in devices):
+            ops = None
+        if ops is None:
+            adapter.number_sums_over_gpus_while_tracing()
+        # MirroredStrategy logs its devices.
+        with adapter.changed(tf.get_logger(), {"info": lambda *_: None}):
+            super().__init__(strategy, devices=list(devices), cross_device_ops=ops)
+
+    def _use_merge_call(self) -> bool:
+        # Where XLA compiles for GPUs, MirroredStrategy does without. With one device it is inline,
+        # which XLA does not mind, and the strategy is told of updates there.
+        return len(self.worker_devices) == 1 or super()._use_merge_call()
+
+    def _call_for_each_replica(self, fn: Callable, args: tuple, kwargs: dict) -> Any:
+        optimizer: Any = getattr(fn, "__self__", None)
+        name = getattr(fn, "__name__", "")
+        scales = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
+        # With several devices there is no accumulation; it is refused further down.
+        alone = len(self.worker_devices) == 1
+        if alone and scales and name == adapter.APPLY_FINITE:
+            if getattr(optimizer.inner_optimizer, "gradient_accumulation_steps", None):
+                args = (zero_unless_finite(optimizer, args[0]), *args[1:])
+        result = self._call_replicas(fn, args, kwargs)
+        if scales and name == adapter.CHECK_FINITE:
+            # Keras asks the first replica only, and before gradients are reduced.
+            finite = tf.reduce_all(self._container_strategy().experimental_local_results(result))
+            return self._hooks.all_finite(optimizer, finite)
+        return result
+
+    def _call_replicas(self, fn: Callable, args: tuple, kwargs: dict) -> Any:
+        strategy = self._container_strategy()
+        if len(self.worker_devices) == 1:
+            args, kwargs = adapter.select_replica(0, (args, kwargs))
+            with WorkerReplicaContext(strategy, self._first_replica_id, self._hooks):
+                with tf.device(self.worker_devices[0]):
+                    return fn(*args, **kwargs)
+        if adapter.is_tf_function(fn):
+            return self._lifted(fn)(*args, **kwargs)
+
+        carried = self._hooks.carried()
+
+        @adapter.own_code
+        def replica(*args: Any, **kwargs: Any) -> Any:
+            inner = tf.distribute.get_replica_context()
+            replica_id = inner._replica_id_in_sync_group
+            context = WorkerReplicaContext(strategy, replica_id, self._hooks, inner)
+            with carried(), context:
+                return fn(*args, **kwargs)
+
+        return super()._call_for_each_replica(replica, args, kwargs)
+
+    def _create_variable(self, next_creator: Callable, **kwargs: Any) -> tf.Variable:
+        name = str(kwargs.get("name")).split("/")[-1]
+        synchronization = tf.VariableSynchronization
+        if name in BATCH_STATISTICS and kwargs.get("synchronization") is synchronization.ON_READ:
+            # Legacy Keras lets each replica have its own, as if they were a metric's.
+            kwargs["synchronization"] = synchronization.ON_WRITE
+        variable = super()._create_variable(next_creator, **kwargs)
+        number_variables.make_number(variable)
+        self._hooks.on_variable(variable)
+        return variable
+
+    def _update(self, var: Any, fn: Callable, args: tuple, kwargs: dict, group: bool) -> Any:
+        if adapter.is_legacy_update(fn):
+            self._hooks.on_legacy_update()
+        found = super()._update(var, fn, args, kwargs, group)
+        self._hooks.on_update(var, found)
+        return found
+
+    def _batch_reduce_to(self, reduce_op: Any, value_destination_pairs: Any, options: Any) -> list:
+        """Reduces over devices, and within a run over workers, too; every device gets the same."""
+        if not self._hooks.leaves_worker():
+            return super()._batch_reduce_to(reduce_op, value_destination_pairs, options)
+        values = [value for value, _ in value_destination_pairs]
+        total = [adapter.select_replica(0, value) for value in values]
+        if len(self.worker_devices) == 1:
+            return self._hooks.all_reduce(reduce_op, total)
+        # What a replay stands for comes from the service.
+        if not self._hooks.is_replaying():
+            total = self._sums_over_devices(values)
+        # From the first device the others get them, and not each from the host.
+        with tf.device(self.worker_devices[0]):
+            return [tf.identity(r) for r in self._hooks.all_reduce(reduce_op, total)]
+
+    def _sums_over_devices(self, values: Sequence[Any]) -> list[tf.Tensor]:
+        batches: dict[Any, list[int]] = {}
+        for number, value in enumerate(values):
+            dtype = adapter.select_replica(0, value).dtype
+            # TensorFlow joins tensors of a batch, and leaves int32 out of it, which is on the host.
+            batches.setdefault((dtype, number if dtype == tf.int32 else 0), []).append(number)
+        sums: dict[int, tf.Tensor] = {}
+        for numbers in batches.values():
+            pairs = [(values[number], values[number]) for number in numbers]
+            reduced = super()._batch_reduce_to(tf.distribute.ReduceOp.SUM, pairs, _IN_PACKS)
+            sums |= zip(numbers, adapter.select_replica(0, reduced), strict=True)
+        return [sums[number] for number in range(len(values))]
+
+    def _get_local_replica_id(self, replica_id_in_sync_group: Any) -> Any:
+        return replica_id_in_sync_group - self._first_replica_id
+
+    def _get_replica_id_in_sync_group(self, replica_id: Any) -> Any:
+        return replica_id + self._first_replica_id
+
+    def _distribute_datasets_from_function(self, fn: Callable, options: Any) -> Any:
+        if options is None and len(self.worker_devices) == 1:
+            options = _PLAIN_ITERATOR
+        return super()._distribute_datasets_from_function(fn, options)
+
+    def _experimental_distribute_dataset(self, dataset: tf.data.Dataset, options: Any) -> Any:
+        if options is None and len(self.worker_devices) == 1:
+            return self._distribute_datasets_from_function(lambda _: dataset, options)
+        return super()._experimental_distribute_dataset(dataset, options)
+
+    def _experimental_distribute_values_from_function(self, value_fn: Callable) -> Any:
+        """Like MirroredStrategy's, with ids that are unique in the job."""
+        count = self._container_strategy().num_replicas_in_job
+
+        def value_of(context: tf.distribute.experimental.ValueContext) -> Any:
+            replica = self._first_replica_id + context.replica_id_in_sync_group
+            return value_fn(tf.distribute.experimental.ValueContext(replica, count))
+
+        return super()._experimental_distribute_values_from_function(value_of)

@@ -1,0 +1,56 @@
+"""The functions that operations call: branches, loop bodies, tf.functions."""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.training.tf_internals import adapter
+
+CALLS = ("PartitionedCall", "StatefulPartitionedCall")
+CONDITIONS = ("If", "StatelessIf", "Case", "StatelessCase")
+LOOPS = ("While", "StatelessWhile")
+PYTHON_CALLS = ("PyFunc", "PyFuncStateless", "EagerPyFunc")
+
+
+def called_by(operation: tf.Operation) -> list[tf.Graph]:
+    """Returns the graphs of the functions in an operation's attributes, ordered by attribute."""
+    attributes = [a.name for a in operation.op_def.attr if a.type in ("func", "list(func)")]
+    called = [f for name in sorted(attributes) for f in tf.nest.flatten(operation.get_attr(name))]
+    # A graph has no public way to look up a function by its name.
+    return [operation.graph._get_function(function.name).graph for function in called]
+
+
+def operations_in(graph: tf.Graph) -> Iterator[tf.Operation]:
+    """Yields the operations of a graph and of every function that it calls, directly or not."""
+    for operation in graph.get_operations():
+        yield from operations_of(operation)
+
+
+def operations_of(operation: tf.Operation) -> Iterator[tf.Operation]:
+    """Yields an operation, and the operations of every function that it calls."""
+    yield operation
+    for graph in called_by(operation):
+        yield from operations_in(graph)
+
+
+def cheap_cond(
+    condition: tf.Tensor, if_true: Callable[[], Any], if_false: Callable[[], Any]
+) -> Any:
+    """Like `tf.cond`, for a function that tf.data calls for every example.
+
+    TensorFlow normally replaces a condition by Switch and Merge operations, which makes a small
+    function slower to call, and logs a warning if the branches return different optionals. Only
+    a private attribute turns that off.
+    """
+    result = tf.cond(condition, if_true, if_false)
+    operations = [] if tf.executing_eagerly() else tf.compat.v1.get_default_graph().get_operations()
+    emitted = next((op for op in reversed(operations) if op.type in CONDITIONS), None)
+    if emitted is not None:
+        emitted._set_attr("_lower_using_switch_merge", tf.compat.v1.AttrValue(b=False))
+    return result
+
+
+def python_function(operation: tf.Operation) -> Callable | None:
+    """Returns the function that `tf.numpy_function` or `tf.py_function` calls."""
+    return adapter.python_function(operation.get_attr("token").decode())

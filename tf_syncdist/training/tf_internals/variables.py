@@ -1,0 +1,232 @@
+"""Variables of a strategy: which there are, what they hold, and fingerprints of them."""
+
+import concurrent.futures
+import contextlib
+import gc
+import hashlib
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.transport.session import state_transfer
+
+Spec = tuple[str, str, tuple[int, ...]]
+
+
+def variables_sha256(variables: Iterable[Any]) -> str:
+    """Returns a fingerprint of the values of variables.
+
+    Args:
+        variables: Keras or TensorFlow variables, such as `model.trainable_variables`. Their order
+            matters, their names do not.
+
+    Returns:
+        64 hexadecimal digits; equal exactly if dtypes, shapes and all bits of the values are.
+
+    Example:
+
+    >>> import tensorflow as tf
+    >>> a, b = tf.Variable([1.0, 2.0]), tf.Variable([1.0, 2.0])
+    >>> variables_sha256([a]) == variables_sha256([b])
+    True
+    """
+    digest = hashlib.sha256()
+    for variable in variables:
+        value = np.ascontiguousarray(np.asarray(variable.numpy()))
+        digest.update(f"{value.dtype} {value.shape}\n".encode())
+        digest.update(value.tobytes())
+    return digest.hexdigest()
+
+
+def fingerprint(variable: tf.Variable) -> int:
+    """Returns 64 bits that differ if the value of a variable does."""
+    return state_transfer.fingerprint(_value(variable))
+
+
+# Names by which Keras' batch normalization and TensorFlow's and Keras' random generators call what
+# they keep.
+BATCH_STATISTICS = set(
+    "moving_mean moving_stddev moving_variance renorm_mean renorm_stddev".split()
+)
+_RANDOM_STATES = {"StateVar", "seed_generator_state"}
+
+
+def is_random_state(variable: tf.Variable) -> bool:
+    return _last_name(variable) in _RANDOM_STATES
+
+
+def is_accumulator(variable: tf.Variable) -> bool:
+    return _last_name(variable).endswith("gradient_accumulator")
+
+
+def is_loss_scale(variable: tf.Variable) -> bool:
+    return _last_name(variable) == "dynamic_scale" and not variable.trainable
+
+
+def is_kept(variable: tf.Variable) -> bool:
+    """Returns whether a variable may be state that a layer or a program keeps in training.
+
+    Those that no optimizer updates are; they are combined after an epoch.
+    """
+    return (
+        not adapter.is_sync_on_read(variable)
+        and not (variable.trainable and variable.dtype.is_floating)
+        and variable.dtype not in (tf.string, tf.variant, tf.resource)
+        and not is_accumulator(variable)
+        and not is_random_state(variable)
+        and not is_loss_scale(variable)
+        and not is_recurrent_state(variable)
+    )
+
+
+def is_recurrent_state(variable: tf.Variable) -> bool:
+    """Returns whether a variable holds where a stateful recurrent layer is in each row."""
+    return _last_name(variable) == "rnn_state"
+
+
+def is_batch_statistic(variable: tf.Variable) -> bool:
+    return _last_name(variable) in BATCH_STATISTICS and not variable.trainable
+
+
+def is_local(variable: tf.Variable) -> bool:
+    """Returns whether workers may hold a variable differently while an epoch runs.
+
+    Such are metrics, the statistics of batch normalization, and the states of random generators.
+    """
+    return (
+        adapter.is_sync_on_read(variable)
+        or is_random_state(variable)
+        or is_batch_statistic(variable)
+    )
+
+
+def _last_name(variable: tf.Variable) -> str:
+    return variable.name.split(":")[0].rstrip("/").split("/")[-1]
+
+
+class VariableRegistry:
+    """Remembers weakly which variables were made under a strategy's scope."""
+
+    def __init__(self) -> None:
+        self._containers: dict[int, weakref.ref] = {}
+        self._has_new = False
+
+    def add(self, variable: tf.Variable) -> None:
+        self._has_new = True
+        for component in adapter.components(variable):
+            # An identity may come back after its object is gone; order is that of creation.
+            self._containers.pop(id(component), None)
+            self._containers[id(component)] = weakref.ref(variable)
+
+    def knows(self, variable: tf.Variable) -> bool:
+        return id(adapter.components(variable)[0]) in self._containers
+
+    def check(self, variable: tf.Variable, name: str) -> None:
+        if not self.knows(variable):
+            raise ValueError(
+                "Expected the model and its optimizer to be made under the strategy's scope, since "
+                f"workers do not hold other variables alike. Received: {name!r}, which was made "
+                "outside of it. Build and compile the model within `with strategy.scope():`."
+            )
+
+    def containers(self, captured: Iterable[tf.Variable] | None) -> list[tf.Variable]:
+        """Returns the distributed variables that captured ones belong to.
+
+        They are in the order of their creation, which is the same on every worker that runs the
+        same program. Without a graph nobody has captured any: `None` stands for all that there are.
+        """
+        if captured is None:
+            if self._has_new:
+                # Variables of a model that is gone live until Python finds them, on each worker
+                # for another time.
+                gc.collect()
+                self._has_new = False
+            return self.alive()
+        ids = {id(v) for v in captured}
+        return [v for v in self.alive() if any(id(c) in ids for c in adapter.components(v))]
+
+    def alive(self) -> list[tf.Variable]:
+        found = {id(v): v for v in (ref() for ref in self._containers.values()) if v is not None}
+        return list(found.values())
+
+
+def synchronized(
+    variables: Iterable[tf.Variable],
+    owned: Sequence[object],
+    written: Sequence[object] = (),
+    accumulators: bool = False,
+) -> list[tf.Variable]:
+    """Chooses the variables that every worker must hold alike.
+
+    Those are floating-point variables that are written alike on all replicas, whatever an optimizer
+    owns, and counters that training writes. Metrics are local until they are read, and the states
+    of random generators stay local. So do gradients that are accumulated, but for `accumulators`.
+    """
+    counted = {id(v) for v in (*owned, *written)}
+    return [
+        v
+        for v in variables
+        if not adapter.is_sync_on_read(v)
+        and (accumulators or not is_accumulator(v))
+        and not is_random_state(v)
+        and (v.dtype.is_floating or id(v) in counted)
+    ]
+
+
+def specs(variables: Iterable[tf.Variable], names: dict[int, str]) -> list[Spec]:
+    return [
+        (names.get(id(v), v.name.split(":")[0]), v.dtype.name, tuple(v.shape.as_list()))
+        for v in variables
+    ]
+
+
+def read(variables: Iterable[tf.Variable]) -> list[np.ndarray]:
+    """Returns the values of this worker's first copies, which stay as they are.
+
+    Nothing is copied here. TensorFlow copies a variable that is written while its value is held.
+    """
+    return [_value(v) for v in variables]
+
+
+def _value(variable: tf.Variable) -> np.ndarray:
+    tensor = adapter.components(variable)[0].read_value()
+    if tensor.device.endswith("CPU:0"):
+        with contextlib.suppress(ValueError):
+            # NumPy knows no buffers of bfloat16.
+            return np.asarray(memoryview(tensor))
+    return tensor.numpy()
+
+
+def assign(variables: Iterable[tf.Variable], values: Iterable[np.ndarray]) -> None:
+    for variable, value in zip(variables, values, strict=True):
+        for component in adapter.components(variable):
+            component.assign(value)
+
+
+def variables_in_training(model: Any) -> list[tuple[tf.Variable, str]]:
+    """Returns what a model's optimizer holds and trains, with names; of any Keras."""
+    held = (*variables_of(model.optimizer), *model.trainable_variables)
+    is_legacy = not isinstance(model, keras.Model)
+    return [(v, v.name) if is_legacy else (v.value, v.path) for v in held]
+
+
+def variables_of(optimizer: Any) -> list[tf.Variable]:
+    found = getattr(optimizer, "variables", ())
+    return list(found() if callable(found) else found)
+
+
+def untraced(fn: Callable[[], Any]) -> Any:
+    """Calls a function as if nothing were being traced, and returns what it returns.
+
+    `tf.init_scope` leaves a graph, but not the scopes in which variables are made: a tf.function
+    that is traced a second time refuses variables, and a strategy's scope distributes them. Both
+    belong to a thread, so another one is free of them.
+    """
+    with concurrent.futures.ThreadPoolExecutor(1, "tf_syncdist_untraced") as outside:
+        # As if it were called here: it takes as long as it takes.
+        return outside.submit(fn).result()
