@@ -97,6 +97,34 @@ def lines(paths: list[Path]) -> int:
 def test_the_list_of_files_without_checked_types_only_shrinks() -> None:
     settings = (ROOT / "pyproject.toml").read_text()
     exempt = re.findall(r'^    "(tf_syncdist[\w.]+)",$', settings, re.MULTILINE)
-    assert len(exempt) <= 29
+    assert len(exempt) <= 23
     unchecked = [ROOT / f"{name.replace('.', '/')}.py" for name in exempt]
     assert lines(unchecked) <= 0.25 * lines(WRITTEN)
+
+
+def test_no_modules_of_a_worker_import_each_other_in_a_circle() -> None:
+    """Imports that only the type checker makes count as well."""
+    modules = [path for path in WRITTEN if room(path) in ("strategies", "training")]
+    graphlib.TopologicalSorter({path: imported(path) for path in modules}).prepare()
+
+
+def test_only_the_strategies_use_their_private_attributes() -> None:
+    strategy = r"(strategy|strategy\(\)|strategy_of\(\w+\))"
+    private = re.compile(rf'{strategy}\._[a-z]|attr\([\w.()]*{strategy}, "_')
+    found = [
+        f"{path.relative_to(PACKAGE)}: {line.strip()}"
+        for path in WRITTEN
+        if room(path) != "strategies"
+        for line in path.read_text().splitlines()
+        if private.search(line)
+    ]
+    assert not found
+
+
+def test_the_runtime_does_not_import_tensorflow() -> None:
+    reached, left = set(), set((PACKAGE / "training" / "runtime").glob("*.py"))
+    while left:
+        reached |= left
+        left = {used for path in left for used in imported(path)} - reached
+    heavy = re.compile(r"^(import|from) (tensorflow|keras)\b", re.MULTILINE)
+    assert [path.name for path in reached if heavy.search(path.read_text())] == []

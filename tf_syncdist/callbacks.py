@@ -10,6 +10,7 @@ from tf_syncdist.errors import BackupError, SyncDistError
 from tf_syncdist.observability.reports import Report, epoch_numbers
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.keras_hooks.backups import BackupDirectory
+from tf_syncdist.training.keras_hooks.fit_hooks import hooks_of
 from tf_syncdist.training.tf_internals import epoch_iterators
 
 __all__ = ["BackupAndRestore", "JobReport"]
@@ -107,8 +108,8 @@ class BackupAndRestore(keras.callbacks.Callback):
                 epoch = self._restore() or 0
             except (BackupError, OSError) as e:
                 epoch, error = None, e
-        if hasattr(strategy, "_epoch_of_chief"):
-            epoch = strategy._epoch_of_chief(epoch)
+        if (hooks := hooks_of(strategy)) is not None:
+            epoch = hooks.epoch_of_chief(epoch)
         if error is not None or epoch is None:
             raise error or BackupError(
                 "Expected worker 0 to restore its backup, because all workers begin with it. "

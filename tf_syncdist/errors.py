@@ -50,6 +50,13 @@ class NonFiniteGradientError(SyncDistError, FloatingPointError):
     """
 
 
+class RemoteError(SyncDistError):
+    """An exception has left `fit` on another worker, and this process does not have its class.
+
+    See docs/errors.md#remoteerror.
+    """
+
+
 class RunTimeModelError(SyncDistError, ValueError):
     """A file with a model of the workers' step times cannot be used.
 

@@ -99,7 +99,7 @@ def _compare_epoch(facts, expected, found, is_comparable):
         yield "an example is used twice"
     if ids != _column(found, LABEL):
         yield "labels do not match their inputs"
-    if _column(found, FIRST_VIEW) != _column(found, SECOND_VIEW):
+    if _column(found, FIRST_VIEW) != _column(found, SECOND_VIEW) and not facts["may_lose_pairing"]:
         yield "augmentations that share a seed do not match"
     # Two equal float32 draws in an epoch happen by chance.
     # Racing threads can give one number to different examples on two workers; see docs/input.md.

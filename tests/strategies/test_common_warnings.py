@@ -9,7 +9,7 @@ import pytest
 from tf_syncdist.training.keras_hooks import common_warnings
 
 
-def test_warnings_of_keras_are_left_out_and_others_stay(
+def test_warnings_of_keras_are_held_back_and_others_stay(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shown: list[str] = []
@@ -29,7 +29,13 @@ def test_warnings_of_keras_are_left_out_and_others_stay(
     *of_keras, last = shown
     assert of_keras and last == "of the program"
     shown.clear()
-    common_warnings.leave_to_worker_0()
-    common_warnings.leave_to_worker_0()
+    of_chief = common_warnings.CommonWarnings(lambda *_: None)
+    with monkeypatch.context() as patched:
+        patched.setattr(warnings, "showwarning", of_chief)
+        warn()
+    common_warnings.install(holds_back=True)
+    own = common_warnings.install(holds_back=True)
     warn()
     assert shown == ["of the program"]
+    own.release(of_chief.shown[1:])
+    assert shown == ["of the program", of_keras[0]]

@@ -107,3 +107,8 @@ def test_every_epoch_of_an_endless_input_has_a_compared_batch():
     data = tf.data.Dataset.range(40).map(lambda x: x * 2).batch(8).repeat()
     epochs = {message.batch // 5 for message in _fingerprints(data, 0, 40, steps_per_epoch=5)}
     assert epochs == set(range(8))
+
+
+def test_the_positions_of_rows_do_not_identify_examples() -> None:
+    assert describe(np.arange(16)[::-1]).is_telling
+    assert not any(describe(labels).is_telling for labels in (np.arange(16.0), np.eye(16)))

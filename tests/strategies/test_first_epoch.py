@@ -6,7 +6,8 @@ import keras
 import numpy as np
 import pytest
 
-from tf_syncdist.training.keras_hooks.method_hooks import FitCallback, KerasCall
+from tf_syncdist.training.keras_hooks import fit_callbacks
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 
 
 @pytest.mark.parametrize("begin, expected", [(2, [2, 3]), (99, []), (None, [0, 1, 2, 3])])
@@ -16,12 +17,15 @@ def test_later_fits_begin_as_they_are_told(begin: int | None, expected: list[int
     x = np.zeros((4, 2), "f4")
     for first, epochs in ((begin, expected), (None, [0, 1, 2, 3])):
         seen: list[int] = []
-        strategy = types.SimpleNamespace(
-            _begin_fit=lambda *_, first=first: first,
-            _begin_epoch=lambda call, epoch, seen=seen: seen.append(epoch),
-            _stopping=types.SimpleNamespace(after_epoch=lambda: None, stopped=False),
-            _fits_together=False,
+        events = types.SimpleNamespace(
+            begin_fit=lambda *_, first=first: first,
+            begin_epoch=lambda call, epoch, seen=seen: seen.append(epoch),
+            end_batch=lambda: None,
+            end_epoch=lambda: None,
         )
-        callback = FitCallback(strategy, KerasCall("fit", model))
-        model.fit(x, x[:, :1], epochs=4, verbose=0, callbacks=[callback])
+        stopping = types.SimpleNamespace(stopped=False, request=lambda stops: None)
+        call = KerasCall("fit", model)
+        callbacks = keras.callbacks.Callback(), fit_callbacks.FitCallback(events, call)
+        with fit_callbacks.surrounding(call, stopping, *callbacks):
+            model.fit(x, x[:, :1], epochs=4, verbose=0, **call.arguments)
         assert seen == epochs

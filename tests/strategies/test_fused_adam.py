@@ -10,7 +10,7 @@ import pytest
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.training.step.step_tracing import Runs
+from tf_syncdist.training.step.step_tracing import StepTracer
 
 pytestmark = pytest.mark.timeout(280)
 
@@ -48,7 +48,7 @@ def test_weights_and_moments_end_as_in_plain_keras(
         return emit(**inputs)
 
     monkeypatch.setattr(tf.raw_ops, "ResourceApplyAdam", count)
-    monkeypatch.setattr(Runs, "exchanges_gradients", True)
+    monkeypatch.setattr(StepTracer, "exchanges_gradients", True)
     found = trained(make, tf_syncdist.SyncReplicasStrategy(), **options)
     for value, wanted in zip(found, expected, strict=True):
         np.testing.assert_allclose(value, wanted, rtol=2e-4, atol=2e-6)
@@ -58,7 +58,7 @@ def test_weights_and_moments_end_as_in_plain_keras(
 
 def test_a_step_is_known_to_use_the_moments(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that comes back copies the variables that its step uses, and no others."""
-    monkeypatch.setattr(Runs, "exchanges_gradients", True)
+    monkeypatch.setattr(StepTracer, "exchanges_gradients", True)
     strategy = tf_syncdist.SyncReplicasStrategy()
     with strategy.scope():
         kernel, optimizer = keras.Variable(np.ones((128, 128), "f4")), keras.optimizers.Adam()
@@ -76,7 +76,7 @@ import tf_syncdist
 (cpu,) = tf.config.list_physical_devices("CPU")
 tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * 2)
 test = runpy.run_path(sys.argv[1])
-test["Runs"].exchanges_gradients = True
+test["StepTracer"].exchanges_gradients = True
 strategies = tf_syncdist.SyncReplicasStrategy(), tf.distribute.get_strategy()
 assert strategies[0].num_replicas_in_sync == 2
 for found, wanted in zip(*(test["trained"](keras.optimizers.Adam, s) for s in strategies)):

@@ -9,7 +9,7 @@ import tensorflow as tf
 
 import tf_syncdist
 from tf_syncdist.training.job.agreements import CommonRates
-from tf_syncdist.training.keras_hooks.method_hooks import learning_rates
+from tf_syncdist.training.tf_internals.variables import learning_rates
 
 
 @pytest.fixture

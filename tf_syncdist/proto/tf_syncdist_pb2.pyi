@@ -64,6 +64,8 @@ class GatherKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     VALIDATION: _ClassVar[GatherKind]
     ORDER_OF_CHIEF: _ClassVar[GatherKind]
     ORDER_OF_FIRST: _ClassVar[GatherKind]
+    FIT_END: _ClassVar[GatherKind]
+    RECOVERY: _ClassVar[GatherKind]
 
 class Change(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -72,6 +74,7 @@ class Change(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RATES_AGREED: _ClassVar[Change]
     PASS_ENDS: _ClassVar[Change]
     RUNS_END: _ClassVar[Change]
+    FIT_FAILS: _ClassVar[Change]
 DATA_TYPE_UNSPECIFIED: DataType
 FLOAT32: DataType
 FLOAT64: DataType
@@ -113,11 +116,14 @@ RATES: GatherKind
 VALIDATION: GatherKind
 ORDER_OF_CHIEF: GatherKind
 ORDER_OF_FIRST: GatherKind
+FIT_END: GatherKind
+RECOVERY: GatherKind
 CHANGE_UNSPECIFIED: Change
 FIT_STOPS: Change
 RATES_AGREED: Change
 PASS_ENDS: Change
 RUNS_END: Change
+FIT_FAILS: Change
 
 class ToAggregator(_message.Message):
     __slots__ = ("hello", "contribution", "late", "run_finished", "manifest", "state_chunk", "state_request", "goodbye", "gather", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_gather", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard")
@@ -764,12 +770,24 @@ class Gather(_message.Message):
     def __init__(self, kind: _Optional[_Union[GatherKind, str]] = ..., serial: _Optional[int] = ..., run: _Optional[int] = ..., layout: _Optional[int] = ..., hashes: _Optional[_Iterable[int]] = ..., stop: bool = ..., empty: bool = ..., largest: _Optional[int] = ..., copied: _Optional[int] = ...) -> None: ...
 
 class StopRequest(_message.Message):
-    __slots__ = ("fit", "run")
+    __slots__ = ("fit", "run", "waits", "error")
     FIT_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     fit: int
     run: int
-    def __init__(self, fit: _Optional[int] = ..., run: _Optional[int] = ...) -> None: ...
+    waits: bool
+    error: RaisedError
+    def __init__(self, fit: _Optional[int] = ..., run: _Optional[int] = ..., waits: bool = ..., error: _Optional[_Union[RaisedError, _Mapping]] = ...) -> None: ...
+
+class RaisedError(_message.Message):
+    __slots__ = ("classes", "text")
+    CLASSES_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    classes: _containers.RepeatedScalarFieldContainer[str]
+    text: str
+    def __init__(self, classes: _Optional[_Iterable[str]] = ..., text: _Optional[str] = ...) -> None: ...
 
 class EnterPass(_message.Message):
     __slots__ = ("input_pass", "end", "is_common")
@@ -994,16 +1012,18 @@ class GatherResult(_message.Message):
     def __init__(self, kind: _Optional[_Union[GatherKind, str]] = ..., serial: _Optional[int] = ..., run: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., reference: _Optional[int] = ..., hashes: _Optional[_Iterable[int]] = ..., stop: bool = ...) -> None: ...
 
 class FromRun(_message.Message):
-    __slots__ = ("kind", "about", "run", "worker")
+    __slots__ = ("kind", "about", "run", "worker", "error")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ABOUT_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     kind: Change
     about: int
     run: int
     worker: int
-    def __init__(self, kind: _Optional[_Union[Change, str]] = ..., about: _Optional[int] = ..., run: _Optional[int] = ..., worker: _Optional[int] = ...) -> None: ...
+    error: RaisedError
+    def __init__(self, kind: _Optional[_Union[Change, str]] = ..., about: _Optional[int] = ..., run: _Optional[int] = ..., worker: _Optional[int] = ..., error: _Optional[_Union[RaisedError, _Mapping]] = ...) -> None: ...
 
 class HistoryGone(_message.Message):
     __slots__ = ("run",)

@@ -10,20 +10,41 @@ from tf_syncdist.cluster import roles
 from tf_syncdist.cutoff import FullSync, serialize
 from tf_syncdist.propagation import FifoPropagation
 from tf_syncdist.propagation import serialize as serialize_propagation
+from tf_syncdist.strategies.base import KerasStrategy
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.batches import rows
 from tf_syncdist.training.data.iterators import WorkerDataset
 from tf_syncdist.training.data.learner_input import learner_batches
 from tf_syncdist.training.job import options
 from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.keras_hooks import legacy_keras, method_hooks
-from tf_syncdist.training.keras_hooks.keras_strategy import KerasStrategy
-from tf_syncdist.training.keras_hooks.method_hooks import KerasCall
-from tf_syncdist.training.model_mixing.learners import LearnerRuns, Learners, LearnerStep
+from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.training.keras_hooks import keras_call, legacy_keras
+from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
+from tf_syncdist.training.model_mixing.learners import Learners, LearnerStep, LearnerTracer, Mixer
 from tf_syncdist.training.step.step_graph import run_in_graph
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.devices import local_devices
 from tf_syncdist.transport.session.session import SessionConfig
+
+
+class MixingFitHooks(FitHooks):
+    """The hooks of a strategy whose learners take whole batches."""
+
+    def __init__(self, worker: Worker, tracer: LearnerTracer, strategy: "MixingStrategy") -> None:
+        super().__init__(worker, tracer, worker.role.num_workers)
+        self._strategy = strategy
+
+    @property
+    def batches_per_step(self) -> int:
+        return self._strategy.num_learners
+
+    def why_rows_move(self) -> str:
+        if self._strategy.num_learners == 1:
+            return ""
+        return (
+            "each batch goes to another learner. Use SyncReplicasStrategy, or leave `stateful` out."
+        )
 
 
 class MixingStrategy(KerasStrategy):
@@ -36,6 +57,7 @@ class MixingStrategy(KerasStrategy):
     outside of training, as by `load_weights`, all learners take over.
     """
 
+    _hooks_class = MixingFitHooks
     _min_workers = 1
     _slices_batches = False
     _period: int
@@ -50,14 +72,21 @@ class MixingStrategy(KerasStrategy):
     ) -> None:
         self._connection = connection
         role = roles.resolve(cluster_resolver)
-        # Every contribution is needed, and none is scaled.
-        self._aggregate = role.num_workers
         self._join(cluster_resolver, role, connection, self._session_config)
         devices = local_devices()
-        self._learners = Learners(self, learners_per_device, devices)
-        runs = LearnerRuns(self, self._learners, options.MODEL_COMPRESSIONS[compression])
+        self._learners = Learners(self._worker, learners_per_device, devices)
+        mixer = Mixer(
+            self._mix,
+            self._before_use,
+            self._before_test,
+            self._after_outside_write,
+            lambda: self._hooks.why_rows_move(),
+        )
+        # Every contribution is needed, and none is scaled.
+        host = self._tracer_host(role.num_workers)
+        tracer = LearnerTracer(host, self._learners, mixer, options.MODEL_COMPRESSIONS[compression])
         # Learners are not replicas to TensorFlow: it sees one, on the first device.
-        super().__init__(runs, devices[:1])
+        super().__init__(tracer, self._hooks_class(self._worker, tracer, self), devices[:1])
 
     # What subclasses say.
 
@@ -89,9 +118,9 @@ class MixingStrategy(KerasStrategy):
 
     def _emit_run(self, emit: Callable[[], Any], given: Any) -> Any:
         """Emits a run, which begins when its input is there; in a job it may be a round."""
-        if self._member is None or self._runs.tried is not None:
+        if self._member is None or self._tracer.tried is not None:
             return emit()
-        return run_in_graph(self._runs, emit, given)
+        return run_in_graph(self._tracer, emit, given)
 
     def _before_use(self, variable: tf.Variable) -> None:
         """Is told of a variable before it is read or written."""
@@ -103,13 +132,6 @@ class MixingStrategy(KerasStrategy):
     def _after_outside_write(self, variable: tf.Variable) -> None:
         """Is told of a variable after it was written outside of runs: learners take it over."""
         self._learners.restart([variable])
-
-    def _why_rows_move(self) -> str:
-        if self.num_learners == 1:
-            return ""
-        return (
-            "each batch goes to another learner. Use SyncReplicasStrategy, or leave `stateful` out."
-        )
 
     # Who is there.
 
@@ -123,7 +145,7 @@ class MixingStrategy(KerasStrategy):
         """How many learners the job has."""
         return self.num_workers * self._learners.count
 
-    num_replicas_in_job = _batches_per_run = num_learners
+    num_replicas_in_job = num_learners
 
     @property
     def learners_per_worker(self) -> int:
@@ -161,7 +183,7 @@ class MixingStrategy(KerasStrategy):
             What `fn` returns; with several learners on this worker, PerReplica values.
         """
         kwargs = kwargs or {}
-        if self._is_alone or self._runs.site is not None or self._is_local():
+        if self._is_alone or self._tracer.site is not None or keras_call.is_local():
             return super().run(fn, args, kwargs, options)
         legacy_keras.check(fn)
         if adapter.is_tf_function(fn) or tf.executing_eagerly():
@@ -170,7 +192,7 @@ class MixingStrategy(KerasStrategy):
         once = super().run
         args, kwargs = self._cut((args, kwargs))
         emit = functools.partial(
-            self._runs.emit, lambda a, k: once(converted, a, k, options), args, kwargs
+            self._tracer.emit, lambda a, k: once(converted, a, k, options), args, kwargs
         )
         return self._emit_run(emit, (args, kwargs))
 
@@ -178,7 +200,7 @@ class MixingStrategy(KerasStrategy):
 
     def _cut(self, values: Any) -> Any:
         """Cuts what `train_on_batch` was given into a piece for each learner of this worker."""
-        call, count = method_hooks.current(), self._learners.count
+        call, count = keras_call.current(), self._learners.count
         if count == 1 or call is None or call.method != "train_on_batch":
             return values
         return adapter.per_replica([rows.piece(values, n, count) for n in range(count)])
@@ -188,7 +210,7 @@ class MixingStrategy(KerasStrategy):
     def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
         opened = None
         if self._member is not None:
-            opened = self._job_inputs.open(dataset, self._order_of(dataset, call))
+            opened = self._worker.inputs.open(dataset, self._order_of(dataset, call))
         own = learner_batches(
             dataset,
             self._learners.count,
@@ -217,6 +239,6 @@ class MixingStrategy(KerasStrategy):
         )
 
     def _grouped(self, dataset: tf.data.Dataset, ends: bool) -> tuple[tf.data.Dataset, int]:
-        if not (ends and self._fits_together) or self._member is None:
+        if not (ends and self._is_synchronous) or self._member is None:
             return dataset, self._learners.count
-        return self._job_inputs.watch(sharding.group(dataset, self._learners.count), ends), 1
+        return self._worker.inputs.watch(sharding.group(dataset, self._learners.count), ends), 1

@@ -12,11 +12,11 @@ from tf_syncdist.cutoff import CutoffPolicy, serialize, waits_for_all
 from tf_syncdist.mixing import averaging
 from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport
 from tf_syncdist.propagation import FifoPropagation
-from tf_syncdist.strategies.mixing_strategy import MixingStrategy
+from tf_syncdist.strategies.mixing_strategy import MixingFitHooks, MixingStrategy
 from tf_syncdist.training.job import options
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.keras_hooks import method_hooks
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.model_mixing.central_model import CentralModel, MixingState, OuterRounds
 from tf_syncdist.training.model_mixing.learner_tuning import tune
 from tf_syncdist.training.model_mixing.learners import LearnerStep
@@ -37,6 +37,11 @@ _INNER_SETTINGS = (
     "loss_scale_factor",
     "gradient_accumulation_steps",
 )
+
+
+class _AveragingFitHooks(MixingFitHooks):
+    def end_fit(self) -> None:
+        self._strategy._close_round()
 
 
 class ModelAveragingStrategy(MixingStrategy):
@@ -112,6 +117,8 @@ class ModelAveragingStrategy(MixingStrategy):
         2311.08105.
     """
 
+    _hooks_class = _AveragingFitHooks
+
     def __init__(
         self,
         learners_per_device: int | str = 1,
@@ -168,10 +175,16 @@ class ModelAveragingStrategy(MixingStrategy):
             learners_per_device=1 if self._tunes else learners_per_device,
             compression=compression,
         )
-        self._central = (OuterRounds if self._restarts else CentralModel)(self._runs)
+        if self._restarts:
+            waits = waits_for_all(self._cutoff)
+            self._central = OuterRounds(self._tracer, self._rule, waits, self._emit_run)
+        else:
+            self._central = CentralModel(self._tracer, self._rule)
         self._warn_if_unstable()
         if self._member is not None:
-            self._take_part(MixingState(self._registry, self._learners), FifoPropagation())
+            self._start_rounds(
+                MixingState(self._worker.registry, self._learners), FifoPropagation()
+            )
 
     def _session_config(self) -> SessionConfig:
         config = super()._session_config()
@@ -204,9 +217,8 @@ class ModelAveragingStrategy(MixingStrategy):
         workers = self._cutoff.replicas_to_aggregate(self.num_workers)
         return 1 / (workers * self.learners_per_worker)
 
-    @property
     def _rule(self) -> averaging.Rule:
-        """How learners are averaged, for as many as there are now."""
+        """Returns how learners are averaged, for as many as there are now."""
         outer = self._outer or averaging.Rule(0.0, self._momentum)
         return outer._replace(
             correction=self.correction, restarts=self._restarts, period=self._period
@@ -233,7 +245,7 @@ class ModelAveragingStrategy(MixingStrategy):
     def _owned(self, site: TracedStep) -> list[tf.Variable]:
         averages = {id(v.value) for o, _ in site.updates for v in adapter.averages_of(o)}
         # Those of the central model besides.
-        central = [v for v in self._registry.alive() if v.name.startswith("tf_syncdist_")]
+        central = [v for v in self._worker.registry.alive() if v.name.startswith("tf_syncdist_")]
         return [v for v in super()._owned(site) if id(v) not in averages] + central
 
     # Reports.
@@ -262,7 +274,7 @@ class ModelAveragingStrategy(MixingStrategy):
 
     # Keras.
 
-    def _end_fit(self) -> None:
+    def _close_round(self) -> None:
         if not self._is_alone:
             self._central.close()
 
@@ -273,15 +285,15 @@ class ModelAveragingStrategy(MixingStrategy):
         batch normalization are averaged. With an outer optimizer, so are the learners, as at the
         end of a `fit`. Every worker must call it at the same place. For custom loops.
         """
-        self._end_fit()
+        self._close_round()
         super().synchronize()
 
-    def _prepare_input(
-        self, call: method_hooks.KerasCall, dataset: tf.data.Dataset
-    ) -> tf.data.Dataset:
+    def _prepare_input(self, call: KerasCall, dataset: tf.data.Dataset) -> tf.data.Dataset:
         tunes, self._tunes = self._tunes, False
-        if tunes and not (self.has_trained or self._runs.counted_alone()[0]):
-            dataset = tune(self._runs, call, dataset)
+        if tunes and not (self.has_trained or self._tracer.counted_alone()[0]):
+            dataset = tune(
+                self._tracer, call, dataset, self._member and self._member.session, self._lifted
+            )
             self._warn_if_unstable()
         elif tunes and self.is_chief:
             # Functions that are traced already have one learner for ever.

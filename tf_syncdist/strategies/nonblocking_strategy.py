@@ -9,11 +9,12 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport
-from tf_syncdist.strategies.mixing_strategy import MixingStrategy
+from tf_syncdist.strategies.mixing_strategy import MixingFitHooks, MixingStrategy
 from tf_syncdist.training.job import options
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.keras_hooks import method_hooks
+from tf_syncdist.training.keras_hooks.fit_callbacks import ONE_BATCH
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.model_mixing.exchangers import Exchanger
 from tf_syncdist.training.model_mixing.learners import LearnerStep, MixedVariables, wire_dtype
 from tf_syncdist.training.model_mixing.nonblocking_steps import NonblockingSteps
@@ -25,6 +26,46 @@ from tf_syncdist.training.tf_internals import adapter, graph_effects
 _LEARN_SECONDS = 6.0
 
 
+class _NonblockingFitHooks(MixingFitHooks):
+    """The hooks of a strategy whose workers never wait for each other."""
+
+    def __init__(self, worker: Any, tracer: Any, strategy: MixingStrategy) -> None:
+        super().__init__(worker, tracer, strategy)
+        # The job's epoch, if this process replaces an earlier one of the same worker.
+        self._rejoined_at = worker.member and worker.session.came_again
+        # A service that started with this worker learns of a running job from the other workers.
+        self._may_find_job = not worker.role.aggregators and worker.is_chief
+
+    def before_reading_model(self) -> None:
+        # Other workers may have trained since this worker's last step.
+        self._strategy.synchronize()
+
+    def testing(self, call: KerasCall) -> contextlib.AbstractContextManager:
+        self.before_reading_model()
+        return super().testing(call)
+
+    def before_training(self) -> None:
+        # This comes before the input is created, which is shuffled with the job's seed.
+        if not self._may_find_job:
+            return
+        self._may_find_job, session = False, self.worker.session
+        with session.changed:
+            session.changed.wait_for(lambda: session.started or session.has_failed, _LEARN_SECONDS)
+        session.check()
+        if session.started is not None:
+            self.worker.share_seed()
+            # In a new job, the others are where this worker starts, since they wait for its model.
+            self._rejoined_at = session.started.epoch
+
+    def begin_fit(self, *_: Any) -> int | None:
+        """Returns the epoch at which a restarted worker continues."""
+        rejoined_at, fit = self._rejoined_at, self.worker.stopping.fit
+        if rejoined_at is None or fit > rejoined_at.fit:
+            return None
+        # After a `fit` that the others have completed, the program must see their model.
+        return rejoined_at.epoch if fit == rejoined_at.fit else ONE_BATCH
+
+
 class NonblockingStrategy(MixingStrategy):
     """Every worker takes its own steps by its own clock, and mixes its model with others'.
 
@@ -33,8 +74,8 @@ class NonblockingStrategy(MixingStrategy):
     training only. Models are mixed in one of `period` runs.
     """
 
-    _fits_together = False
-    _controller: NonblockingSteps
+    _hooks_class = _NonblockingFitHooks
+    _is_synchronous = False
 
     def __init__(
         self,
@@ -56,15 +97,13 @@ class NonblockingStrategy(MixingStrategy):
             return
         session = self._member.session
         self._exchanger = self._make_exchanger()
-        self._stopping = self._epochs = own = OwnEpochs()
-        self._controller = NonblockingSteps(session, self._exchanger, period, lambda: own.fit, say)
-        self._runs.controller = self._controller
+        self._worker.stopping = self._worker.epochs = own = OwnEpochs()
+        self._worker.controller = NonblockingSteps(
+            session, self._exchanger, period, lambda: own.fit, say
+        )
+        self._tracer.controller = self._controller
         self._member.attach(self._controller, self.report, *self._exchanger.ends)
-        self._set_common_seed()
-        # Where the job is, if this process takes the place of another one of its worker.
-        self._in_progress = session.came_again
-        # A service that has come with this worker learns of the job from others, if there is one.
-        self._may_learn = not self._role.aggregators and self.is_chief
+        self._worker.share_seed()
 
     def _make_exchanger(self) -> Exchanger:
         return Exchanger(self._member.session)
@@ -85,10 +124,10 @@ class NonblockingStrategy(MixingStrategy):
         check_not_compiled()
         for optimizer, _ in step.updates:
             for variable in optimizer.variables:
-                self._registry.check(variable.value, variable.path)
-        self._seeds.fold(step.function.graph.variables)
+                self._worker.registry.check(variable.value, variable.path)
+        self._worker.seeds.fold(step.function.graph.variables)
         model = MixedVariables(step)
-        with tf.control_dependencies([self._runs.token.read_value()]):
+        with tf.control_dependencies([self._tracer.token.read_value()]):
             begin = functools.partial(self._controller.begin, model)
             (due,) = adapter.call_python(begin, [], [tf.TensorSpec((), tf.bool)], "begin_run")
 
@@ -97,7 +136,7 @@ class NonblockingStrategy(MixingStrategy):
             with tf.control_dependencies([after] if after is not None else []):
                 done = adapter.call_python(self._controller.finish, [], [])
             with tf.control_dependencies([done]):
-                self._runs.count_alone()
+                self._tracer.count_alone()
             return found
 
         return tf.cond(
@@ -113,7 +152,7 @@ class NonblockingStrategy(MixingStrategy):
     # What is seen outside of training.
 
     def _before_use(self, variable: tf.Variable) -> None:
-        is_outside = self._member is not None and self._runs.site is None
+        is_outside = self._member is not None and self._tracer.site is None
         if is_outside and tf.executing_eagerly() and self._controller.trains(variable):
             self._controller.settle()
 
@@ -135,39 +174,6 @@ class NonblockingStrategy(MixingStrategy):
 
     # Keras.
 
-    def _prepare_test(self, call: method_hooks.KerasCall) -> contextlib.AbstractContextManager:
-        # Others may have trained since, so what was seen before will not do.
-        self.synchronize()
-        return super()._prepare_test(call)
-
-    def _prepare_training(self, call: method_hooks.KerasCall) -> contextlib.AbstractContextManager:
-        if self._may_learn:
-            # Before the input is made, which is shuffled by the job's seed.
-            self._may_learn = False
-            self._learn_of_job()
-        return super()._prepare_training(call)
-
-    def _learn_of_job(self) -> None:
-        session = self._member.session
-        with session.changed:
-            session.changed.wait_for(lambda: session.started or session.has_failed, _LEARN_SECONDS)
-        session.check()
-        if session.started is None:
-            return
-        if session.job_seed != self._common_seed:
-            self._set_common_seed()
-        # In a new job the others are where this one begins, since they wait for its model.
-        self._in_progress = session.started.epoch
-
-    def _begin_fit(self, *_: Any) -> int | None:
-        """Returns where a process begins that takes the place of another one of its worker."""
-        again, fit = self._in_progress, self._stopping.fit
-        if again is None or fit > again.fit:
-            return None
-        # The program is to see, and may save, what the others have come to, not what it has made
-        # itself; a run joins what they train now.
-        return again.epoch if fit == again.fit else method_hooks.ONLY_LOOK
-
     def synchronize(self) -> None:
         """Lets everything outside of training see what all workers have come to now.
 
@@ -178,9 +184,6 @@ class NonblockingStrategy(MixingStrategy):
         """
         if self._member is not None:
             self._controller.refresh()
-
-    # As before evaluate: others may have trained since this worker's last run.
-    _before_look = synchronize
 
     def distances(self) -> list[float]:
         """Returns how far this worker's model is from what all workers have come to now.
@@ -201,7 +204,7 @@ class NonblockingStrategy(MixingStrategy):
             A `tf_syncdist.observability.mixing_reports.MixingReport`.
         """
         if self._member is None:
-            return MixingReport(0, 1, self._runs.counted_alone()[0], Exchanges())
+            return MixingReport(0, 1, self._tracer.counted_alone()[0], Exchanges())
         return self._controller.mixing_report()
 
 
@@ -215,10 +218,10 @@ class OwnEpochs:
         self.fit += 1
         self.stopped = False
 
-    def wish(self, stops: bool) -> None:
+    def request(self, stops: bool) -> None:
         self.stopped = bool(stops)
 
     def nothing(self, *_: Any, **__: Any) -> None:
         """Asks nobody."""
 
-    after_epoch = forget_sums = synchronize = read = nothing
+    forget_sums = synchronize = read = nothing

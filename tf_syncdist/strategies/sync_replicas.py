@@ -1,15 +1,18 @@
 """Synchronous SGD with backup workers, as a tf.distribute strategy."""
 
+import contextlib
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import keras
 import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.cutoff import CutoffPolicy, FullSync, is_fixed, serialize, waits_for_all
 from tf_syncdist.propagation import AutoPropagation, PriorityPropagation, Propagation
 from tf_syncdist.propagation import serialize as serialize_propagation
+from tf_syncdist.strategies.base import KerasStrategy
 from tf_syncdist.training.data.batches import rows
 from tf_syncdist.training.data.batches.assignment import Assignment
 from tf_syncdist.training.data.batches.rows import Part
@@ -18,29 +21,91 @@ from tf_syncdist.training.data.iterators import WorkerDataset
 from tf_syncdist.training.data.pieces import PiecesOfBatch
 from tf_syncdist.training.data.training_input import ReplicaInput, ReplicaLayout
 from tf_syncdist.training.elastic.elastic_controller import ElasticController
-from tf_syncdist.training.elastic.elastic_runs import ElasticRuns
+from tf_syncdist.training.elastic.elastic_runs import ElasticTracer
 from tf_syncdist.training.job import joining, options
 from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.keras_hooks import legacy_keras, method_hooks
-from tf_syncdist.training.keras_hooks.keras_strategy import KerasStrategy
-from tf_syncdist.training.keras_hooks.method_hooks import KerasCall
-from tf_syncdist.training.losses import loss_scale
+from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.training.keras_hooks import keras_call, legacy_keras, patches
+from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
+from tf_syncdist.training.losses import known_steps, loss_scale
+from tf_syncdist.training.losses.loss_scale import LossScale
+from tf_syncdist.training.metrics.whole_batch_metrics import with_whole_batches
 from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.training.runtime.step_exchanges import POLICIES
 from tf_syncdist.training.step.common_variables import CommonState
 from tf_syncdist.training.step.eager_runs import EagerRuns
-from tf_syncdist.training.step.partial_runs import PartialController, PartialRuns
+from tf_syncdist.training.step.partial_runs import PartialController, PartialTracer
 from tf_syncdist.training.step.step_graph import run_in_graph
-from tf_syncdist.training.step.step_tracing import Runs
+from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.devices import local_devices
-from tf_syncdist.training.tf_internals.variables import is_batch_statistic
+from tf_syncdist.training.tf_internals.variables import is_batch_statistic, optimizers_of
 from tf_syncdist.transport.session.session import SessionConfig
 
 # From which part of the time on that is spent waiting for input a user is told what may help.
 _MUCH_WAITING = 0.2
 # Batch normalization learns badly from the statistics of fewer examples.
 _NORMALIZED_ROWS = 16
+
+
+class _ReplicaFitHooks(FitHooks):
+    """The hooks of `SyncReplicasStrategy`.
+
+    Attributes:
+        preparer: How an elastic step prepares its rows of the current input, if it does.
+        prepares_whole_batches: Whether the current input could not be divided.
+        why_input_moves_rows: Why the current input gives a worker other rows of each batch.
+    """
+
+    # The strategies that average models need more than legacy Keras reveals.
+    supports_legacy_keras = True
+
+    def __init__(
+        self, worker: Worker, tracer: StepTracer, pieces: int, is_elastic: bool, deals_batches: bool
+    ) -> None:
+        super().__init__(worker, tracer, pieces)
+        self.is_elastic, self.deals_batches = is_elastic, deals_batches
+        self.has_batch_for_each_step = tracer.needs_all and not deals_batches
+        self.preparer: Preparer | None = None
+        self.prepares_whole_batches = False
+        self.why_input_moves_rows = ""
+
+    def batch_like(self, batch: Any) -> Any:
+        return self.preparer.spec if isinstance(batch, Unprepared) else super().batch_like(batch)
+
+    def why_rows_move(self) -> str:
+        if self.is_elastic:
+            return (
+                "with elastic=True, workers share out the pieces of a batch. Leave one of them out."
+            )
+        if self.pieces < self.worker.role.num_workers:
+            return (
+                "with backup workers, the pieces of a batch go to other workers each time. Use "
+                "backup_workers=0, or leave `stateful` out."
+            )
+        return self.why_input_moves_rows
+
+    def begin_epoch(self, call: KerasCall, epoch: int) -> None:
+        super().begin_epoch(call, epoch)
+        waiting = self.worker.controller.input.times.share
+        if self.prepares_whole_batches and waiting > _MUCH_WAITING:
+            # The text changes with the percentage, so `say_once` alone would repeat it.
+            self.prepares_whole_batches = False
+            self.worker.say_once(
+                f"worker {self.worker.role.task_index} waited for input in {100 * waiting:.0f} % "
+                "of the time, and every worker prepares whole batches. With whole_batches=True, "
+                'each prepares every N-th one only; see "What each worker prepares" in '
+                "docs/input.md"
+            )
+
+
+def _has_narrow_gradients(model: keras.Model) -> bool:
+    """Returns whether gradients are scaled to fit float16 or float8."""
+    scaler = keras.optimizers.LossScaleOptimizer
+    return any(isinstance(optimizer, scaler) for optimizer in optimizers_of(model).values()) or any(
+        getattr(variable, "overwrite_with_gradient", False) for variable in model.trainable_weights
+    )
 
 
 class SyncReplicasStrategy(KerasStrategy):
@@ -218,15 +283,11 @@ class SyncReplicasStrategy(KerasStrategy):
         self._aggregate = pieces or policy.replicas_to_aggregate(role.num_workers)
         options.check_faults(min_workers, detection_seconds, role.num_workers)
         self._pieces = pieces
-        self._deals_batches = whole_batches and not pieces
+        deals_batches = whole_batches and not pieces
+        self._slices_batches = not deals_batches
         options.check_order(deterministic, policy)
         options.check_planner(policy, role)
         self._waits_for_all = waits_for_all(policy)
-        self._has_batch_for_each_run = self._waits_for_all and not self._deals_batches
-        self._rows_move_in_input = ""
-        self._prepares_whole = False
-        # How the pieces of the current fit's batches are prepared, if not with all others.
-        self._preparer: Preparer | None = None
         is_prioritized = isinstance(propagation, PriorityPropagation)
 
         def config() -> SessionConfig:
@@ -249,19 +310,21 @@ class SyncReplicasStrategy(KerasStrategy):
         trace = options.record_trace(record_trace, role)
         self._join(cluster_resolver, role, connection, config, trace)
         devices = local_devices()
-        kinds = (Runs, RunController)
+        kinds = (StepTracer, RunController)
         if partial:
-            kinds = (PartialRuns, PartialController)
+            kinds = (PartialTracer, PartialController)
         elif pieces:
             options.check_devices(devices)
-            kinds = (ElasticRuns, functools.partial(ElasticController, pieces=pieces))
+            kinds = (ElasticTracer, functools.partial(ElasticController, pieces=pieces))
         defers = is_prioritized and self._member is not None
         wire_dtype = options.COMPRESSIONS[compression]
-        super().__init__(kinds[0](self, self._waits_for_all, wire_dtype, defers), devices)
-        loss_scale.install()
+        host = self._tracer_host(self._aggregate)
+        tracer = kinds[0](host, self._waits_for_all, wire_dtype, defers)
+        hooks = _ReplicaFitHooks(self._worker, tracer, self._aggregate, elastic, deals_batches)
+        super().__init__(tracer, hooks, devices)
         if self._member is not None:
-            self._take_part(
-                CommonState(self._registry, accumulates_sums=bool(pieces)),
+            self._start_rounds(
+                CommonState(self._worker.registry, accumulates_sums=bool(pieces)),
                 propagation,
                 bucket_bytes,
                 kinds[1],
@@ -269,14 +332,11 @@ class SyncReplicasStrategy(KerasStrategy):
                 overlaps=getattr(propagation, "overlap", True),
                 chooses=isinstance(propagation, AutoPropagation),
             )
-            self._eager_runs = EagerRuns(self._runs, self._controller)
-
-    # Legacy Keras tells too little for the strategies that mix models.
-    _legacy_keras_call = KerasStrategy._keras_call
+            self._eager_runs = EagerRuns(self._tracer, self._controller)
 
     def scope(self) -> Any:
         """Returns a context manager: build and compile models within it."""
-        legacy_keras.install()
+        patches.install_for_legacy_keras()
         return super().scope()
 
     # Runs.
@@ -297,31 +357,55 @@ class SyncReplicasStrategy(KerasStrategy):
             What `fn` returns; on a worker that skips the round, what it returned last.
         """
         kwargs = kwargs or {}
-        if self._runs.site is not None:
+        if self._tracer.site is not None:
             return super().run(fn, args, kwargs, options)
         given = args = self._as_part(args) if args else args
         share = None
         if args and isinstance(args[0], Part):
             args, share = (args[0].batch, *args[1:]), args[0].share
-        scale = self._scale_of_losses(fn, args)
-        if scale is not None and scale.replicas > 1:
-            scale.shares = self._shares(args[0], share)
-        with self._runs.scaling(scale):
-            if self._member is None or self._is_local():
-                step = loss_scale.observed(self._runs, adapter.convert(fn))
+        with contextlib.ExitStack() as stack:
+            call = keras_call.current()
+            if call is not None and not call.is_legacy and not call.method.startswith("predict"):
+                stack.enter_context(with_whole_batches(call.model, self._tracer))
+            scale = self._scale_of_losses(fn, args)
+            if scale is not None and scale.replicas > 1:
+                scale.shares = self._shares(args[0], share)
+            stack.enter_context(self._tracer.scaling(scale))
+            if self._member is None or keras_call.is_local():
+                step = loss_scale.observed(self._tracer, adapter.convert(fn))
                 return super().run(step, args, kwargs, options)
             legacy_keras.check(fn)
             if adapter.is_tf_function(fn):
                 return self._lifted(fn)(*(args if fn.input_signature else given), **kwargs)
             once = functools.partial(super().run, self._converted(fn, args), args, kwargs, options)
             if not tf.executing_eagerly():
-                return run_in_graph(self._runs, once, (args, kwargs))
-            call = method_hooks.current()
+                return run_in_graph(self._tracer, once, (args, kwargs))
             return self._eager_runs.run(fn, once, call is not None and call.is_standard)
+
+    def _scale_of_losses(self, step: Callable, batch: tuple) -> LossScale | None:
+        """Returns how the losses of a step of Keras add up; `None` in a custom loop."""
+        call, tracer = keras_call.current(), self._tracer
+        if call is None or call.is_legacy:
+            return None
+        in_update = tracer.replicas_in_update
+        count = in_update if call.trains else len(self.extended.worker_devices)
+        if count == 1 or call.method.startswith("predict"):
+            return LossScale(count, in_update)
+        found = known_steps.found_of(
+            tracer,
+            call.model,
+            "train" if call.trains else "test",
+            adapter.convert(step),
+            (self._hooks.batch_like(batch[0]),),
+            tracer.say,
+        )
+        scale = LossScale(count, in_update, found)
+        scale.is_narrow = _has_narrow_gradients(call.model)
+        return scale
 
     def _as_part(self, args: tuple) -> tuple:
         """Lets what `train_on_batch` or `test_on_batch` has left be a `Part` for each device."""
-        call, devices = method_hooks.current(), len(self.extended.worker_devices)
+        call, devices = keras_call.current(), len(self.extended.worker_devices)
         if call is None or call.is_legacy or not call.method.endswith("_on_batch") or self._pieces:
             return args
         is_shared = self._member is not None and call.trains
@@ -331,85 +415,62 @@ class SyncReplicasStrategy(KerasStrategy):
         if is_shared:
             # Another one for each batch, but there is one trace for all.
             like = tf.TensorSpec((), tf.float32)
-            (share,) = adapter.call_python(lambda: [np.float32(self._share)], [], [like])
+            (share,) = adapter.call_python(lambda: [np.float32(self._hooks.share)], [], [like])
         part = Part(args[0], share, 0)
         return (part if devices == 1 else rows.for_devices(part, devices), *args[1:])
 
     def _shares(self, batch: Any, share: Any) -> Sequence[tf.Tensor]:
         """Returns how much of the batch of one of Keras' steps each device has, if that varies."""
-        if share is None and (self._member is None or self._is_local()):
+        if share is None and (self._member is None or keras_call.is_local()):
             # TensorFlow has cut the batch.
             return rows.shares_of(self.experimental_local_results(batch))
         return () if share is None or self._pieces else self.experimental_local_results(share)
 
-    def _divided(self, step: Callable, compiles: bool) -> Callable:
+    def _divided(self, step: Callable, compiled_model: Any) -> Callable:
         if not self._pieces:
-            return super()._divided(step, compiles)
-        call = method_hooks.current()
+            return super()._divided(step, compiled_model)
+        compiles = compiled_model is not None
+        call = keras_call.current()
         how: dict[str, Any] = {"max_pieces": self._pieces}
         if call is not None and not call.is_legacy:
-            how |= {"preparer": self._preparer, "is_of_keras": True}
+            how |= {"preparer": self._hooks.preparer, "is_of_keras": True}
             if self._chooses_pieces and any(
                 is_batch_statistic(v.value) for v in call.model.weights
             ):
                 how["min_rows"] = _NORMALIZED_ROWS
         cut = functools.partial(PiecesOfBatch, **how)
-        return self._runs.in_pieces(step, cut, compiles, call and call.model.train_function)
-
-    def _batch_like(self, batch: Any) -> Any:
-        return self._preparer.spec if isinstance(batch, Unprepared) else super()._batch_like(batch)
-
-    def _why_rows_move(self) -> str:
-        if self._pieces:
-            return (
-                "with elastic=True, workers share out the pieces of a batch. Leave one of them out."
-            )
-        if self._aggregate < self.num_workers:
-            return (
-                "with backup workers, the pieces of a batch go to other workers each time. Use "
-                "backup_workers=0, or leave `stateful` out."
-            )
-        return self._rows_move_in_input
+        return self._tracer.in_pieces(step, cut, compiles, call and call.model.train_function)
 
     # Input.
-
-    def _begin_epoch(self, call: KerasCall, epoch: int) -> None:
-        super()._begin_epoch(call, epoch)
-        share = self._controller.input.times.share
-        if self._prepares_whole and share > _MUCH_WAITING:
-            # The text changes with the percentage, so `say_once` alone would repeat it.
-            self._prepares_whole = False
-            self._controller.say_once(
-                f"worker {self.worker_index} waited for input in {100 * share:.0f} % of the time, "
-                "and every worker prepares whole batches. With whole_batches=True, each prepares "
-                'every N-th one only; see "What each worker prepares" in docs/input.md'
-            )
 
     def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
         layout = ReplicaLayout(
             Assignment(self._aggregate, self.worker_index, self.num_workers),
             self.extended.worker_devices,
             is_elastic=bool(self._pieces),
-            whole_batches=self._deals_batches,
+            whole_batches=self._hooks.deals_batches,
             waits_for_all=self._waits_for_all,
         )
         order, fit = self._order_of(dataset, call), call and call.fit_input()
-        found = ReplicaInput(dataset, order, fit, self._job_inputs, layout)
+        found = ReplicaInput(dataset, order, fit, self._worker.inputs, layout)
         if found.has_own_batches:
-            self._rows_move_in_input = (
+            self._hooks.why_input_moves_rows = (
                 "`whole_batches` or the auto-shard option of the dataset gives each worker whole "
                 "batches, which are cut into pieces for one update after the other. Leave the "
                 "option out, use `distribute_datasets_from_function`, or leave `stateful` out."
             )
-        self._preparer, self._prepares_whole = found.preparer, found.prepares_all
-        return found.distribute(self._begin_input, lambda: self._missed_epochs)
+        self._hooks.preparer, self._hooks.prepares_whole_batches = (
+            found.preparer,
+            found.prepares_all,
+        )
+        return found.distribute(self._begin_input, lambda: self._hooks.missed_epochs)
 
     # Values.
 
     def _explain_sum(self, reduce_op: Any) -> None:
         """Says once that a sum is this worker's part, where a custom loop asks for its loss."""
         is_sum = str(getattr(reduce_op, "value", reduce_op)).upper() == "SUM"
-        if self._member is not None and is_sum and method_hooks.current() is None:
+        if self._member is not None and is_sum and keras_call.current() is None:
             self._controller.say_once(
                 'strategy.reduce("SUM", ...) is the sum over the replicas of this worker, so of a '
                 'loss that is divided by the whole batch it is only a part; "Custom loops" in '

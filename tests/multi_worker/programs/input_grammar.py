@@ -54,6 +54,8 @@ class Facts:
     has_sequential_python: bool = False
     # Threads draw from a sequence that all workers may have, each worker in another order.
     has_racing_draws: bool = False
+    # Reading a part of a pass can leave two paired generators apart, in one process as well.
+    may_lose_pairing: bool = False
 
 
 def write_files(folder: Path) -> None:
@@ -99,6 +101,7 @@ class Case:
         self._folder = folder
         self._has_global_seed = has_global_seed
         self.facts = Facts()
+        self._paired_generators_at = 0
         self.history = self._random.choice(HISTORIES)
         data = self._source()
         for _ in range(self._random.randint(0, 4)):
@@ -116,6 +119,8 @@ class Case:
         self.train = self._for_model(data)
         facts = self.facts
         facts.has_racing_draws |= facts.has_python_threads and facts.has_sequential_python
+        later = facts.steps[self._paired_generators_at :] if self._paired_generators_at else []
+        facts.may_lose_pairing = "take_or_skip[take]" in later or "split" in later
         # A third epoch shows whether a cache that the first one filled is read consistently.
         self.epochs = 3 if facts.has_unfilled_cache or seed % 4 == 0 else 2
 
@@ -123,8 +128,8 @@ class Case:
     def shares_keras_generator(self):
         """Whether training may draw from the program's own `SeedGenerator`; see docs/input.md."""
         steps = self.facts.steps
-        first = next((n for n, step in enumerate(steps) if "[keras]" in step), len(steps))
-        return any(step.startswith(("cache", "filter", "window", "zip")) for step in steps[first:])
+        has_barrier = any(step.startswith(("cache", "filter", "window", "zip")) for step in steps)
+        return has_barrier and any("[keras]" in step for step in steps)
 
     @property
     def may_be_previewed(self):
@@ -132,6 +137,13 @@ class Case:
         steps = self.facts.steps
         behind = steps[steps.index("prefetch") :] if "prefetch" in steps else []
         return not {"cache", "cache[empty]"}.intersection(behind)
+
+    @property
+    def preview_fills_cache(self):
+        """Whether reading one batch may fill a cache, because a shuffle buffer follows it."""
+        steps = self.facts.steps
+        empty = [n for n, step in enumerate(steps) if step in ("cache", "cache[empty]")]
+        return bool(empty) and any(step.startswith("shuffle") for step in steps[empty[0] :])
 
     def _step(self, step, data):
         self.facts.steps.append(step.__name__.strip("_"))
@@ -276,6 +288,8 @@ class Case:
         is_keras, shuffles = self._choose(False, True), self._choose(False, True)
         # A partial read leaves two generators at different positions, in one process as well.
         is_keras &= self.history not in ("preview", "chief_previews", "chief_reads_in_callback")
+        if is_keras and not self._paired_generators_at:
+            self._paired_generators_at = len(self.facts.steps)
         barrier = self._choose("none", "python", "filter")
         branches = []
         for place in (3, 4):

@@ -56,7 +56,7 @@ def fit(case):
     def begin_epoch(*_):
         epochs.append({})
         reads = case.history == "chief_reads_in_callback" and not case.shares_keras_generator
-        if reads and IS_CHIEF and case.may_be_previewed:
+        if reads and IS_CHIEF and case.may_be_previewed and not case.preview_fills_cache:
             next(iter(case.train), None)
 
     callback = keras.callbacks.LambdaCallback(on_epoch_begin=begin_epoch)
@@ -78,6 +78,7 @@ def custom_loop(case):
 def use(case):
     history = case.history
     previews = history == "preview" or (history == "chief_previews" and IS_CHIEF)
+    previews &= case.facts.chief_may_read_all or not case.preview_fills_cache
     if previews and case.may_be_previewed:
         next(iter(case.train), None)
     if history == "chief_draws" and IS_CHIEF:

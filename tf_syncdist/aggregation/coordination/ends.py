@@ -1,11 +1,10 @@
-"""Where trainings, input passes and the job end."""
+"""Where input passes and the job end."""
 
 from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 _SAID = {
-    pb.FIT_STOPS: "worker {worker} stops training {about} after {run} run(s)",
     pb.RATES_AGREED: "workers agree on learning rates in training {about} after {run} run(s)",
     pb.PASS_ENDS: "input pass {about} ends at run {run}",
     pb.RUNS_END: "the job ends with worker {worker}'s program, after {run} run(s)",
@@ -41,10 +40,6 @@ class Ends(JobPart):
     def _on_epoch_begun(self, worker: int, message: pb.EpochBegun, *_: object) -> None:
         if self._quorum.state.lacks(message) and not self._rounds.follows:
             self._quorum.write(epoch=message)
-
-    def _on_stop_request(self, worker: int, message: pb.StopRequest, *_: object) -> None:
-        if worker in self._roster.present and self._run_of(pb.FIT_STOPS, message.fit) is None:
-            self._write(pb.FIT_STOPS, message.fit, self._rounds.end(message.run), worker)
 
     def agree_on_rates(self, worker: int, run: int) -> None:
         """Has workers agree on learning rates, as callbacks have set different ones in a run."""

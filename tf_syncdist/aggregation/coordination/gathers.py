@@ -160,6 +160,11 @@ class Gathers(JobPart):
                 gather.opened_at = self._clock()
             gather.add(worker, message, values)
 
+    def has_closed(self, kind: int, serial: int) -> bool:
+        """Returns whether a gather has its result."""
+        gather = self._gathers.get(GatherKey(kind, serial))
+        return gather is not None and bool(gather.told)
+
     def close(self) -> None:
         for key in [key for key, gather in self.open.items() if self._is_closed(key, gather)]:
             gather = self.open[key]
@@ -197,6 +202,9 @@ class Gathers(JobPart):
             results = (one.result for one in self._quorum.state.message.choices)
             told = (result.serial for result in results if result.kind == pb.CHIEF)
             return 0 in come or max(told, default=0) > key.serial or 0 not in awaited
+        if key.kind == pb.RECOVERY:
+            # After a failed `fit`, workers are at different steps.
+            return awaited <= {*come}
         if key.kind == pb.ORDER_OF_FIRST:
             return True
         if key.kind == pb.ORDER_OF_CHIEF:

@@ -89,6 +89,9 @@ class StateRelay(JobPart):
                 f"worker {worker}."
             )
         if run not in self._starts:
+            # The step of an earlier start was abandoned if it is over without an agreement.
+            over = self._rounds.runs_over
+            self._starts = {r: s for r, s in self._starts.items() if s.agreed or r >= over}
             starts = self._starts.items()
             mine = [r for r, s in starts if not s.agreed and worker in s.manifests]
             _check_waiting(worker, mine, _MOST_STARTS)

@@ -160,6 +160,8 @@ class RoundState:
         self._runs: dict[int, Run] = {}
         self.runs_over = 0
         self.runs_announced = 0
+        # The step after the last one that was abandoned, because a `fit` had failed.
+        self._abandoned_until = 0
         self.without_input: dict[int, int] = {}
         # Changes whenever others can contribute than before, if the roster does not.
         self._version = 0

@@ -3,15 +3,13 @@
 import heapq
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from tf_syncdist.training.runtime.controller import Mode, RunController, remember_first_error
+from tf_syncdist.training.runtime.interfaces import StepSite
 from tf_syncdist.transport.session.session import Session
-
-if TYPE_CHECKING:
-    from tf_syncdist.training.step.traced_step import TracedStep
 
 # A worker's speed is the median of so many steps, and is known after so many. So a step in which
 # something is compiled says nothing.
@@ -183,7 +181,7 @@ class ElasticController(RunController):
         trained, self._trained = self._trained, set()
         return trained
 
-    def begin(self, site: "TracedStep", *shares: float) -> Mode:
+    def begin(self, site: StepSite, *shares: float) -> Mode:
         mode = super().begin(site, *shares)
         self._trained |= site.used
         if mode is not Mode.SKIP:
@@ -193,7 +191,7 @@ class ElasticController(RunController):
         # Who is behind has no pieces, and is given the stored sums by the same exchanges.
         return Mode.COMPUTE if mode is Mode.REPLAY else mode
 
-    def is_cold(self, site: "TracedStep") -> bool:
+    def is_cold(self, site: StepSite) -> bool:
         """Returns whether this worker has come to a job that trains, and is about to take part."""
         self._session.wait_started()
         return self._has_just_come and not site.synchronized

@@ -24,8 +24,7 @@ from tf_syncdist.training.elastic.elastic_controller import ElasticController
 from tf_syncdist.training.elastic.staged_step import Known, PieceStage, StagedStep, Summand
 from tf_syncdist.training.losses.loss_scale import LossScale
 from tf_syncdist.training.step.common_variables import optimizer_variables
-from tf_syncdist.training.step.step_tracing import Runs
-from tf_syncdist.training.step.traced_step import TracedStep
+from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.tf_internals import adapter, graph_effects, variables
 from tf_syncdist.training.tf_internals.replacing import replaced_here
 
@@ -42,16 +41,11 @@ class _Nested(BaseException):
     """Unwinds a trace in which a function, condition or loop exchanges something."""
 
 
-class ElasticRuns(Runs):
+class ElasticTracer(StepTracer):
     """Turns training steps into runs of which each worker computes a share."""
 
     controller: ElasticController
     _trace: _Trace | None = None
-
-    @property
-    def _site(self) -> TracedStep:
-        assert self.site is not None
-        return self.site
 
     def in_pieces(
         self, fn: Callable, cut: Callable[[tuple], PiecesOfBatch], compiles: bool, owner: object
@@ -93,26 +87,32 @@ class ElasticRuns(Runs):
             values = LossScale(2, 2).parts(values, self._trace.share)
         return self._add_up(values, [value.shape for value in values])
 
-    def average(self, variables: Sequence[tf.Variable]) -> None:
+    def combine_assigned(self, variables: Sequence[tf.Variable]) -> None:
         """Does nothing, since stages leave no weights apart."""
 
     def _apply(
         self, original: Callable, optimizer: Any, /, grads: Any, trainable_variables: Any = None
     ) -> Any:
         """Gives an optimizer the gradients of the whole batch, which it may clip or accumulate."""
-        if self._current.has_total:
+        if self.updates.is_reduced:
             return original(optimizer, grads, trainable_variables)
         grads = list(grads)
         trained = list(trainable_variables or adapter.trained_by(optimizer))
         if len(trained) != len(grads):
             return original(optimizer, grads, trainable_variables)  # It says what is wrong.
+        if any(getattr(variable, "overwrite_with_gradient", False) for variable in trained):
+            raise ValueError(
+                "Expected no float8 layers for elastic=True, because their scales are maxima over "
+                "a batch, and the pieces of an elastic step are added up. Received: a variable "
+                "with `overwrite_with_gradient=True`. Leave `elastic` out, or use 'mixed_bfloat16'."
+            )
         places = [n for n, gradient in enumerate(grads) if gradient is not None]
         own, scale = [grads[n] for n in places], self.loss_scale
         shapes = [tf.TensorShape(trained[n].shape) for n in places]
         totals = self._add_up(own if scale is None else scale.parts(own), shapes)
         for place, total in zip(places, totals, strict=True):
             grads[place] = total
-        with self._on_thread(loss_scale=None, has_total=True):
+        with self.scaling(None), self.updates.of_reduced_gradients():
             return original(optimizer, grads, trainable_variables)
 
     def _add_up(self, values: Sequence[Any], shapes: Sequence[tf.TensorShape]) -> list[tf.Tensor]:
@@ -139,7 +139,7 @@ class ElasticRuns(Runs):
             args, kwargs = batch.arguments(rows)
             with contextlib.ExitStack() as stack:
                 stack.enter_context(adapter.changed(self, {"_trace": trace}))
-                stack.enter_context(self._on_thread(piece=number))
+                stack.enter_context(self.context.changed(piece=number))
                 if self.loss_scale is not None:
                     stack.enter_context(adapter.changed(self.loss_scale, {"shares": [share]}))
                 for seam in seams:
@@ -220,7 +220,9 @@ class ElasticRuns(Runs):
                 parallel_iterations=1,
             )
             sent = own if is_sized else tf.cond(tf.size(share) > 0, lambda: own, sized)
-            give = self._in_run(lambda arrays: [np.array(self.controller.exchange_share(arrays))])
+            give = self._only_in_step(
+                lambda arrays: [np.array(self.controller.exchange_share(arrays))]
+            )
             (goes_on,) = adapter.call_python(
                 give,
                 [self._as_sent(value) for value in sent],

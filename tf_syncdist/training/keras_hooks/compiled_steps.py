@@ -17,10 +17,9 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.training.job.membership import say
-from tf_syncdist.training.keras_hooks.method_hooks import optimizers_of, wrap_for_ours
 from tf_syncdist.training.losses.counts_ahead import CountsAhead
-from tf_syncdist.training.losses.loss_scale import LossScale
 from tf_syncdist.training.tf_internals import adapter, graph_effects
+from tf_syncdist.training.tf_internals.variables import optimizers_of
 
 # Whether a step compiles does not depend on sizes, so those that are not known may be any.
 _SOME_SIZE = 64
@@ -33,13 +32,6 @@ _OPERATION = re.compile(r"(\w+) \(No registered")
 
 # Models whose steps XLA is to compile, and whether it was seen that it can.
 _asked: weakref.WeakKeyDictionary[keras.Model, bool] = weakref.WeakKeyDictionary()
-
-
-def install() -> None:
-    """Takes note of what models of our strategies are compiled with; done once."""
-    # Keras compares the method with that of the class that defines it when it loads a model.
-    owner = next(c for c in keras.Model.__mro__ if "compile" in vars(c))
-    wrap_for_ours(owner, "compile", _compile)
 
 
 def compiles(model: Any) -> bool:
@@ -65,7 +57,8 @@ def _compiles_by_default(model: keras.Model, strategy: Any) -> bool:
     return on_gpus and all(layer.supports_jit for layer in adapter.all_layers(model))
 
 
-def _compile(original: Callable, model: keras.Model, /, *args: Any, **kwargs: Any) -> None:
+def compile_model(original: Callable, model: keras.Model, /, *args: Any, **kwargs: Any) -> None:
+    """Replaces `Model.compile`, and records whether XLA is to compile the steps."""
     with warnings.catch_warnings():
         # Keras 3.16 says that it does not compile for several replicas.
         warnings.filterwarnings("ignore", ".*not supported with a multi-replica")
@@ -90,7 +83,7 @@ def _take_over(model: keras.Model) -> None:
     _asked[model] = False
 
 
-def compiled(model: keras.Model, train_step: Callable, scale: LossScale) -> Callable:
+def compiled(model: keras.Model, train_step: Callable, scale: Any) -> Callable:
     """Returns a replica's step of which XLA compiles all but exchanges and the update."""
 
     @adapter.own_code

@@ -13,18 +13,16 @@ from typing import Any
 
 import keras
 
-from tf_syncdist.training.keras_hooks import method_hooks
+from tf_syncdist.training.keras_hooks import keras_call
 from tf_syncdist.training.tf_internals import adapter
 
 
-def install() -> None:
-    """Wraps the methods of legacy Keras' models, if the program uses it."""
+def model_class() -> type | None:
+    """Returns the class of legacy Keras' models, if the program uses it."""
     if os.environ.get("TF_USE_LEGACY_KERAS", "").lower() in ("1", "true"):
         with contextlib.suppress(ImportError):  # `tf.keras` says itself what is missing.
             importlib.import_module("tf_keras")
-    model = getattr(sys.modules.get("tf_keras"), "Model", None)
-    if model is not None:
-        method_hooks.wrap_methods(model, "_legacy_keras_call")
+    return getattr(sys.modules.get("tf_keras"), "Model", None)
 
 
 def check(fn: Callable[..., Any]) -> None:
@@ -32,7 +30,7 @@ def check(fn: Callable[..., Any]) -> None:
 
     Each worker would train such a model on its own, or evaluate it on a share of the data.
     """
-    if adapter.is_legacy(fn) and method_hooks.current() is None:
+    if adapter.is_legacy(fn) and keras_call.current() is None:
         raise ValueError(
             "Expected a model of Keras 3 with several workers, or one of legacy Keras under "
             "SyncReplicasStrategy that was told of it. Received: another model of legacy Keras. "

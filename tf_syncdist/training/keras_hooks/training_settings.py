@@ -20,8 +20,8 @@ import keras
 import numpy as np
 
 from tf_syncdist.propagation.variable_names import renumbered
-from tf_syncdist.training.keras_hooks.method_hooks import optimizers_of
 from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.variables import optimizers_of
 
 _MOST_BYTES = 2**22
 _MOST_ITEMS = 64
@@ -133,6 +133,9 @@ def _flat(value: Any, path: str) -> Iterator[tuple[str, Any]]:
         if value.get("class_name") == "__lambda__":
             return
         for key, item in value.items():
+            if key == "batch_shape" and isinstance(item, list | tuple):
+                # Keras takes the batch size of an implicit input from this worker's rows.
+                item = [None, *item[1:]]
             if key not in _MAY_DIFFER and not str(key).endswith("_initializer"):
                 yield from _flat(item, path if key == "config" else f"{path}.{key}")
     elif isinstance(value, list | tuple):

@@ -114,7 +114,7 @@ def found_of(
             outputs = _by_their_outputs(model)
             with tf.init_scope(), runs.strategy.scope():
                 known[key] = _find(runs, step, batch, outputs, say)
-            if known[key] and runs.strategy._program_counts and _is_own(model, f"{kind}_step"):
+            if known[key] and runs.program_counts_replicas and _is_own(model, f"{kind}_step"):
                 _doubt_means(known[key], say)
         found = known[key]
         if tf.executing_eagerly() and found and any(len(terms) > 1 for terms in found.terms):
@@ -128,7 +128,7 @@ def found_of(
 def _find(
     runs: Any, step: Callable, batch: Any, outputs: dict, say: Callable[[str], None]
 ) -> Found | None:
-    in_update = runs.strategy._replicas_in_update
+    in_update = runs.replicas_in_update
     try:
         found = loss_terms.find(step, batch, in_update, False, outputs, runs.trying)
     except Exception as e:  # noqa: BLE001 - a step may want what no other batch has

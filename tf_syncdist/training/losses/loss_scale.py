@@ -21,6 +21,7 @@ from tf_syncdist.training.losses.replica_count import counting
 from tf_syncdist.training.losses.whole_batch import gather_batch
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.replacing import replaced_here
+from tf_syncdist.training.tf_internals.replicas import current_tracer
 
 # The reductions of Keras that are means.
 MEANS = {"mean", "mean_with_sample_weight", "sum_over_batch_size"}
@@ -37,7 +38,7 @@ class LossScale:
     Attributes:
         shares: How much of the batch's examples each device of this worker has, if parts may
             differ. 0 stands for a device whose example only stands in.
-        is_narrow: Whether gradients are computed in float16, with a loss that is scaled for it.
+        is_narrow: Whether gradients are computed in float16 or float8, and scaled to fit.
         graph: That of a replica's step, once it has begun.
         counts: Those that are exchanged ahead of the step, if XLA compiles it.
         uses: How often the step has needed this scale.
@@ -99,9 +100,9 @@ class LossScale:
 
     def total_of(self, count: tf.Tensor) -> tf.Tensor | None:
         """Returns the sum of a count over the replicas; `None` if it cannot be had here."""
-        runs = tf.distribute.get_strategy()._runs
+        runs = current_tracer()
         # With P3, the exchange would keep the update from waiting for the next step.
-        if runs.leaves_worker() and (runs.watches_variables or not runs.may_exchange):
+        if runs.leaves_worker() and (runs.defers_updates or not runs.may_exchange):
             return None
         if self.counts is not None:
             return self.counts.total_of(count)
@@ -110,7 +111,7 @@ class LossScale:
 
     def add_up(self, counts: tf.Tensor) -> tf.Tensor:
         """Emits the exchange by which replicas add up counts."""
-        with tf.distribute.get_strategy()._runs.scaling(None):
+        with current_tracer().scaling(None):
             # Narrow values, as with `compression`, could not hold them.
             own = tf.cast(_times(counts, self.share > 0), tf.float64)
             return tf.cast(tf.distribute.get_replica_context().all_reduce("SUM", own), tf.float32)
@@ -182,7 +183,12 @@ class LossScale:
         count = self._num_parts()
         starts = tf.nest.map_structure(tf.ones_like, target) if starts is None else starts
         found = original(tape, target, sources, _times(starts, 1 / count), **how)
-        return tf.nest.map_structure(lambda g: None if g is None else _times(g, count), found)
+        # The "gradients" of float8 scales are their new values.
+        restored = [
+            g if g is None or getattr(v, "overwrite_with_gradient", False) else _times(g, count)
+            for g, v in zip(tf.nest.flatten(found), tf.nest.flatten(sources), strict=True)
+        ]
+        return tf.nest.pack_sequence_as(found, restored)
 
     def _next_terms(self) -> list[Term]:
         self.uses += 1
@@ -215,7 +221,7 @@ class LossScale:
         found: dict[loss_terms.Path, tuple] = {}
         for (gone, *part), term in zip(loss_terms.follow(value, paths, start), terms, strict=True):
             if found.setdefault(gone, (*part, term))[-1].kind != term.kind:
-                tf.distribute.get_strategy()._say(
+                current_tracer().say(
                     "a loss has parts that are means and parts that are sums over examples, which "
                     "cannot be told apart as they come out of one tf.function. Return them one by "
                     "one"
@@ -241,28 +247,17 @@ def _with_gradient_times(values: Any, factor: tf.Tensor) -> Any:
     )
 
 
-def install() -> None:
-    """Wraps what Keras computes losses with, once. Other strategies see no difference."""
-    for owner, name, instead in (
-        (adapter.LOSSES, adapter.SCALE_LOSS, _as_it_is),
-        (adapter.LOSSES, adapter.UNSCALE_LOSS, _shown_loss),
-        (adapter.LOSSES, adapter.REDUCE_LOSS, _reduced_loss),
-        (adapter.COMPILED_LOSSES, "__call__", _of_whole_batch),
-        (keras.metrics.Mean, "update_state", _update_mean),
-        (keras.Layer, "add_loss", _add_loss),
-        (tf.GradientTape, "gradient", _gradient),
-    ):
-        adapter.wrap_once(owner, name, instead)
+def current_scale() -> LossScale | Trial | None:
+    """Returns the scale of the step on this thread, if its strategy is one of this package."""
+    tracer = current_tracer()
+    return None if tracer is None else tracer.loss_scale
 
 
-def _scale() -> LossScale | Trial | None:
-    """Returns that of the run of this thread, if its strategy is one of this package."""
-    runs = getattr(tf.distribute.get_strategy(), "_runs", None)
-    return None if runs is None else runs.loss_scale
+# The functions below replace those of Keras and TensorFlow; see `keras_hooks/patches.py`.
 
 
-def _of_whole_batch(original: Callable, loss: Any, /, *given: Any, **named: Any) -> Any:
-    scale = _scale()
+def of_whole_batch(original: Callable, loss: Any, /, *given: Any, **named: Any) -> Any:
+    scale = current_scale()
     if scale is not None and scale.gathers:
         flat = tf.nest.flatten((given, named))
         whole = iter(gather_batch([v for v in flat if v is not None]))
@@ -276,7 +271,7 @@ def _of_whole_batch(original: Callable, loss: Any, /, *given: Any, **named: Any)
 
 
 @adapter.own_code
-def _reduced_loss(
+def reduce_loss(
     original: Callable,
     values: Any,
     sample_weight: Any = None,
@@ -285,7 +280,7 @@ def _reduced_loss(
     **how: Any,
 ) -> Any:
     """Lets a mean over words that are not masked, or over weights, be that of the whole batch."""
-    scale = _scale()
+    scale = current_scale()
     by_weights = reduction == "mean_with_sample_weight" and sample_weight is not None
     if scale is None or reduction not in MEANS or (mask is None and not by_weights):
         return original(values, sample_weight, mask, reduction, **how)
@@ -300,7 +295,7 @@ def _reduced_loss(
     own = tf.stop_gradient(tf.reduce_sum(tf.cast(weights, tf.float32)))
     total = scale.total_of(own)
     if total is None:
-        tf.distribute.get_strategy()._say(
+        current_tracer().say(
             "a loss is a mean over what is not masked, or over sample weights, and each worker "
             'counts these in its own part of a batch; see "Masking" in docs/keras.md'
         )
@@ -309,11 +304,11 @@ def _reduced_loss(
 
 
 @adapter.own_code
-def _add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
-    scale = _scale()
+def add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
+    scale = current_scale()
     is_untried = isinstance(scale, LossScale) and scale.replicas > 1 and not scale.is_tried
     if is_untried and not (loss_trial.is_of_keras(layer) or layer.activity_regularizer):
-        tf.distribute.get_strategy()._say(
+        current_tracer().say(
             f"the loss that is added to the layer {layer.name!r} is taken for a mean. "
             "If it is a sum, call `add_loss` in a method of the layer's class"
         )
@@ -322,12 +317,12 @@ def _add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
     original(layer, loss)
 
 
-def _as_it_is(original: Callable, value: Any) -> Any:
-    return original(value) if _scale() is None else value
+def leave_unscaled(original: Callable, value: Any) -> Any:
+    return original(value) if current_scale() is None else value
 
 
-def _shown_loss(original: Callable, value: Any) -> Any:
-    scale = _scale()
+def shown_loss(original: Callable, value: Any) -> Any:
+    scale = current_scale()
     if scale is not None and isinstance(value, tf.Tensor) and value.shape.rank:
         # That is what Keras shows of it, and sums may be in each element.
         value = tf.reduce_mean(value)
@@ -337,25 +332,13 @@ def _shown_loss(original: Callable, value: Any) -> Any:
 
 
 @adapter.own_code
-def _gradient(
+def gradient(
     original: Callable, tape: tf.GradientTape, /, target: Any, sources: Any, *args: Any, **how: Any
 ) -> Any:
-    scale = _scale()
+    scale = current_scale()
     if scale is None:
         return original(tape, target, sources, *args, **how)
     return scale.gradient(original, tape, target, sources, *args, **how)
-
-
-@adapter.own_code
-def _update_mean(
-    original: Callable, metric: keras.metrics.Mean, /, values: Any, sample_weight: Any = None
-) -> Any:
-    scale = _scale()
-    if scale is not None:
-        values = scale.whole(values)
-    if isinstance(scale, LossScale):
-        sample_weight = scale.weight(values, sample_weight)
-    return original(metric, values, sample_weight=sample_weight)
 
 
 # Functions whose traces are good for one step's only.

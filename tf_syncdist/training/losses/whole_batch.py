@@ -8,6 +8,7 @@ import tensorflow as tf
 
 from tf_syncdist.training.losses.loss_trial import Trial
 from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.replicas import current_tracer
 
 # What can be added up travels as it is, all else as one of these.
 _TRAVELS = (tf.float16, tf.bfloat16, tf.float32, tf.float64, tf.int32, tf.int64)
@@ -35,7 +36,7 @@ def gather_batch(values: Any) -> Any:
     TensorShape([2, 1])
     """
     strategy, context = tf.distribute.get_strategy(), tf.distribute.get_replica_context()
-    runs = getattr(strategy, "_runs", None)
+    runs = current_tracer()
     if runs is None or context is None or runs.has_learners or adapter.in_symbolic_scope():
         return values
     if isinstance(runs.loss_scale, Trial):
@@ -44,7 +45,7 @@ def gather_batch(values: Any) -> Any:
     index = context.replica_id_in_sync_group % replicas
     if runs.leaves_worker():
         # Those of an elastic job are the pieces of a batch.
-        replicas = max(strategy.num_replicas_in_job, int(strategy._replicas_in_update))
+        replicas = max(strategy.num_replicas_in_job, int(runs.replicas_in_update))
         index = context.replica_id_in_sync_group
     if replicas == 1:
         return values

@@ -57,7 +57,16 @@ def over_replicas(combination: Combination, copies: Iterable[np.ndarray]) -> np.
     return _OVER_REPLICAS[combination]([c.astype(np.float64) for c in copies], axis=0)
 
 
+def prepare_metric(variable: tf.Variable, rule: UpdateRule | None) -> None:
+    """Tells a metric variable that it is a minimum or a maximum, before a step first updates it."""
+    extremes = {Combination.LARGEST: tf.reduce_max, Combination.SMALLEST: tf.reduce_min}
+    if (reduce := extremes.get(of_metric(variable, rule))) is not None:
+        variable.mark_as_extreme(reduce)
+
+
 def of_metric(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
+    if getattr(variable, "covers_whole_batches", False):
+        return Combination.ONE
     if variable.aggregation is tf.VariableAggregation.SUM:
         return Combination.SUM if rule is None else _METRICS[rule]
     return _SAID.get(variable.aggregation, Combination.ONE)
@@ -77,7 +86,8 @@ def of_state(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
 def doubt(variable: tf.Variable, rule: UpdateRule | None) -> str:
     """Says how a metric's state is combined, if that may not be what the program means."""
     is_sum = variable.aggregation is tf.VariableAggregation.SUM
-    if not is_sum or rule not in (UpdateRule.AVERAGED, UpdateRule.OTHER):
+    is_exact = getattr(variable, "covers_whole_batches", False)
+    if is_exact or not is_sum or rule not in (UpdateRule.AVERAGED, UpdateRule.OTHER):
         return ""
     name = variable.name.split(":")[0]
     return (

@@ -7,8 +7,8 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.training.keras_hooks.method_hooks import optimizers_of
 from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.variables import optimizers_of
 
 
 def common(

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import re
 import types
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -21,10 +22,11 @@ from tf_syncdist.training.data.division.rules import Rules
 from tf_syncdist.training.data.division.streams import RandomStreams
 from tf_syncdist.training.data.order.input_order import InputOrder
 from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
-from tf_syncdist.training.job.agreements import EpochExchange
 from tf_syncdist.training.metrics import combining, own_logs
 from tf_syncdist.training.metrics.combining import Combination
-from tf_syncdist.training.tf_internals import adapter, epoch_iterators, update_rules
+from tf_syncdist.training.metrics.epoch_exchange import EpochExchange
+from tf_syncdist.training.step.step_tracing import StepTracer
+from tf_syncdist.training.tf_internals import adapter, epoch_iterators, subgraphs, update_rules
 from tf_syncdist.training.tf_internals import variables as vars_lib
 
 # States that parts of the data can be put together from, whatever their order.
@@ -42,9 +44,8 @@ class Validation:
     part of a lost or slow worker is missing, everybody computes it, so nobody waits a second time.
 
     Args:
-        strategy: The model's, which takes part in a job.
+        tracer: That of the model's strategy, which takes part in a job.
         epochs: Exchanges what the parts come to.
-        say_once: Tells the user why the data is not divided.
         order: The order in which all workers read the data.
 
     Attributes:
@@ -54,14 +55,13 @@ class Validation:
 
     data: tf.data.Dataset
 
-    def __init__(
-        self,
-        strategy: Any,
-        epochs: EpochExchange,
-        say_once: Callable[[str], None],
-        order: InputOrder,
-    ) -> None:
-        self._strategy, self._epochs, self._say_once = strategy, epochs, say_once
+    def __init__(self, tracer: StepTracer, epochs: EpochExchange, order: InputOrder) -> None:
+        self._strategy, self._registry, self._say_once = (
+            tracer.strategy,
+            tracer.registry,
+            tracer.say,
+        )
+        self._epochs = epochs
         self._order = order
         self.epoch = 0
         self._why_not: str | None = None
@@ -149,11 +149,9 @@ class Validation:
                 combinations, total, self._gained(combinations), strict=True
             )
         ]
-        # Of what a program assigns to a sum, TensorFlow gives each replica its part.
-        parts = self._strategy.num_replicas_in_sync // len(self._strategy.extended.worker_devices)
         for i, combination in enumerate(combinations):
             if combination is Combination.SUM:
-                found[i] = found[i] + self._before[i] * parts
+                found[i] = found[i] + self._before[i]
         self._epochs.hold(self._variables, found)
         return model.get_metrics_result()
 
@@ -217,14 +215,14 @@ class Validation:
                 found = divider.divide(rules, request).dataset.prefetch(1)
             self._parts[count, part] = found
         ordered = pipeline.for_pass(self._parts[count, part], self.epoch)
-        return epoch_iterators.validating(model, self._strategy._read_alone(ordered))
+        return epoch_iterators.validating(model, self._strategy.extended.read_alone(ordered))
 
     def _reading_all(self, model: keras.Model) -> contextlib.AbstractContextManager:
         """Lets Keras read all the data as usual, but in the common order."""
         ordered = OrderedPipeline(self._order, self.data).for_pass(self.data, self.epoch)
         if ordered is self.data:
             return contextlib.nullcontext()
-        return epoch_iterators.validating_with(model, self._strategy._read_alone(ordered))
+        return epoch_iterators.validating_with(model, self._strategy.extended.read_alone(ordered))
 
     def _probe(self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None) -> tf.Tensor:
         """Emits the fingerprinting of the first batch."""
@@ -251,6 +249,9 @@ class Validation:
         self._variables = [
             v.value for m in metrics for v in m.variables if adapter.is_sync_on_read(v.value)
         ]
+        for metric in metrics:
+            if not (metric.variables or own_logs.is_of_keras(metric)):
+                return f"the metric {metric.name!r} keeps its state outside of Keras' variables"
         has_own_step = any(
             getattr(type(model), name) is not getattr(keras.Model, name) or name in vars(model)
             for name in ("test_step", "compute_metrics")
@@ -263,10 +264,12 @@ class Validation:
         """Traces a test step, to see what it does besides adding to metrics."""
         if model.run_eagerly:
             return "with run_eagerly=True nothing tells how its own metrics or `test_step` work"
+        # What is found out about the step's losses is kept with this function.
+        model.make_test_function()
         step = tf.function(
             lambda batch: self._strategy.run(model.test_step, args=(batch,)), autograph=False
         )
-        spec = self._strategy._read_alone(self.data).element_spec
+        spec = self._strategy.extended.read_alone(self.data).element_spec
         try:
             traced = step.get_concrete_function(spec)
         except Exception as e:  # noqa: BLE001 - whatever the user's own code objects to
@@ -274,7 +277,9 @@ class Validation:
         logs, known = traced.structured_outputs, model.get_metrics_result()
         if not isinstance(logs, dict) or {*logs} != {*known}:
             return "`test_step` does not return exactly the model's metrics"
-        registry, used = self._strategy._registry, traced.graph.variables
+        if _calls_python_outside_layers(traced.graph, model):
+            return "a metric or `test_step` calls Python, where it may keep state"
+        registry, used = self._registry, traced.graph.variables
         metrics = {id(v) for v in used if adapter.is_sync_on_read(v)}
         rules = update_rules.find(traced, used, metrics)
         for variable in registry.containers(used):
@@ -286,4 +291,25 @@ class Validation:
                 name = variable.name.split(":")[0]
                 return f"the state {name!r} is neither a sum, nor the largest or smallest value"
             self._combinations[id(variable)] = combination
+            combining.prepare_metric(variable, rule)
         return ""
+
+
+def _calls_python_outside_layers(graph: tf.Graph, model: keras.Model) -> bool:
+    """Returns whether a step calls the program's Python code, other than in a layer or a loss."""
+    # The name of an operation contains those of the layers that have created it.
+    scopes = {_unnumbered(layer.name) for layer in adapter.all_layers(model)} | {"compile_loss"}
+    for op in subgraphs.operations_in(graph):
+        if op.type in subgraphs.PYTHON_CALLS and scopes.isdisjoint(_scopes_of(op)):
+            module = getattr(subgraphs.python_function(op), "__module__", None) or ""
+            if not module.startswith("tf_syncdist."):
+                return True
+    return False
+
+
+def _scopes_of(operation: tf.Operation) -> list[str]:
+    return [_unnumbered(scope) for scope in operation.name.split("/")[:-1]]
+
+
+def _unnumbered(name: str) -> str:
+    return re.sub(r"(_\d+)+$", "", name)

@@ -11,9 +11,8 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.cutoff import waits_for_all
 from tf_syncdist.mixing import averaging
-from tf_syncdist.training.model_mixing.learners import LearnerRuns, Learners, LearnerStep
+from tf_syncdist.training.model_mixing.learners import Learners, LearnerStep, LearnerTracer
 from tf_syncdist.training.step.common_variables import CommonState, optimizer_variables
 from tf_syncdist.training.step.traced_step import TracedStep
 from tf_syncdist.training.tf_internals import adapter
@@ -58,8 +57,8 @@ class CentralModel:
     Learners are corrected towards it, in one of so many runs.
     """
 
-    def __init__(self, runs: LearnerRuns) -> None:
-        self._runs = runs
+    def __init__(self, runs: LearnerTracer, rule: Callable[[], averaging.Rule]) -> None:
+        self._runs, self._rule = runs, rule
         self._strategy = runs.strategy
         # The highest learning rate of each optimizer.
         self._highest: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
@@ -84,7 +83,7 @@ class CentralModel:
 
     @property
     def rounds_done(self) -> int:
-        return -(-self.runs_done // self._strategy._rule.period)
+        return -(-self.runs_done // self._rule().period)
 
     def emit(self, step: LearnerStep, compute: Callable[[], Any]) -> Any:
         """Emits one run: a step of each learner and, if it is time, a round."""
@@ -95,7 +94,7 @@ class CentralModel:
 
     def _emit(self, step: LearnerStep, compute: Callable[[], Any]) -> Any:
         self._restart_if_rates_dropped(step)
-        rule = self._strategy._rule
+        rule = self._rule()
         average = functools.partial(self.average, step.trained, rule, compute)
         if rule.period == 1:
             return average()
@@ -105,7 +104,7 @@ class CentralModel:
         """Ends what has begun, outside of runs; all workers do it at the same place."""
 
     def _restart_if_rates_dropped(self, step: LearnerStep) -> None:
-        if self._strategy._rule.momentum:
+        if self._rule().momentum:
             return
         optimizers: dict[Any, None] = dict.fromkeys(o for o, _ in step.updates)
         drops = []
@@ -206,8 +205,15 @@ class OuterRounds(CentralModel):
     What one function trains has rounds of its own, so that functions may take turns.
     """
 
-    def __init__(self, runs: LearnerRuns) -> None:
-        super().__init__(runs)
+    def __init__(
+        self,
+        runs: LearnerTracer,
+        rule: Callable[[], averaging.Rule],
+        waits_for_all: bool,
+        emit_step: Callable[[Callable[[], Any], Any], Any],
+    ) -> None:
+        super().__init__(runs, rule)
+        self._waits_for_all, self._emit_step = waits_for_all, emit_step
         self._known: list[LocalSteps] = []
         # Closes the rounds of these.
         self._closing: tuple[list[LocalSteps], Callable[[], None]] = ([], lambda: None)
@@ -224,10 +230,10 @@ class OuterRounds(CentralModel):
         if site is not None:
             # A worker that is late leaves out its learners' steps.
             site.replay = functools.partial(self.emit, step, lambda: None)
-            site.local_steps = None if waits_for_all(self._strategy._cutoff) else trained
+            site.local_steps = None if self._waits_for_all else trained
         done = trained.count.read_value() + 1
         trained.count.assign(done, read_value=False)
-        rule = self._strategy._rule
+        rule = self._rule()
         self._round_if(done % rule.period == 0, trained, rule)
         return found
 
@@ -235,7 +241,7 @@ class OuterRounds(CentralModel):
         known = [trained for trained in self._known if trained.variables]
         if known != self._closing[0]:
             emit = functools.partial(self._emit_open, known)
-            run = functools.partial(self._strategy._emit_run, emit, [])
+            run = functools.partial(self._emit_step, emit, [])
             self._closing = (known, tf.function(run, autograph=False))
         self._closing[1]()
 
@@ -255,7 +261,7 @@ class OuterRounds(CentralModel):
                 return known
         count = self._zeros("tf_syncdist_local_steps", tf.int64)
         self._known = [known for known in self._known if known.variables]
-        self._known.append(LocalSteps(variables, self._strategy._rule.period, count))
+        self._known.append(LocalSteps(variables, self._rule().period, count))
         return self._known[-1]
 
     def _round_if(self, condition: tf.Tensor, trained: LocalSteps, rule: averaging.Rule) -> None:

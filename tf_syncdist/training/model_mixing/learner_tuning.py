@@ -18,8 +18,8 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.data import iterators, peeking
 from tf_syncdist.training.data.learner_input import learner_batches
 from tf_syncdist.training.job.membership import say
-from tf_syncdist.training.keras_hooks.method_hooks import KerasCall
-from tf_syncdist.training.model_mixing.learners import LearnerRuns
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
+from tf_syncdist.training.model_mixing.learners import LearnerTracer
 from tf_syncdist.training.tf_internals import adapter, devices
 from tf_syncdist.training.tf_internals import variables as vars_lib
 from tf_syncdist.training.tf_internals.replicas import Lifted
@@ -31,7 +31,13 @@ _WINDOWS, _WINDOW_SECONDS = 5, 0.04
 _MOST = 32
 
 
-def tune(runs: LearnerRuns, call: KerasCall, dataset: tf.data.Dataset) -> tf.data.Dataset:
+def tune(
+    runs: LearnerTracer,
+    call: KerasCall,
+    dataset: tf.data.Dataset,
+    session: Session | None,
+    lifted: Lifted,
+) -> tf.data.Dataset:
     """Gives this worker as many learners as it should have, and says what was tried.
 
     It trains with a batch of the training input, if there is one, over and over while learners are
@@ -39,7 +45,6 @@ def tune(runs: LearnerRuns, call: KerasCall, dataset: tf.data.Dataset) -> tf.dat
     dataset to train with.
     """
     strategy, learners, model = runs.strategy, runs.learners, call.model
-    session: Session | None = None if strategy._member is None else strategy._member.session
     batch = call.first_batch
     if batch is None and call.batch_size is not None:  # Keras makes batches of arrays.
         batch = next(iter(dataset.take(1)), None)
@@ -56,7 +61,7 @@ def tune(runs: LearnerRuns, call: KerasCall, dataset: tf.data.Dataset) -> tf.dat
         # What was traced here keeps the copies of learners that were tried, and with several
         # workers it would go on without the others.
         model.train_function = None
-        strategy._lifted = Lifted(strategy.run)
+        lifted.clear()
         learners.forget()
         learners.per_device = 1
     learners.per_device = chosen = tuning.chosen(rates, _MOST) or max(len(rates), 1)
@@ -81,7 +86,7 @@ def _gathered(session: Session, mine: list[float]) -> list[list[float]]:
     return [[r for r in row if r] for row in found.reshape(rates.shape) if row.any()]
 
 
-def _tried(runs: LearnerRuns, model: keras.Model, batch: Any) -> list[float]:
+def _tried(runs: LearnerTracer, model: keras.Model, batch: Any) -> list[float]:
     """Returns examples per second with 1, 2, ... learners on a device."""
     adapter.build(model, batch)
     model.train_function = None

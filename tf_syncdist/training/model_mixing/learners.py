@@ -14,15 +14,17 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.training.job.seeds import other_state
+from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.metrics import combining
-from tf_syncdist.training.step.step_tracing import Runs
+from tf_syncdist.training.step.step_tracing import StepTracer, TracerHost
 from tf_syncdist.training.step.traced_step import TracedStep, Updates
+from tf_syncdist.training.step.update import UpdateSequence
 from tf_syncdist.training.tf_internals import adapter, graph_effects, update_rules
 from tf_syncdist.training.tf_internals import variables as vars_lib
 from tf_syncdist.transport.session.state_transfer import Spec
@@ -125,9 +127,9 @@ class Learners:
     Each variable that training writes has its `copies`, one for every learner.
     """
 
-    def __init__(self, strategy: Any, per_device: int, devices: Sequence[str]) -> None:
+    def __init__(self, worker: Worker, per_device: int, devices: Sequence[str]) -> None:
         self.per_device = per_device
-        self._strategy = strategy
+        self._worker = worker
         self._devices = devices
 
     @property
@@ -136,7 +138,7 @@ class Learners:
 
     def forget(self) -> None:
         """Gives all copies up; they are made anew where a function is traced anew."""
-        for variable in self._strategy._registry.alive():
+        for variable in self._worker.registry.alive():
             variable.copies = variable.copies[: adapter.is_sync_on_read(variable)]
 
     def device_of(self, learner: int) -> str:
@@ -191,7 +193,7 @@ class Learners:
 
     def _copied(self) -> list[tf.Variable]:
         """Returns what learners have copies of, but for metrics."""
-        there = self._strategy._registry.alive()
+        there = self._worker.registry.alive()
         return [v for v in there if v.copies and not adapter.is_sync_on_read(v)]
 
     def _first_value(self, variable: tf.Variable, number: int) -> Any:
@@ -200,12 +202,34 @@ class Learners:
             return tf.zeros_like(value)
         if number and vars_lib.is_random_state(variable):
             # Numbers that no other learner of the job has.
-            job = self._strategy
-            return other_state(value.numpy(), job.worker_index + job.num_workers * number)
+            role = self._worker.role
+            return other_state(value.numpy(), role.task_index + role.num_workers * number)
         return value
 
 
-class LearnerRuns(Runs):
+class Mixer(NamedTuple):
+    """What a strategy does around the steps of its learners; see `MixingStrategy`."""
+
+    mix: Callable[[LearnerStep, Callable[[], Any]], Any]
+    before_use: Callable[[tf.Variable], None]
+    before_test: Callable[[], list[tf.Operation]]
+    after_outside_write: Callable[[tf.Variable], None]
+    why_rows_move: Callable[[], str]
+
+
+class _LearnerUpdates(UpdateSequence):
+    """A learner applies its own gradients at once, and its step is never replayed."""
+
+    def _schedule(
+        self, optimizer: Any, variables: list, gradients: list, learning_rate: Any, apply: Callable
+    ) -> Any:
+        if self._context.site is None:
+            return super()._schedule(optimizer, variables, gradients, learning_rate, apply)
+        self._context.site.updates.append((optimizer, variables))
+        return apply(gradients, learning_rate)
+
+
+class LearnerTracer(StepTracer):
     """Runs of learners, with mixing around their steps, which the strategy emits.
 
     Attributes:
@@ -214,9 +238,13 @@ class LearnerRuns(Runs):
     """
 
     has_learners = True
+    update_class = _LearnerUpdates
 
-    def __init__(self, strategy: Any, learners: Learners, compression: tf.DType | None) -> None:
-        super().__init__(strategy, needs_all=True, compression=compression)
+    def __init__(
+        self, host: TracerHost, learners: Learners, mixer: Mixer, compression: tf.DType | None
+    ) -> None:
+        super().__init__(host, needs_all=True, compression=compression)
+        self._mixer = mixer
         self.learners = learners
         self.tried: dict[Any, LearnerStep] | None = None
 
@@ -234,11 +262,11 @@ class LearnerRuns(Runs):
         step = self._trace(call, given[0], tensors)
         function = step.function
         if not step.updates:
-            with tf.control_dependencies(self.strategy._before_test()):
+            with tf.control_dependencies(self._mixer.before_test()):
                 found = [adapter.call_with(function, t, function.captured_inputs) for t in tensors]
             return adapter.per_replica(found) if parts else found[0]
         used = self.registry.containers(function.graph.variables)
-        combining.check_rows_stay(used, self.strategy._why_rows_move())
+        combining.check_rows_stay(used, self._mixer.why_rows_move())
         learners = self.learners
         if parts and parts != learners.count:
             raise ValueError(
@@ -263,9 +291,8 @@ class LearnerRuns(Runs):
         if self.site is not None:
             self.site.updates = list(step.updates)
             self.site.rules = step.rules
-        found = self.strategy._mix(step, compute)
-        if self.controller is None:
-            self.count_alone()
+        found = self._mixer.mix(step, compute)
+        self.count_if_alone()
         return found
 
     def _trace(
@@ -324,15 +351,8 @@ class LearnerRuns(Runs):
                 "of `keras.optimizers`, or SyncReplicasStrategy."
             )
 
-    def update(self, optimizer: object, variables: list, *given: Any) -> Any:
-        if self.site is None:
-            return super().update(optimizer, variables, *given)
-        self.site.updates.append((optimizer, variables))
-        gradients, learning_rate, apply = given
-        return apply(gradients, learning_rate)
-
     def on_variable(self, variable: tf.Variable) -> None:
-        variable.on_use, variable.on_write = self.strategy._before_use, self.on_update
+        variable.on_use, variable.on_write = self._mixer.before_use, self.on_update
         self.registry.add(variable)
 
     def on_update(self, variable: tf.Variable, by: Any) -> None:
@@ -340,7 +360,7 @@ class LearnerRuns(Runs):
         if self.site is None:
             after = [by] if tf.is_symbolic_tensor(by) or isinstance(by, tf.Operation) else []
             with tf.control_dependencies(after):
-                self.strategy._after_outside_write(variable)
+                self._mixer.after_outside_write(variable)
 
 
 def wire_dtype(value: tf.Variable | tf.Tensor) -> tf.DType:

@@ -2,12 +2,9 @@
 
 import dataclasses
 import enum
-from typing import TYPE_CHECKING
 
+from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.transport.session.session import Session
-
-if TYPE_CHECKING:
-    from tf_syncdist.training.runtime.controller import RunController
 
 # Where its end is to be found, a worker reads also for runs that it replays, unless it is further
 # behind than this.
@@ -36,7 +33,7 @@ class BatchChooser:
     """
 
     session: Session
-    controller: "RunController"
+    controller: RunController
     ends: bool
     alike: bool
     skips: bool

@@ -6,7 +6,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -14,13 +14,10 @@ from tf_syncdist.observability.reports import LocalReport
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.runtime.input_passes import InputPasses
+from tf_syncdist.training.runtime.interfaces import StepSite, VariableStore
 from tf_syncdist.training.runtime.propagation_chooser import PropagationChooser
 from tf_syncdist.training.runtime.step_exchanges import RunExchanges, RunTimeline, zeros
 from tf_syncdist.transport.session.session import Session
-
-if TYPE_CHECKING:
-    from tf_syncdist.training.step.common_variables import CommonState
-    from tf_syncdist.training.step.traced_step import TracedStep
 
 
 class Mode(enum.IntEnum):
@@ -65,7 +62,7 @@ class RunController:
     def __init__(
         self,
         session: Session,
-        store: "CommonState",
+        store: VariableStore,
         cut: Callable[[Sequence[TensorSpec], Sequence[int] | None], ExchangePlan],
         on_begin: Callable[[], None],
         on_notice: Callable[[str], None],
@@ -84,7 +81,7 @@ class RunController:
         self._updates_at_once = False
         self._said: set[str] = set()
         # The functions of which it was said that they are executed whole.
-        self._explained: weakref.WeakSet[TracedStep] = weakref.WeakSet()
+        self._explained: weakref.WeakSet[StepSite] = weakref.WeakSet()
         self.offers_early = overlaps and not self._exchanges.looks
         self._cut = cut
         self._on_begin = on_begin
@@ -118,7 +115,7 @@ class RunController:
 
     # Called by the graph, in this order.
 
-    def begin(self, site: "TracedStep", *shares: float) -> Mode:
+    def begin(self, site: StepSite, *shares: float) -> Mode:
         """Decides what a run does.
 
         `shares` say how much of the batch each device has, if that is not the same for all.
@@ -242,7 +239,7 @@ class RunController:
                 self._exchanges.send(used, plan, plan.buckets, zeros(plan))
             return self._exchanges.receive(used)
 
-    def finish(self, site: "TracedStep", outputs: Sequence[np.ndarray] | None) -> None:
+    def finish(self, site: StepSite, outputs: Sequence[np.ndarray] | None) -> None:
         """Ends a run. `outputs` are kept for later replays of the site."""
         with remember_first_error(self):
             self.is_running = False
@@ -383,6 +380,19 @@ class RunController:
         """
         self._kept = (self._store.read(), self._store.specs()) if keeps else None
 
+    def abort(self) -> None:
+        """Drops the step in progress and any deferred update, because a `fit` has failed."""
+        with self._lock:
+            self.error, self.is_running = None, False
+            self._pending = self._kept = None
+
+    def abandon(self, until: int) -> None:
+        """Skips all steps before one, after `abort`. Every worker must skip to the same step."""
+        self._session.exchanges.abandon(until)
+        self._exchanges.begin(until, None)
+        self.input.restart(until)
+        self.run = until
+
     def start_at(self, run: int) -> None:
         """Counts this worker's runs from a later one: it has come while the job was in progress."""
         self.run = max(self.run, run)
@@ -411,7 +421,7 @@ class RunController:
         shares = self._session.shares
         return plan if shares is None else shares.shared_out(self.run, plan)
 
-    def _decide(self, site: "TracedStep") -> Mode:
+    def _decide(self, site: StepSite) -> Mode:
         over = self._session.job_state.job_over
         if over is not None and self.run >= over.run:
             self._is_past_end = True
@@ -436,7 +446,7 @@ class RunController:
             return self._decide(site)
         return Mode.COMPUTE if site.outputs is None else Mode.REPLAY
 
-    def _explain(self, site: "TracedStep") -> None:
+    def _explain(self, site: StepSite) -> None:
         if site not in self._explained:
             self._explained.add(site)
             self._on_notice(
@@ -444,12 +454,12 @@ class RunController:
                 f"stored results, also in rounds that are over, because {site.unlike_replay}"
             )
 
-    def _synchronise(self, site: "TracedStep") -> None:
+    def _synchronise(self, site: StepSite) -> None:
         """Takes over worker 0's values of variables that this site trains for the first time."""
         if site.synchronized:
             return
         specs = self._store.unsynchronized(site)
-        site.synchronized = True
+        site.synchronized = not specs
         if not specs:
             return
         self._session.wait_started()
@@ -467,6 +477,7 @@ class RunController:
                     # Worker 0 has built other models besides, so Keras counts from elsewhere there.
                     self._store.rename_new(state.names)
         self._store.commit()
+        site.synchronized = True
         if others_train:
             self._session.hold(specs)
             self._take_over(level_will_do=True)

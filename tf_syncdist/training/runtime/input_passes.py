@@ -82,6 +82,13 @@ class InputPasses:
             self._session.enter_pass(self._pass + 1)
             self._before, self._pass = self._pass, None
 
+    def restart(self, run: int) -> None:
+        """Leaves all passes after a failed `fit`, in which workers may have entered other ones."""
+        self._read_ahead.clear()
+        self.may_end = False
+        self._before, self._pass = run, None
+        self._session.enter_pass(run)
+
     def begin_pass(self, run: int) -> int:
         """Returns the run with which input of unknown length begins; it is the name of the pass."""
         self._pass = self._session.begin_pass(self._before, run)

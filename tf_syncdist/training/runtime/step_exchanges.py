@@ -6,7 +6,7 @@ The result of the last one may be received in parts, where the next run begins.
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -15,12 +15,9 @@ from tf_syncdist.observability.timeline import Timeline
 from tf_syncdist.propagation.rows import Rows
 from tf_syncdist.propagation.slices import Bucket, ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.runtime.interfaces import StepSite
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.wire.message_socket import SMALL_BYTES
-
-if TYPE_CHECKING:
-    from tf_syncdist.training.step.traced_step import TracedStep
-
 
 _ALIGNMENT = 64
 _MOST_BLOCKS = 8
@@ -88,7 +85,7 @@ class RunExchanges:
         self._blocks: list[_Block] = []
         self.begin(0, None)
 
-    def begin(self, run: int, site: "TracedStep | None") -> None:
+    def begin(self, run: int, site: StepSite | None) -> None:
         self.count = 0
         self._collected: dict[int, np.ndarray | Rows] = {}
         # Where the result of the next exchange is going to be, and how that is cut.

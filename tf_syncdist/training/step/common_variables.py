@@ -32,7 +32,6 @@ class CommonState:
         self._last_common: dict[int, np.ndarray] = {}
 
     def unsynchronized(self, site: TracedStep) -> list[Spec]:
-        owned = optimizer_variables(site)
         for optimizer, _ in site.updates:
             for variable in (*optimizer.variables, *adapter.trained_by(optimizer)):
                 # Keras' names of its own, such as "sequential/dense/kernel".
@@ -40,8 +39,7 @@ class CommonState:
         self._names |= self._given_names
         candidates = self._registry.containers(site.variables)
         known = {id(v) for v in self._common}
-        written = self._registry.containers(site.written) if site.written else ()
-        chosen = vars_lib.synchronized(candidates, owned, written, self._accumulates_sums)
+        chosen = vars_lib.synchronized(candidates, self._accumulates_sums)
         self._new = [v for v in chosen if id(v) not in known]
         return vars_lib.specs(self._new, self._names)
 

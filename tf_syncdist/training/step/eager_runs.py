@@ -7,7 +7,7 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.training.runtime.controller import Mode, RunController
-from tf_syncdist.training.step.step_tracing import Runs
+from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.step.traced_step import TracedStep, TrainingFound, foreign_change
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.variables import is_local
@@ -16,7 +16,7 @@ from tf_syncdist.training.tf_internals.variables import is_local
 class EagerRuns:
     """Finds out what a function does by executing it."""
 
-    def __init__(self, runs: Runs, controller: RunController) -> None:
+    def __init__(self, runs: StepTracer, controller: RunController) -> None:
         self._runs, self._controller = runs, controller
         self._sites: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
 
@@ -51,7 +51,7 @@ class EagerRuns:
         before = [(v, v.numpy()) for v in found if not is_local(v)]
         site.reset()
         site.eager_outputs = fn()
-        if self._runs.loss_scale is not None and not training:
+        if self._runs.loss_scale is not None:
             updated = {id(v) for _, variables in site.updates for v in variables}
             site.averaged = site.averaged or [
                 v
@@ -59,15 +59,18 @@ class EagerRuns:
                 if v.trainable
                 and v.dtype.is_floating
                 and id(v) not in updated
-                and value.tobytes() != v.numpy().tobytes()
+                and (
+                    self._runs.updates.is_overwritten(v)
+                    or (not training and value.tobytes() != v.numpy().tobytes())
+                )
             ]
-            self._runs.average(site.averaged)
+            self._runs.combine_assigned(site.averaged)
         expected = len(site.updates) + len(site.scalers)
         # Runs that accumulate gradients, or whose gradients overflow, update nothing.
         site.updates = site.updates or earlier
         # Only now is it known which optimizers there are, and what they hold.
         site.synchronized = False
-        self._runs.strategy._on_traced(site)
+        self._runs.on_traced(site)
         if not training:
             site.unlike_replay = "it runs without a graph and is not Keras' own train_step"
         elif site.replay is None and len(site.exchanges) != expected:

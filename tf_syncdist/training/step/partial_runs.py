@@ -11,8 +11,10 @@ import tensorflow as tf
 
 from tf_syncdist.cutoff.policies.compute_threshold import ComputeThreshold, is_begun
 from tf_syncdist.training.runtime.controller import Mode, RunController, remember_first_error
-from tf_syncdist.training.step.step_tracing import Runs
+from tf_syncdist.training.runtime.interfaces import StepSite
+from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.step.traced_step import TracedStep
+from tf_syncdist.training.step.update import UpdateSequence
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.transport.session.session import Session
 
@@ -125,7 +127,7 @@ class PartialController(RunController):
         self._microbatches = self._by_optimizers[()]
         self._is_computing = False
 
-    def begin(self, site: TracedStep, *shares: float) -> Mode:
+    def begin(self, site: StepSite, *shares: float) -> Mode:
         mode = super().begin(site, *shares)
         self._is_computing = False
         self._microbatches = self._by_optimizers[tuple(id(o) for o, _ in site.updates)]
@@ -156,7 +158,7 @@ class PartialController(RunController):
         possible = sum(known.possible for known in self._by_optimizers.values())
         return tuple(np.where(possible, used / np.maximum(possible, 1), 1.0).tolist())
 
-    def finish(self, site: TracedStep, outputs: Sequence[np.ndarray] | None) -> None:
+    def finish(self, site: StepSite, outputs: Sequence[np.ndarray] | None) -> None:
         self._end_microbatch()
         self._microbatches.end_round(self._clock())
         super().finish(site, outputs)
@@ -173,19 +175,12 @@ class PartialController(RunController):
             self._microbatches.end(self._clock())
 
 
-class PartialRuns(Runs):
-    """Turns `strategy.run(fn)` into runs of which each is a microbatch."""
+class _AccumulatingUpdates(UpdateSequence):
+    """Remembers how many microbatches the optimizer has that is about to exchange its gradients."""
 
-    controller: PartialController
-    # Of the optimizer that is about to exchange its gradients.
-    _microbatches: int | None = None
+    microbatches: int | None = None
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.may_exchange = False
-
-    def on_apply(self, optimizer: object) -> None:
-        super().on_apply(optimizer)
+    def begin(self, optimizer: Any, gradients: list, variables: Sequence[Any] = ()) -> list:
         steps = getattr(optimizer, "gradient_accumulation_steps", None)
         if not steps:
             raise ValueError(
@@ -195,7 +190,23 @@ class PartialRuns(Runs):
                 "Give the optimizer gradient_accumulation_steps=8, for instance, and `fit` an "
                 "eighth of the batch size; or leave `partial` out."
             )
-        self._microbatches = steps
+        self.microbatches = steps
+        return super().begin(optimizer, gradients, variables)
+
+
+class PartialTracer(StepTracer):
+    """Turns `strategy.run(fn)` into steps of which each is a microbatch."""
+
+    controller: PartialController
+    update_class = _AccumulatingUpdates
+    updates: _AccumulatingUpdates
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.may_exchange = False
+
+    def keep_in_lockstep(self) -> None:
+        super().all_reduce(tf.distribute.ReduceOp.SUM, [tf.zeros([1])])
 
     def all_finite(self, optimizer: object, finite: tf.Tensor) -> tf.Tensor:
         raise ValueError(
@@ -205,7 +216,7 @@ class PartialRuns(Runs):
         )
 
     def all_reduce(self, reduce_op: tf.distribute.ReduceOp, values: list) -> list:
-        microbatches, self._microbatches = self._microbatches, None
+        microbatches, self.updates.microbatches = self.updates.microbatches, None
         if microbatches is None:
             raise ValueError(
                 "Expected no other exchange than that of a Keras optimizer for partial=True, "

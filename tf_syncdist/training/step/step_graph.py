@@ -18,21 +18,27 @@ import tensorflow as tf
 
 from tf_syncdist.training.runtime.controller import Mode
 from tf_syncdist.training.step.deferred_update_graph import DeferredUpdate
-from tf_syncdist.training.step.step_tracing import Runs
+from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.step.traced_step import TracedStep
 from tf_syncdist.training.tf_internals import adapter, graph_effects, update_rules
 from tf_syncdist.training.tf_internals.variables import is_local
 
 
 def run_in_graph(
-    runs: Runs, fn: Callable[[], Any], inputs: Any, averaged: Sequence[tf.Variable] = ()
+    runs: StepTracer,
+    fn: Callable[[], Any],
+    inputs: Any,
+    averaged: Sequence[tf.Variable] = (),
+    keeps_in_lockstep: bool = False,
 ) -> Any:
     """Emits one run of a replica function into the graph that is being built.
 
     A run begins when its `inputs` are there: an iterator that has come to its end must not begin
-    one. Variables are `averaged` at its end if it changes them without an optimizer.
+    one. Variables are `averaged` at its end if it changes them without an optimizer. One that
+    `keeps_in_lockstep` gets an exchange although it has no gradients.
     """
     site = TracedStep()
+    is_keras_training = runs.loss_scale is not None and not runs.stays_local()
 
     def trace(begin: Callable[[], None] = lambda: None) -> Any:
         def compute() -> Any:
@@ -41,18 +47,23 @@ def run_in_graph(
             with runs.at(site):
                 begin()
                 result = fn()
-                runs.average(averaged)
+                runs.combine_assigned(averaged)
+                if keeps_in_lockstep:
+                    runs.keep_in_lockstep()
                 return result
 
         return tf.function(compute, autograph=False).get_concrete_function()
 
     traced = _trace(runs, site, trace)
-    if runs.loss_scale is not None and not averaged and not runs.stays_local():
+    if is_keras_training and not averaged:
         updated = {id(v) for _, variables in site.updates for v in variables}
         apart = update_rules.come_apart(traced, runs.registry, updated)
         if apart:
             return run_in_graph(runs, fn, inputs, apart)
     if not site.exchanges and (runs.stays_local() or not graph_effects.has_exchange(traced)):
+        if is_keras_training and not keeps_in_lockstep:
+            # Workers have different rows, so their metrics must be combined as after any step.
+            return run_in_graph(runs, fn, inputs, keeps_in_lockstep=True)
         site.deferral = None
         return _called_alone(runs, traced)
     check_not_compiled()
@@ -69,7 +80,7 @@ def run_in_graph(
     # A strategy that has traced a learner's step knows better.
     owned = [v.value for optimizer, _ in site.updates for v in optimizer.variables]
     site.rules = update_rules.of_kept(traced, runs.registry, owned) | site.rules
-    runs.strategy._on_traced(site)
+    runs.on_traced(site)
     outputs = tf.nest.flatten(traced.structured_outputs, expand_composites=True)
     _check_outputs([o for o in outputs if tf.is_tensor(o)])
 
@@ -147,9 +158,9 @@ def check_not_compiled() -> None:
         )
 
 
-def _called_alone(runs: Runs, traced: Any) -> Any:
+def _called_alone(runs: StepTracer, traced: Any) -> Any:
     """Calls a function that is no run; an update that waits for the next run is made first."""
-    if not runs.watches_variables:
+    if not runs.defers_updates:
         return traced()
     with tf.control_dependencies([runs.token.read_value()]):
         settled = tf.numpy_function(runs.controller.settle, [], [])
@@ -157,9 +168,9 @@ def _called_alone(runs: Runs, traced: Any) -> Any:
         return traced()
 
 
-def _trace(runs: Runs, site: TracedStep, trace: Callable[[], Any]) -> Any:
+def _trace(runs: StepTracer, site: TracedStep, trace: Callable[[], Any]) -> Any:
     """Traces a training function; its update waits for the next run, if it may."""
-    if runs.watches_variables and not runs.stays_local():
+    if runs.defers_updates and not runs.stays_local():
         site.deferral = DeferredUpdate(runs.strategy, runs.controller)
     traced = trace()
     if site.deferral is None or not site.exchanges:
@@ -175,7 +186,7 @@ def _trace(runs: Runs, site: TracedStep, trace: Callable[[], Any]) -> Any:
 
 
 def _first_difference(
-    runs: Runs, site: TracedStep, computed: Counter[int], replayed: Counter[int]
+    runs: StepTracer, site: TracedStep, computed: Counter[int], replayed: Counter[int]
 ) -> str:
     """Says what the function does that a replay of its updates does not, or nothing."""
     if site.exchanges != site.replayed_exchanges:

@@ -1,14 +1,14 @@
-"""What happens in a training run: its exchanges and updates are found while it is traced.
+"""Records the all-reduces and updates of a training step while it is traced, and emits them.
 
-`step_graph.run_in_graph` builds the graph of a run from what is found here; runs without a graph
-are executed by `eager_runs.py`.
+`step_graph.py` builds the graph of a step from these records, `eager_runs.py` executes steps that
+have no graph, and `update.py` handles the optimizer's part.
 """
 
 import contextlib
+import dataclasses
 import functools
 import hashlib
 import itertools
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -17,149 +17,173 @@ import tensorflow as tf
 
 from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.training.losses.loss_scale import LossScale
+from tf_syncdist.training.losses.replica_count import ReplicaCount
 from tf_syncdist.training.runtime.controller import RunController
-from tf_syncdist.training.step import clipping
+from tf_syncdist.training.step.context import StepContext
 from tf_syncdist.training.step.deferred_update_graph import parts, specs_of
 from tf_syncdist.training.step.traced_step import TracedStep, TrainingFound, apply_updates
-from tf_syncdist.training.tf_internals import (
-    adapter,
-    graph_effects,
-    number_variables,
-    table_rows,
-)
+from tf_syncdist.training.step.update import UpdateSequence
+from tf_syncdist.training.tf_internals import adapter, graph_effects, number_variables
 from tf_syncdist.training.tf_internals.replicas import WorkerReplicaContext
 from tf_syncdist.training.tf_internals.variables import VariableRegistry
 
-
-class _Current(threading.local):
-    """What is traced or executed on a thread, and how losses add up that are computed there."""
-
-    site: TracedStep | None = None
-    loss_scale: LossScale | None = None
-    # Whether an optimizer is about to exchange its gradients,
-    applies = False
-    # which count by their examples already,
-    is_weighed = False
-    # of which these are rows of tables,
-    were_rows: Sequence[bool] = ()
-    # or has those of all workers already.
-    has_total = False
-    # The number of the piece of a batch that stands for a replica, where workers share them out.
-    piece: tf.Tensor | None = None
+_SUM = tf.distribute.ReduceOp.SUM
 
 
-class Runs:
-    """Turns `strategy.run(fn)` into runs.
+@dataclasses.dataclass(frozen=True)
+class TracerHost:
+    """What a tracer needs of its strategy.
 
     Attributes:
+        strategy: The strategy; only its public interface is used.
+        registry: The variables that were created in its scope.
+        workers_in_update: N, the number of workers whose gradients make up an update.
+        stays_local: Returns whether steps involve no other worker now, as in `evaluate`.
+        on_traced: Called with each training step once it is known what the step does.
+        read_metric: Returns a metric variable's value over all workers, or `None` if it is local.
+        say: Prints a message for the user, once.
+    """
+
+    strategy: tf.distribute.Strategy
+    registry: VariableRegistry
+    workers_in_update: int
+    stays_local: Callable[[], bool]
+    on_traced: Callable[[TracedStep], None]
+    read_metric: Callable[[tf.Variable], tf.Tensor | None]
+    say: Callable[[str], None]
+
+
+class StepTracer:
+    """Turns `strategy.run(fn)` into training steps of a job.
+
+    Args:
+        host: What it needs of the strategy.
         needs_all: Whether rounds wait for all workers.
-        may_exchange: Whether a loss may have exchanges that the program has not asked for.
-        was_outside: Whether an exchange was executed outside of any run.
-        stays_local: Tells whether exchanges stay within this worker now (evaluate and predict).
+        compression: The dtype in which float32 values are sent.
+        defers_updates: Whether an update may be applied at the start of the next step (P3).
+
+    Attributes:
+        controller: Takes the worker through its steps; set only in a job of several workers.
+        updates: Handles the updates of optimizers.
+        may_exchange: Whether a loss may add all-reduces that the program has not asked for.
+        program_counts_replicas: Whether the program has read `num_replicas_in_sync` outside a step.
+        was_outside: Whether an all-reduce was executed outside of any step.
+        token: Orders the steps in a graph: every step reads it first and writes it last.
     """
 
     has_learners = False
+    update_class = UpdateSequence
 
     def __init__(
         self,
-        strategy: Any,
+        host: TracerHost,
         needs_all: bool,
         compression: tf.DType | None = None,
-        defers: bool = False,
+        defers_updates: bool = False,
     ) -> None:
-        self.watches_variables = defers
+        self.strategy, self.registry = host.strategy, host.registry
+        self.stays_local, self.on_traced = host.stays_local, host.on_traced
+        self.read_metric, self.say = host.read_metric, host.say
         self.controller: RunController | None = None
-        self.strategy = strategy
-        self.stays_local: Callable[[], bool] = strategy._is_local
         self.needs_all = self.may_exchange = needs_all
+        self.defers_updates = defers_updates
+        self.program_counts_replicas = self.was_outside = False
+        self.context = StepContext()
+        self.updates = self.update_class(self)
+        self._workers_in_update = host.workers_in_update
         self._compression = compression
-        self.registry: VariableRegistry = strategy._registry
-        self._current = _Current()
-        self.was_outside = False
         with tf.init_scope():
-            # Orders the runs of a graph: every run reads it first and writes it last.
             self.token = tf.Variable(0, dtype=tf.int64, trainable=False, name="tf_syncdist_run")
-            # When the first and the last run ended, for a single worker without service.
+            # When the first and the last step ended, for a worker without a service.
             self._ends = tf.Variable([0.0, 0.0], dtype=tf.float64, trainable=False)
 
+    @property
+    def _active_controller(self) -> RunController:
+        assert self.controller is not None
+        return self.controller
+
+    @property
+    def exchanges_gradients(self) -> bool:
+        """Whether an update combines the gradients of several workers."""
+        return isinstance(self.controller, RunController) and not self.has_learners
+
+    @property
+    def replicas_in_update(self) -> ReplicaCount:
+        """The number of replicas over which the loss of an update is averaged."""
+        return ReplicaCount(self._workers_in_update * len(self.strategy.extended.worker_devices))
+
+    # Steps of a worker without a service.
+
     def count_alone(self) -> None:
-        """Counts a run of a worker without service."""
+        """Emits the counting of a step."""
         self.token.assign_add(1, read_value=False)
         if adapter.is_compiled():
             return
         now = tf.timestamp()
         self._ends.assign([tf.where(self._ends[0] > 0, self._ends[0], now), now])
 
+    def count_if_alone(self) -> None:
+        """Counts a step if this worker has no service that does so."""
+        if self.controller is None:
+            self.count_alone()
+
+    def counted_alone(self) -> tuple[int, float]:
+        """Returns the number of counted steps, and the seconds from the first to the last."""
+        first, last = self._ends.numpy()
+        return int(self.token.numpy()), float(last - first)
+
     def forget_count(self) -> None:
         self.token.assign(0)
         self._ends.assign([0.0, 0.0])
 
-    @property
-    def exchanges_gradients(self) -> bool:
-        """Whether an update is made of the gradients of several workers."""
-        return isinstance(self.controller, RunController) and not self.has_learners
-
-    def counted_alone(self) -> tuple[int, float]:
-        first, last = self._ends.numpy()
-        return int(self.token.numpy()), float(last - first)
+    # The step on the current thread; see `StepContext`.
 
     @property
     def site(self) -> TracedStep | None:
-        return self._current.site
+        return self.context.site
 
     @property
     def loss_scale(self) -> LossScale | None:
-        return self._current.loss_scale
+        return self.context.loss_scale
 
     @property
     def piece(self) -> tf.Tensor | None:
-        return self._current.piece
+        return self.context.piece
 
     @property
     def shares(self) -> Sequence[tf.Tensor]:
-        """How much of the batch each device has, if not all replicas may have as many examples."""
+        """Each device's fraction of the global batch; empty if all replicas have the same."""
         return () if self.loss_scale is None else self.loss_scale.shares
 
-    @contextlib.contextmanager
-    def _on_thread(self, **current: Any) -> Iterator[None]:
-        before = {name: getattr(self._current, name) for name in current}
-        vars(self._current).update(current)
-        try:
-            yield
-        finally:
-            vars(self._current).update(before)
-
-    def weigh(self, optimizer: object, gradients: Any) -> Any:
-        """Lets gradients that are accumulated before an exchange count by their examples."""
-        scale = self.loss_scale
-        steps = getattr(optimizer, "gradient_accumulation_steps", None)
-        # All that is exchanged together is then divided alike.
-        self._current.is_weighed = bool(steps and scale is not None and scale.shares)
-        if not self._current.is_weighed:
-            return gradients
-        factor = scale.share * scale.replicas
-        return [None if g is None else scale.parts(g, factor) for g in gradients]
+    @property
+    def _site(self) -> TracedStep:
+        assert self.site is not None
+        return self.site
 
     def at(self, site: TracedStep | None) -> contextlib.AbstractContextManager:
-        return self._on_thread(site=site)
+        return self.context.changed(site=site)
 
     def scaling(self, loss_scale: LossScale | None) -> contextlib.AbstractContextManager:
-        return self._on_thread(loss_scale=loss_scale)
+        return self.context.changed(loss_scale=loss_scale)
+
+    def carried(self) -> Callable[[], contextlib.AbstractContextManager]:
+        """Returns what a replica's thread enters in order to share this thread's step."""
+        return functools.partial(self.context.changed, site=self.site, loss_scale=self.loss_scale)
 
     @contextlib.contextmanager
     def trying(self, trial: Any) -> Iterator[None]:
-        """Lets a function see that it is a replica's, although nobody is to execute it."""
-        # It reads the variables of this worker's first replica, and is told the same id everywhere.
+        """Provides a replica context for a trace that will never be executed."""
+        # It reads the variables of this worker's first replica, and has id 0 on every worker.
         first = self.strategy.worker_index * len(self.strategy.extended.worker_devices)
-        with self._on_thread(site=None, loss_scale=trial, applies=False, piece=tf.constant(0)):
-            with WorkerReplicaContext(self.strategy, first, self):
-                yield
+        with (
+            self.context.changed(site=None, loss_scale=trial, piece=tf.constant(0)),
+            self.updates.suspended(),
+            WorkerReplicaContext(self.strategy, first, self),
+        ):
+            yield
 
     def fold_seed(self) -> None:
-        """Gives the graph that is being built a seed of this worker's own, if it has one at all.
-
-        A program that sets a global seed sets the same one on all workers.
-        """
+        """Makes the seed of the current graph differ between workers, if the program set one."""
         seed = tf.compat.v1.get_default_graph().seed
         worker = self.strategy.worker_index
         if seed is not None and worker:
@@ -167,7 +191,7 @@ class Runs:
             tf.random.set_seed(int.from_bytes(digest, "little") >> 1)
 
     def replay(self, site: TracedStep) -> None:
-        """Applies stored results as the function applies its own, or emits that."""
+        """Applies the stored results of a round instead of computing a step, or emits that."""
         site.begin_replay()
         try:
             with self.at(site):
@@ -178,98 +202,96 @@ class Runs:
         finally:
             site.replaying = False
 
-    # What `replicas.py` asks and tells while TensorFlow and Keras trace a function.
-
-    def carried(self) -> Callable[[], contextlib.AbstractContextManager]:
-        """Returns what a replica's thread enters to be seen as part of this one."""
-        return functools.partial(self._on_thread, site=self.site, loss_scale=self.loss_scale)
-
-    def on_apply(self, optimizer: object) -> None:
-        self._current.applies = True
-
-    def on_gradients(self, gradients: Sequence[Any]) -> None:
-        """Is told what an optimizer is given, which may change that before it exchanges it."""
-        self._current.were_rows = table_rows.which_are_rows(gradients)
-
-    def reduce_in_step(self, reduce_op: Any, values: Any, reduce: Callable[[Any], Any]) -> Any:
-        """Reduces a replica's values, which may be an optimizer's gradients."""
-        applies, self._current.applies = self._current.applies, False
-        scale = self.loss_scale
-        if scale is None:
-            return reduce(values)
-        if not applies:
-            return scale.exchanged(reduce_op, values, reduce)
-        return reduce(scale.parts(values, 1 / scale.replicas if self._current.is_weighed else None))
-
-    def clip_of(self, optimizer: Any) -> Callable[[Sequence], list] | None:
-        """Returns what clips an optimizer's gradients once they are added up, unless it does."""
-        scale = self.loss_scale
-        if scale is None or scale.replicas < 2 or self.has_learners or self._current.has_total:
-            return None
-        # P3 updates some variables before the gradients of others have come.
-        if not clipping.clips(optimizer) or (optimizer.global_clipnorm and self.watches_variables):
-            return None
-        return functools.partial(clipping.clipped, optimizer)
-
-    def leaves_worker(self) -> bool:
-        """Returns whether reductions are over all workers now, and not over one's devices."""
-        is_run = self.controller is not None and self.site is not None
-        return is_run and not self._current.has_total and not self.stays_local()
-
     def is_replaying(self) -> bool:
         return self.site is not None and self.site.replaying
 
+    def leaves_worker(self) -> bool:
+        """Returns whether a reduction now covers all workers, not only this one's devices."""
+        is_in_step = self.controller is not None and self.site is not None
+        return is_in_step and not self.updates.is_reduced and not self.stays_local()
+
+    # Reductions over all workers.
+
     def all_reduce(self, reduce_op: tf.distribute.ReduceOp, values: list) -> list:
-        """Reduces over all workers what is summed over this one's devices already."""
-        site = self.site
+        """Reduces values over all workers; they are already summed over this one's devices."""
+        site = self._site
         if site.is_probe:
             raise TrainingFound
-        were_rows, self._current.were_rows = self._current.were_rows, ()
-        wire = [self._as_sent(v) for v in table_rows.in_rows(values, were_rows)]
-        if not all(v.shape.is_fully_defined() for v in wire):
-            wire = [tf.convert_to_tensor(v) for v in wire]
-        found = site.replayed_exchanges if site.replaying else site.exchanges
-        number = len(found)
-        found.append(graph_effects.nesting(site.root))
+        wire = [self._as_sent(value) for value in self.updates.restore_sparsity(values)]
+        if not all(value.shape.is_fully_defined() for value in wire):
+            wire = [tf.convert_to_tensor(value) for value in wire]
+        recorded = site.replayed_exchanges if site.replaying else site.exchanges
+        number = len(recorded)
+        recorded.append(graph_effects.nesting(site.root))
         if site.replaying:
             results = self._replay_exchange(site, number, wire)
         else:
             if site.deferral is not None:
-                held = site.deferral.hold(reduce_op, values, wire, bool(found[-1]))
+                held = site.deferral.hold(reduce_op, values, wire, bool(recorded[-1]))
                 if held is not None:
                     return held
             results = self._exchange(site, wire)
-        # Narrow values are widened before anything is computed with them.
+        # Compressed values are widened before anything is computed from them.
         results = [self._as_summed(r, v) for r, v in zip(results, values, strict=True)]
         if reduce_op == tf.distribute.ReduceOp.MEAN:
-            count = self.strategy._aggregate * len(self.strategy.extended.worker_devices)
-            results = [r / tf.cast(count, r.dtype) for r in results]
+            results = [r / tf.cast(int(self.replicas_in_update), r.dtype) for r in results]
         return [tf.cast(r, v.dtype) for r, v in zip(results, values, strict=True)]
 
-    def average(self, variables: Sequence[tf.Variable]) -> None:
-        """Gives all workers the mean of variables that a step has changed on each device."""
-        if not variables:
-            return
-        scale, parts = self.loss_scale, []
+    def keep_in_lockstep(self) -> None:
+        """Emits an all-reduce of nothing, which makes a step without gradients one of the job."""
+        self.all_reduce(_SUM, [tf.zeros([1])])
+
+    def combine_assigned(self, variables: Sequence[tf.Variable]) -> None:
+        """Gives all workers one value for weights that each device has assigned for itself.
+
+        That is the mean, weighted by examples. Variables that an optimizer overwrites get the
+        maximum instead, as they do in Keras when gradients are accumulated.
+        """
+        overwritten = [v for v in variables if self.updates.is_overwritten(v)]
+        averaged = [v for v in variables if not self.updates.is_overwritten(v)]
+        for group, combine in ((averaged, self._means), (overwritten, self._maxima)):
+            for variable, value in zip(group, combine(group) if group else (), strict=True):
+                for component in adapter.components(variable):
+                    component.assign(value)
+
+    def _means(self, variables: Sequence[tf.Variable]) -> list[tf.Tensor]:
+        scale, weighted = self.loss_scale, []
+        assert scale is not None
         for variable in variables:
             copies = itertools.zip_longest(adapter.components(variable), scale.shares)
-            parts.append(tf.add_n([scale.parts(copy.read_value(), s) for copy, s in copies]))
-        means = self.all_reduce(tf.distribute.ReduceOp.SUM, parts)
-        for variable, mean in zip(variables, means, strict=True):
-            for component in adapter.components(variable):
-                component.assign(mean)
+            weighted.append(tf.add_n([scale.parts(c.read_value(), share) for c, share in copies]))
+        return self.all_reduce(_SUM, weighted)
 
-    def all_finite(self, optimizer: object, finite: tf.Tensor) -> tf.Tensor:
+    def _maxima(self, variables: Sequence[tf.Variable]) -> list[tf.Tensor]:
+        """The service only adds, so each worker fills its own row of a table."""
+        mine = tf.one_hot(self.strategy.worker_index, self.strategy.num_workers, dtype=tf.float64)
+        tables = []
+        for variable in variables:
+            own = tf.reduce_max([c.read_value() for c in adapter.components(variable)], 0)
+            tables.append(mine[:, None] * tf.reshape(tf.cast(own, tf.float64), [1, -1]))
+        # With backup workers, some rows are missing and the sum is scaled to make up for them.
+        factors, *tables = self.all_reduce(_SUM, [mine, *tables])
+        maxima = []
+        for variable, table in zip(variables, tables, strict=True):
+            rows = tf.where(factors[:, None] > 0, table / factors[:, None], -np.inf)
+            largest = tf.reshape(tf.reduce_max(rows, 0), variable.shape)
+            maxima.append(tf.cast(largest, variable.dtype))
+        return maxima
+
+    def all_finite(self, optimizer: Any, finite: tf.Tensor) -> tf.Tensor:
+        """Returns whether the gradients of a `LossScaleOptimizer` are finite on all workers."""
         if not self.leaves_worker():
             return finite
-        not_finite = tf.cast([tf.logical_not(finite)], tf.int32)
-        (total,) = self.all_reduce(tf.distribute.ReduceOp.SUM, [not_finite])
-        if not self.site.replaying:
-            given = [not_finite, total]
-            (total,) = self._emit(self.site, self.controller.keep_unless_known, given, [total])
+        site, overflows = self._site, tf.cast([tf.logical_not(finite)], tf.int32)
+        (total,) = self.all_reduce(_SUM, [overflows])
+        if not site.replaying:
+            withhold = self._active_controller.keep_unless_known
+            (total,) = self._emit(site, withhold, [overflows, total], [total])
         # A replay has to go through the outer optimizer.
-        self.site.scalers[id(optimizer.inner_optimizer)] = optimizer
+        site.scalers[id(optimizer.inner_optimizer)] = optimizer
         return tf.equal(total[0], 0)
+
+    # Events that `replicas.py` reports.
 
     def on_gradient_of_exchange(self) -> None:
         if not self.needs_all:
@@ -281,52 +303,20 @@ class Runs:
                 "backup_workers=0, and no `cutoff`."
             )
 
-    def update(
-        self,
-        optimizer: object,
-        variables: list,
-        gradients: list,
-        learning_rate: Any,
-        apply: Callable[..., Any],
-    ) -> Any:
-        """Lets an optimizer update variables: `apply` does, all or those with given numbers."""
-        site = self.site
-        if self.controller is None:
-            self.count_alone()
-        if site is None:
-            return apply(gradients, learning_rate)
-        if not site.replaying:
-            site.updates.append((site.scalers.get(id(optimizer), optimizer), variables))
-        if tf.executing_eagerly() or self._current.has_total:
-            return apply(gradients, learning_rate)
-        rate = tf.convert_to_tensor(learning_rate)
-        if site.deferral is not None and site.replaying:
-            step = tf.convert_to_tensor(optimizer.iterations.value)
-            return site.deferral.update_all(gradients, rate, step)
-        if site.deferral is not None and site.deferral.takes(gradients):
-            emit = functools.partial(self._emit_buckets, site)
-            return site.deferral.push(emit, optimizer, variables, rate, apply)
-        # A replay's nth update calls the function that was traced for the nth of the computed run.
-        key = (site.num_updates, id(optimizer), *map(id, variables))
-        site.num_updates += 1
-        if key not in site.shared_updates:
-            site.shared_updates[key] = tf.function(apply, autograph=False)
-        return site.shared_updates[key](gradients, rate)
-
     def on_variable(self, variable: tf.Variable) -> None:
-        if self.watches_variables:
-            variable.on_use = self._on_use
+        if self.defers_updates:
+            variable.on_use = self._apply_deferred_update
         self.registry.add(variable)
 
-    def _on_use(self, variable: tf.Variable) -> None:
+    def _apply_deferred_update(self, variable: tf.Variable) -> None:
+        """Brings a variable up to date before the program uses it outside of a step."""
         if self.site is not None or self.controller is None:
             return
         if tf.executing_eagerly():
             if self.controller.is_pending(id(variable)):
                 self.controller.settle()
         elif variable.trainable and not adapter.in_symbolic_scope() and not self.stays_local():
-            # When such a function is called nobody is told. And what is made now is not to become
-            # a part of it.
+            # Later calls of this function cannot be observed, so no update may be deferred.
             with tf.init_scope():
                 self.controller.update_at_once(
                     f"a tf.function uses the variable {variable.name.split(':')[0]!r} outside of "
@@ -334,7 +324,7 @@ class Runs:
                 )
 
     def on_update(self, variable: tf.Variable, by: Any) -> None:
-        """Is told what `strategy.extended.update` has returned for a variable."""
+        """Called with what `strategy.extended.update` has returned for a variable."""
 
     def on_older_optimizer(self, optimizer: object) -> None:
         if self.site is not None:
@@ -344,7 +334,7 @@ class Runs:
         if self.site is None and self.strategy.is_open and not self.stays_local():
             raise number_variables.outside_of_run("an update by an optimizer of legacy Keras")
 
-    # How.
+    # The operations of an all-reduce.
 
     def _as_sent(self, value: tf.Tensor) -> tf.Tensor:
         if value.dtype not in graph_effects.SUM_DTYPES:
@@ -355,80 +345,86 @@ class Runs:
         if isinstance(value, tf.IndexedSlices):
             return tf.IndexedSlices(self._as_sent(value.values), value.indices, value.dense_shape)
         dtype = graph_effects.SUM_DTYPES[value.dtype]
-        return tf.cast(
-            value, self._compression if dtype == tf.float32 and self._compression else dtype
-        )
-
-    def _replay_exchange(
-        self, site: TracedStep, number: int, wire: Sequence[tf.Tensor]
-    ) -> list[tf.Tensor]:
-        # What is sent as some rows of a table is applied as a whole one.
-        plan = site.plans.get(number) or self.controller.plan(specs_of(wire))
-        return self._emit(site, lambda _: self.controller.stored(plan), [], wire)
+        is_compressed = dtype == tf.float32 and self._compression
+        return tf.cast(value, self._compression if is_compressed else dtype)
 
     def _as_summed(self, result: tf.Tensor, value: tf.Tensor) -> tf.Tensor:
         return tf.cast(result, graph_effects.SUM_DTYPES[value.dtype])
 
-    def _exchange(self, site: TracedStep, wire: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        if tf.executing_eagerly() or not all(v.shape.is_fully_defined() for v in wire):
-            return self._emit(site, self.controller.exchange, wire, wire)
-        plan = self.controller.plan(specs_of(wire))
-        return self._emit_buckets(site, plan, wire, self.controller.exchange_last, likes=wire)
+    def _replay_exchange(
+        self, site: TracedStep, number: int, wire: Sequence[tf.Tensor]
+    ) -> list[tf.Tensor]:
+        controller = self._active_controller
+        # A gradient that is sent as rows is replayed as a whole table.
+        plan = site.plans.get(number) or controller.plan(specs_of(wire))
+        return self._emit(site, lambda _: controller.stored(plan), [], wire)
 
-    def _emit_buckets(
+    def _exchange(self, site: TracedStep, wire: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        controller = self._active_controller
+        if tf.executing_eagerly() or not all(value.shape.is_fully_defined() for value in wire):
+            return self._emit(site, controller.exchange, wire, wire)
+        plan = controller.plan(specs_of(wire))
+        return self.emit_buckets(site, plan, wire, controller.exchange_last, likes=wire)
+
+    def emit_buckets(
         self,
         site: TracedStep,
         plan: ExchangePlan,
         wire: Sequence[tf.Tensor],
-        give_rest: Callable[[ExchangePlan, int, Sequence[np.ndarray]], Any],
+        send_rest: Callable[[ExchangePlan, int, Sequence[np.ndarray]], Any],
         settings: Sequence[tf.Tensor] = (),
         after: Sequence[tf.Tensor] = (),
         likes: Sequence[tf.Tensor] = (),
     ) -> list[tf.Tensor]:
-        """Emits an exchange; what backpropagation yields first is sent first.
+        """Emits an all-reduce that sends each bucket as soon as backpropagation has computed it.
 
         Args:
-            give_rest: Is given the number of a bucket, and the values from there on.
-            settings: They come before these values.
-            after: What has to be there before anything is sent.
+            site: The step.
+            plan: How the values are grouped into buckets.
+            wire: The values, in the dtypes in which they are sent.
+            send_rest: Called with the index of a bucket and all values from that bucket on.
+            settings: Passed to `send_rest` ahead of the values.
+            after: Tensors that must have been computed before anything is sent.
+            likes: Tensors with the shapes and dtypes of the results.
         """
+        controller = self._active_controller
         site.plans[len(site.exchanges) - 1] = plan
-        last = max(len(plan.buckets) - 1, 0) if self.controller.offers_early else 0
+        last = max(len(plan.buckets) - 1, 0) if controller.offers_early else 0
         for number, bucket in enumerate(plan.buckets[:last]):
-            offer = functools.partial(self.controller.offer, plan, number)
-            # The controller takes as many arrays as the bucket has, and leaves the others.
+            offer = functools.partial(controller.offer, plan, number)
+            # The controller takes as many arrays as the bucket has, and ignores the others.
             self._emit(site, offer, [*parts(wire[t] for t in bucket.tensors), *after], ())
             after = ()
         rest = parts(wire[t] for bucket in plan.buckets[last:] for t in bucket.tensors)
-        give = functools.partial(give_rest, plan, last)
-        return self._emit(site, give, [*settings, *rest, *after], likes)
+        send = functools.partial(send_rest, plan, last)
+        return self._emit(site, send, [*settings, *rest, *after], likes)
 
     def _emit(
         self,
         site: TracedStep,
-        give: Callable[[Sequence[np.ndarray]], Any],
+        send: Callable[[Sequence[np.ndarray]], Any],
         inputs: Sequence[tf.Tensor],
         likes: Sequence[tf.Tensor],
     ) -> list[tf.Tensor]:
-        fn = self._in_run(give)
+        function = self._only_in_step(send)
         if tf.executing_eagerly():
-            return adapter.call_python(fn, inputs, likes)
-        # Exchanges of a run are numbered as they are executed, so workers must execute them alike.
-        before = site.last_exchange
-        with tf.control_dependencies([] if before is None else before.awaited()):
-            results = adapter.call_python(fn, inputs, likes, graph_effects.EXCHANGE_NAME)
+            return adapter.call_python(function, inputs, likes)
+        # All-reduces are numbered as they are executed, so all workers need the same order.
+        previous = site.last_exchange
+        with tf.control_dependencies([] if previous is None else previous.awaited()):
+            results = adapter.call_python(function, inputs, likes, graph_effects.EXCHANGE_NAME)
         site.last_exchange = graph_effects.Emitted(results[0].op if likes else results, site.root)
         return results if likes else []
 
-    def _in_run(self, give: Callable[[Sequence[np.ndarray]], Any]) -> Callable:
+    def _only_in_step(self, send: Callable[[Sequence[np.ndarray]], Any]) -> Callable:
         def exchange(*arrays: Any) -> Any:
-            if not self.controller.is_running:
+            if not self._active_controller.is_running:
                 self.was_outside = True
                 raise RuntimeError(
                     "Expected exchanges within `strategy.run` only. Received: an exchange outside "
                     "of it, in a tf.function that was traced within. Call that function in the "
                     "one that is given to strategy.run."
                 )
-            return give([np.asarray(a) for a in arrays]) or []
+            return send([np.asarray(array) for array in arrays]) or []
 
         return exchange

@@ -106,7 +106,10 @@ class TracedStep:
     def may_give_zeros(self) -> bool:
         """Whether a worker without examples can replay; it may have gradients of earlier steps."""
         inner = (getattr(one, "inner_optimizer", one) for one, _ in self.updates)
-        return not (self.unlike_replay or any(one.gradient_accumulation_steps for one in inner))
+        accumulates = any(one.gradient_accumulation_steps for one in inner)
+        # An eager step knows its updates only after it has been computed once.
+        is_known = bool(self.updates) or self.replay is not None
+        return is_known and not (self.unlike_replay or accumulates)
 
     def name_of(self, exchange: int, tensor: int) -> str:
         """Returns the name of the variable that a tensor of an exchange is for, if known."""

@@ -5,7 +5,6 @@ Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.2
 """
 
 import contextlib
-import functools
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -17,19 +16,6 @@ import tensorflow as tf
 from tf_syncdist.errors import UnsupportedVersionError
 from tf_syncdist.training.tf_internals.early_adapter import context as _context
 from tf_syncdist.training.tf_internals.early_adapter import private as _private
-
-
-def wrap_once(owner: Any, name: str, instead: Callable[..., Any]) -> None:
-    """Has `instead` called in place of a method, and given that method before its arguments."""
-    original = getattr(owner, name)
-    if not hasattr(original, "_tf_syncdist"):
-
-        @functools.wraps(original)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            return instead(original, *args, **kwargs)
-
-        vars(call)["_tf_syncdist"] = True
-        setattr(owner, name, call)
 
 
 @contextlib.contextmanager
@@ -209,6 +195,58 @@ CLIP = _seam(keras.optimizers.Optimizer, "_clip_gradients")
 METRICS_OR_LOGS = _seam(keras.Model, "_get_metrics_result_or_logs")
 # What `train_on_batch` makes of its logs without `return_dict`.
 LOGS_IN_ORDER = _seam(keras.Model, "_flatten_metrics_in_order")
+
+# The function of a `MeanMetricWrapper`, which has to be given the whole batch if it reduces it.
+METRIC_FUNCTION = "_fn"
+
+# Private names that are used elsewhere in `tf_internals`, by the module whose code must mention
+# them. Without this check, a renamed attribute, method or variable would go unnoticed.
+_DISTRIBUTE, _TRAINERS = "tensorflow.python.distribute", "keras.src.trainers"
+MENTIONED = {
+    # Attributes of models and of their iterators; see `epoch_iterators.py`.
+    "keras.src.backend.tensorflow.trainer": f"""_initial_epoch _use_cached_eval_dataset
+        _eval_epoch_iterator _distributed_dataset {BUILD} {METRICS_OR_LOGS}""",
+    f"{_TRAINERS}.epoch_iterator": "_num_batches _interrupted_warning",
+    "keras.src.metrics.reduction_metrics": METRIC_FUNCTION,
+    # Names by which variables are recognized; see `variables.py`.
+    "keras.src.random.seed_generator": "seed_generator_state",
+    "keras.src.optimizers.base_optimizer": f"""gradient_accumulator learning_rate iteration
+        overwrite_with_gradient {CLIP}""",
+    "keras.src.optimizers.loss_scale_optimizer": "dynamic_scale",
+    "keras.src.layers.rnn.rnn": "rnn_state",
+    "keras.src.layers.normalization.batch_normalization": "moving_mean moving_variance",
+    "tensorflow.python.ops.stateful_random_ops": "StateVar",
+    # Methods that `replicas.py` and `number_variables.py` override or call.
+    f"{_DISTRIBUTE}.distribute_lib": """_use_merge_call _call_for_each_replica _create_variable
+        _update _batch_reduce_to _distribute_datasets_from_function _merge_call
+        _experimental_distribute_dataset _experimental_distribute_values_from_function
+        _replica_id_in_sync_group""",
+    f"{_DISTRIBUTE}.mirrored_strategy": """_get_local_replica_id _get_replica_id_in_sync_group
+        _collective_key_base""",
+    f"{_DISTRIBUTE}.values": "_get_replica _get_cross_replica _update _values _value_specs",
+    "tensorflow.python.trackable.base": "_serialize_to_tensors _restore_from_tensors",
+    # Attributes of datasets; see `datasets/`.
+    f"{_OPS}.dataset_ops": "_inputs _functions _input_dataset _flat_structure _options_attr",
+    f"{_OPS}.iterator_ops": "_next_internal _serialize_to_tensors",
+    f"{_OPS}.structured_function": "_input_structure",
+    f"{_OPS}.batch_op": "_BatchDataset _batch_size _drop_remainder",
+    f"{_OPS}.cache_op": "CacheDataset _filename",
+    f"{_OPS}.from_tensor_slices_op": "_TensorSliceDataset _tensors",
+    f"{_OPS}.interleave_op": "_InterleaveDataset _ParallelInterleaveDataset _cycle_length",
+    f"{_OPS}.map_op": "_MapDataset _ParallelMapDataset _num_parallel_calls _deterministic",
+    f"{_OPS}.padded_batch_op": "_PaddedBatchDataset _padded_shapes _padding_values",
+    f"{_OPS}.random_op": "_RandomDataset _seed _seed2 _rerandomize",
+    f"{_OPS}.repeat_op": "_RepeatDataset _count",
+    f"{_OPS}.shuffle_op": "_ShuffleDataset _buffer_size _seed _seed2 _reshuffle_each_iteration",
+    f"{_OPS}.zip_op": "_datasets",
+    "tensorflow.python.eager.context": "_seed _rng",
+}
+
+
+def function_of_metric(metric: keras.metrics.Metric) -> Callable | None:
+    """Returns the function whose mean a metric takes, if it is of that kind."""
+    is_wrapper = isinstance(metric, keras.metrics.MeanMetricWrapper)
+    return getattr(metric, METRIC_FUNCTION) if is_wrapper else None
 
 
 def convert(fn: Callable) -> Callable:

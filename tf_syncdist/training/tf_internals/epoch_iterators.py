@@ -91,35 +91,22 @@ def set_initial_epoch(model: Any, epoch: int | None) -> None:
         model._training_state = None if epoch is None else begin
 
 
-def shuffle_arrays_anew(is_ours: Callable[[], bool]) -> None:
-    def shuffle(original: Callable, data_adapter: Any, tensor: tf.Tensor) -> tf.Tensor:
-        return tf.random.shuffle(tensor) if is_ours() else original(data_adapter, tensor)
+def count_batches(original: Callable, iterator: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Replaces the constructor of Keras' iterator, and asks the dataset for the epoch's length.
 
-    if hasattr(adapter.ArrayDataAdapter, "_tf_shuffle"):
-        adapter.wrap_once(adapter.ArrayDataAdapter, "_tf_shuffle", shuffle)
-
-
-def count_batches_of_shares() -> None:
-    """Lets Keras ask a distributed dataset how many batches an epoch has.
-
-    Where a run takes several of the user's batches, an epoch has fewer runs than batches. A dataset
-    tells by an attribute `batches_per_epoch`; or, if that is `None` because only Keras knows how
-    many batches there are, by how many of them a run takes, `batches_per_run`. One that begins in
-    the middle of a pass calls `shorten_pass`.
+    If a step takes several of the program's batches, an epoch has fewer steps than batches. A
+    distributed dataset says so with `batches_per_epoch`, or with `batches_per_run` if only Keras
+    knows the number of batches. One that starts in the middle of a pass calls `shorten_pass`.
     """
-
-    def initialize(original: Callable, iterator: Any, /, *args: Any, **kwargs: Any) -> None:
-        original(iterator, *args, **kwargs)
-        count = getattr(iterator._distributed_dataset, "batches_per_epoch", None)
-        each = getattr(iterator._distributed_dataset, "batches_per_run", 1)
-        if count is None and each > 1 and iterator._num_batches is not None:
-            count = iterator._num_batches // each
-        if count is not None:
-            iterator.data_adapter = CountedBatches(iterator.data_adapter, count)
-            iterator._num_batches = count
-        length, batches = iterator._num_batches, weakref.proxy(iterator)
-        dataset = iterator._distributed_dataset
-        if length and iterator.steps_per_epoch and hasattr(dataset, "shorten_pass"):
-            dataset.shorten_pass = lambda missed: setattr(batches, "_num_batches", length - missed)
-
-    adapter.wrap_once(adapter.EpochIterator, "__init__", initialize)
+    original(iterator, *args, **kwargs)
+    dataset = iterator._distributed_dataset
+    count = getattr(dataset, "batches_per_epoch", None)
+    each = getattr(dataset, "batches_per_run", 1)
+    if count is None and each > 1 and iterator._num_batches is not None:
+        count = iterator._num_batches // each
+    if count is not None:
+        iterator.data_adapter = CountedBatches(iterator.data_adapter, count)
+        iterator._num_batches = count
+    length, batches = iterator._num_batches, weakref.proxy(iterator)
+    if length and iterator.steps_per_epoch and hasattr(dataset, "shorten_pass"):
+        dataset.shorten_pass = lambda missed: setattr(batches, "_num_batches", length - missed)

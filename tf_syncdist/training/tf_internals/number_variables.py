@@ -7,6 +7,7 @@ metric whose `result()` is its variable fail under any `tf.distribute` strategy.
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.training.tf_internals import adapter
@@ -33,6 +34,9 @@ class _Number:
 
     def __complex__(self: Any) -> complex:
         return complex(self.numpy())
+
+    def __array__(self: Any, dtype: Any = None, copy: Any = None) -> np.ndarray:
+        return np.asarray(self.numpy(), dtype)
 
 
 class MirroredNumber(_Number, adapter.MirroredVariable):
@@ -89,17 +93,83 @@ class MetricNumber(_Number, adapter.SyncOnReadVariable):
     """A variable that each device, or learner, has for itself, and that is combined when read.
 
     Where no sum or mean is asked for, TensorFlow would not ask the strategy.
+
+    Attributes:
+        covers_whole_batches: Whether every worker updates it from all rows of each batch.
     """
 
     copies = property(adapter.components, adapter.set_components)
+    covers_whole_batches = False
+    _extreme: Callable | None = None
+    _assigned: tf.Tensor | None = None
+
+    @property
+    def start(self) -> np.ndarray:
+        """The value that the program last assigned outside of a step, such as in `reset_state`."""
+        return np.asarray(0 if self._assigned is None else self._assigned.numpy(), np.float64)
+
+    def mark_as_extreme(self, reduce: Callable) -> None:
+        """Makes this the minimum or maximum over devices, which all start from the same value.
+
+        Args:
+            reduce: `tf.reduce_min` or `tf.reduce_max`.
+        """
+        before, self._extreme = self._extreme, reduce
+        if before is None and self._assigned is not None:
+            with tf.init_scope():
+                for copy in adapter.components(self)[1:]:
+                    copy.assign(self._assigned)
+
+    def assign(
+        self, value: Any, use_locking: bool = False, name: Any = None, read_value: bool = True
+    ) -> Any:
+        """Assigns a value; outside of a step, a read then returns that value.
+
+        TensorFlow would divide it by the replicas of all workers, although a read adds up those of
+        this worker only.
+        """
+        if not self._is_sum_outside_step:
+            return super().assign(value, use_locking, name, read_value)
+        value = tf.cast(tf.convert_to_tensor(value, dtype_hint=self.dtype), self.dtype)
+        if tf.executing_eagerly():
+            self._assigned = value
+        first, *others = adapter.components(self)
+        writes = [first.assign(value, read_value=False)]
+        for copy in others:
+            rest = value if self._extreme else tf.zeros_like(value)
+            writes.append(copy.assign(rest, read_value=False))
+        if not read_value:
+            return tf.group(writes)
+        with tf.control_dependencies([write for write in writes if write is not None]):
+            return self.read_value()
+
+    def assign_add(self, value: Any, *args: Any, **kwargs: Any) -> Any:
+        """Adds a value; TensorFlow refuses that outside of a step."""
+        if self._is_sum_outside_step:
+            return self.assign(self.read_value() + value, *args, **kwargs)
+        return super().assign_add(value, *args, **kwargs)
+
+    def assign_sub(self, value: Any, *args: Any, **kwargs: Any) -> Any:
+        """Subtracts a value; TensorFlow refuses that outside of a step."""
+        if self._is_sum_outside_step:
+            return self.assign(self.read_value() - value, *args, **kwargs)
+        return super().assign_sub(value, *args, **kwargs)
+
+    @property
+    def _is_sum_outside_step(self) -> bool:
+        is_outside = not tf.distribute.has_strategy() or tf.distribute.in_cross_replica_context()
+        return is_outside and self.aggregation is tf.VariableAggregation.SUM
 
     def _get_cross_replica(self) -> Any:
-        if self.aggregation not in _OF_ONE:
+        if self.aggregation not in _OF_ONE and self._extreme is None:
             return super()._get_cross_replica()
         found = None
         if tf.executing_eagerly():
-            found = self._distribute_strategy._read_metric(self)
-        return adapter.components(self)[0] if found is None else found
+            found = self.distribute_strategy.extended.tracer.read_metric(self)
+        if found is not None:
+            return found
+        copies = adapter.components(self)
+        return self._extreme([c.read_value() for c in copies], 0) if self._extreme else copies[0]
 
     def value(self) -> Any:
         if self.aggregation in _OF_ONE and tf.distribute.in_cross_replica_context():

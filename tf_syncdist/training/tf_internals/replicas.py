@@ -4,12 +4,13 @@ import functools
 import itertools
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
 
 import keras
 import tensorflow as tf
 
-from tf_syncdist.training.tf_internals import adapter, fused_adam, number_variables
+from tf_syncdist.training.tf_internals import adapter, number_variables
 from tf_syncdist.training.tf_internals.variables import BATCH_STATISTICS
 
 # With one device these options lead to tf.data's own iterator. MultiDeviceIterator, the default,
@@ -21,6 +22,44 @@ _PLAIN_ITERATOR = tf.distribute.InputOptions(
 
 # Sums of gradients of several GPUs: a part can be sent while others are still being computed.
 _IN_PACKS = tf.distribute.experimental.CommunicationOptions(bytes_per_pack=16 * 2**20)
+
+
+class UpdateHooks(Protocol):
+    """The part of `UpdateSequence` that a replica calls."""
+
+    def all_reduce(self, reduce_op: Any, values: Any, reduce: Callable[[Any], Any]) -> Any: ...
+
+    def applier(self, optimizer: Any, keras_update: Callable) -> Callable: ...
+
+
+class ReplicaHooks(Protocol):
+    """The part of `StepTracer` that TensorFlow's machinery of replicas calls."""
+
+    @property
+    def updates(self) -> UpdateHooks: ...
+
+    @property
+    def piece(self) -> tf.Tensor | None: ...
+
+    def carried(self) -> Callable[[], AbstractContextManager]: ...
+
+    def leaves_worker(self) -> bool: ...
+
+    def is_replaying(self) -> bool: ...
+
+    def all_reduce(self, reduce_op: tf.distribute.ReduceOp, values: list) -> list: ...
+
+    def all_finite(self, optimizer: Any, finite: tf.Tensor) -> tf.Tensor: ...
+
+    def on_gradient_of_exchange(self) -> None: ...
+
+    def on_variable(self, variable: tf.Variable) -> None: ...
+
+    def on_update(self, variable: tf.Variable, by: Any) -> None: ...
+
+    def on_older_optimizer(self, optimizer: object) -> None: ...
+
+    def on_legacy_update(self) -> None: ...
 
 
 class WorkerReplicaContext(tf.distribute.ReplicaContext):
@@ -35,7 +74,7 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
         self,
         strategy: tf.distribute.Strategy,
         replica_id: int,
-        hooks: Any,
+        hooks: ReplicaHooks,
         inner: tf.distribute.ReplicaContext | None = None,
     ) -> None:
         super().__init__(strategy, replica_id)
@@ -58,28 +97,7 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
                 self._hooks.on_older_optimizer(older)
             return self._merge(merge_fn, args, kwargs)
 
-        clip = self._hooks.clip_of(optimizer)
-
-        # Converted, it would be slow, and so would all that graphs call in Python in each step.
-        @adapter.own_code
-        def update(strategy: tf.distribute.Strategy, pairs: Any, learning_rate: Any) -> Any:
-            pairs = [(g, v) for g, v in pairs if g is not None]
-            gradients, variables = [g for g, _ in pairs], [v for _, v in pairs]
-
-            def apply(gradients: list, learning_rate: Any, numbers: Sequence[int] = ()) -> Any:
-                chosen = [variables[n] for n in numbers] or variables
-                if clip is not None:
-                    totals = adapter.select_replica(0, gradients)
-                    gradients = clip([tf.convert_to_tensor(total) for total in totals])
-                pairs = list(zip(gradients, chosen, strict=True))
-                if self._hooks.exchanges_gradients:
-                    # A single worker ends with the bits of plain Keras.
-                    pairs = fused_adam.update(strategy, optimizer, pairs, learning_rate)
-                return merge_fn(strategy, pairs, learning_rate)
-
-            return self._hooks.update(optimizer, variables, gradients, learning_rate, apply)
-
-        return self._merge(update, args, kwargs)
+        return self._merge(self._hooks.updates.applier(optimizer, merge_fn), args, kwargs)
 
     def _merge(self, merge_fn: Callable, args: Sequence, kwargs: dict | None = None) -> Any:
         if self._inner is None:
@@ -101,7 +119,7 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
     @adapter.own_code
     def all_reduce(self, reduce_op: Any, value: Any, options: Any = None) -> Any:
         reduce = functools.partial(self._reduced, reduce_op, options=options)
-        return self._hooks.reduce_in_step(reduce_op, value, reduce)
+        return self._hooks.updates.all_reduce(reduce_op, value, reduce)
 
     @adapter.own_code
     def _reduced(self, reduce_op: Any, value: Any, options: Any = None) -> Any:
@@ -173,6 +191,11 @@ class Lifted:
         # A program may make one for each model.
         self._of_graphs: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
 
+    def clear(self) -> None:
+        """Forgets all traces."""
+        self._of_python.clear()
+        self._of_graphs.clear()
+
     def __call__(self, fn: Any) -> Callable:
         is_graph = adapter.is_tf_function(fn)
         lifted = self._of_graphs if is_graph else self._of_python
@@ -189,19 +212,30 @@ class Lifted:
         return lifted[fn]
 
 
+_collective_keys = itertools.count(10_000_000, 100_000)
+
+
+def unused_collective_key() -> int:
+    """Returns where a strategy's keys for collectives start; two must not share any."""
+    return next(_collective_keys)
+
+
 class WorkerExtended(adapter.MirroredExtended):
     """MirroredStrategy's machinery for the devices of one worker.
 
-    The strategy's `Runs` are told of what happens.
+    As `strategy.extended`, it is also how patched functions find the parts of a strategy.
+
+    Attributes:
+        tracer: The strategy's tracer, which is told what happens in a step.
+        fit_hooks: The strategy's `FitHooks`; see `hooks_of`.
     """
 
-    # MirroredStrategy counts from what its strategy says; two of them must not share their keys.
-    _collective_keys = itertools.count(10_000_000, 100_000)
-
-    def __init__(self, strategy: Any, devices: Sequence[str]) -> None:
-        strategy._collective_key_base = next(self._collective_keys)
+    def __init__(
+        self, strategy: Any, devices: Sequence[str], tracer: ReplicaHooks, fit_hooks: object
+    ) -> None:
         self._first_replica_id = strategy.worker_index * len(devices)
-        self._hooks = strategy._runs
+        self.tracer = self._hooks = tracer
+        self.fit_hooks = fit_hooks
         self._lifted = Lifted(
             lambda fn, args, kwargs: self._call_replicas(adapter.convert(fn), args, kwargs)
         )
@@ -214,6 +248,14 @@ class WorkerExtended(adapter.MirroredExtended):
         # MirroredStrategy logs its devices.
         with adapter.changed(tf.get_logger(), {"info": lambda *_: None}):
             super().__init__(strategy, devices=list(devices), cross_device_ops=ops)
+
+    def read_alone(self, dataset: tf.data.Dataset, options: Any = None) -> Any:
+        """Returns a dataset that this worker's devices read completely."""
+        if len(self.worker_devices) == 1:
+            # Keras then reads it as without a strategy; a distributed one has no optional parts.
+            return dataset
+        strategy = self._container_strategy()
+        return tf.distribute.Strategy.experimental_distribute_dataset(strategy, dataset, options)
 
     def _use_merge_call(self) -> bool:
         # Where XLA compiles for GPUs, MirroredStrategy does without. With one device it is inline,
@@ -329,3 +371,9 @@ class WorkerExtended(adapter.MirroredExtended):
             return value_fn(tf.distribute.experimental.ValueContext(replica, count))
 
         return super()._experimental_distribute_values_from_function(value_of)
+
+
+def current_tracer() -> Any:
+    """Returns the `StepTracer` of the current strategy; `None` if that is not of this package."""
+    extended = tf.distribute.get_strategy().extended
+    return extended.tracer if isinstance(extended, WorkerExtended) else None

@@ -5,7 +5,7 @@ import contextlib
 import gc
 import hashlib
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import keras
@@ -157,24 +157,20 @@ class VariableRegistry:
 
 def synchronized(
     variables: Iterable[tf.Variable],
-    owned: Sequence[object],
-    written: Sequence[object] = (),
     accumulators: bool = False,
 ) -> list[tf.Variable]:
-    """Chooses the variables that every worker must hold alike.
+    """Selects the variables that must be identical on all workers.
 
-    Those are floating-point variables that are written alike on all replicas, whatever an optimizer
-    owns, and counters that training writes. Metrics are local until they are read, and the states
-    of random generators stay local. So do gradients that are accumulated, but for `accumulators`.
+    These are all numeric and Boolean variables, except metrics, which are local until they are
+    read, the states of random generators, and accumulated gradients unless `accumulators` is set.
     """
-    counted = {id(v) for v in (*owned, *written)}
     return [
         v
         for v in variables
         if not adapter.is_sync_on_read(v)
         and (accumulators or not is_accumulator(v))
         and not is_random_state(v)
-        and (v.dtype.is_floating or id(v) in counted)
+        and v.dtype not in (tf.string, tf.variant, tf.resource)
     ]
 
 
@@ -213,6 +209,21 @@ def variables_in_training(model: Any) -> list[tuple[tf.Variable, str]]:
     held = (*variables_of(model.optimizer), *model.trainable_variables)
     is_legacy = not isinstance(model, keras.Model)
     return [(v, v.name) if is_legacy else (v.value, v.path) for v in held]
+
+
+def optimizers_of(model: Any) -> dict[str, keras.optimizers.Optimizer]:
+    """Returns the optimizers among a model's attributes, by name."""
+    return {
+        name.strip("_"): value
+        for name, value in vars(model).items()
+        if isinstance(value, keras.optimizers.Optimizer)
+    }
+
+
+def learning_rates(model: Any) -> list[tf.Variable]:
+    """Returns the learning rates of a model's optimizers, except for schedules."""
+    optimizers = optimizers_of(model).values()
+    return [v.value for o in optimizers for v in o.variables if v.name == "learning_rate"]
 
 
 def variables_of(optimizer: Any) -> list[tf.Variable]:

@@ -106,15 +106,35 @@ class EndsClient(SessionPart):
         # In which pass this worker is. Older ones are done with.
         self._said = pb.EnterPass()
 
-    def wish_stop(self, fit: int, run: int) -> None:
-        """Wishes that training stops; the service decides where, and tells every worker."""
-        link, wish = self._link, pb.StopRequest(fit=fit, run=run)
+    def wish_stop(self, fit: int, run: int, waits: bool = False) -> None:
+        """Requests that a `fit` stops; the service decides where, and tells every worker.
+
+        Args:
+            fit: The number of the `fit`.
+            run: How many steps this worker has done.
+            waits: Whether to wait for the decision. Only then can training stop at this step.
+        """
+        link, request = self._link, pb.StopRequest(fit=fit, run=run, waits=waits)
 
         def is_decided() -> bool:
             return link.job_state.run_of(pb.FIT_STOPS, fit) is not None
 
         with self._changed:
-            link.say("stop", is_decided, stop_request=wish)
+            link.say("stop", is_decided, stop_request=request)
+            if waits:
+                link.wait(is_decided, "the decision to stop training", gives_state=lambda: True)
+
+    def report_failure(self, fit: int, error: pb.RaisedError, waits: bool) -> None:
+        """Reports that an exception has left a `fit`; `waits` for the service's answer."""
+        link, request = self._link, pb.StopRequest(fit=fit, error=error)
+
+        def is_decided() -> bool:
+            return link.job_state.run_of(pb.FIT_FAILS, fit) is not None
+
+        with self._changed:
+            link.say("stop", is_decided, stop_request=request)
+            if waits:
+                link.wait(is_decided, "the service to confirm that training has failed")
 
     def begin_epoch(self, fit: int, epoch: int, run: int) -> None:
         """Says where the job is, for workers that come back."""

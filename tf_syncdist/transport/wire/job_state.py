@@ -8,6 +8,8 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 # Of each kind of decision. Who was cut off for a while comes back in a pass over the input that the
 # others have left long ago.
 _MOST_DECIDED = 300
+# Failures carry a message, and no worker gets past one before all workers know of it.
+_MAX_FAILURES = 4
 
 
 class JobState:
@@ -71,10 +73,16 @@ class JobState:
         found = self._decided.get((kind, about))
         return None if found is None else found.run
 
+    def failure_of(self, fit: int) -> pb.FromRun | None:
+        """Returns the decision that a `fit` has failed for all workers, if there is one."""
+        found = self._decided.get((pb.FIT_FAILS, fit))
+        return found if found is not None and found.HasField("error") else None
+
     def decided_with(self, entry: pb.FromRun) -> list[pb.FromRun]:
         """Returns what is decided once an entry is, which replaces one about the same."""
         entries = self._decided | {(entry.kind, entry.about): entry}
-        too_old = sorted(key for key in entries if key[0] == entry.kind)[:-_MOST_DECIDED]
+        kept = _MAX_FAILURES if entry.kind == pb.FIT_FAILS else _MOST_DECIDED
+        too_old = sorted(key for key in entries if key[0] == entry.kind)[:-kept]
         return [entries[key] for key in sorted(entries.keys() - too_old)]
 
     def pass_at(self, run: int) -> int:

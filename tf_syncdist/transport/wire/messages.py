@@ -14,7 +14,9 @@ from google.protobuf.message import Message as AnyMessage
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-PROTOCOL = 32
+PROTOCOL = 33
+# The size of a `RaisedError`, which becomes a part of the job's state.
+MAX_ERROR_BYTES = 4096
 
 # How much of a state a worker sends before it hears that it has been handed on.
 STATE_CREDIT_BYTES = 4 * 2**20

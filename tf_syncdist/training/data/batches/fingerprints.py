@@ -106,8 +106,17 @@ def describe(value: np.ndarray) -> pb.BatchTensor:
             _hash(f"{value.dtype} {value.shape} ".encode() + rows.tobytes()), "big"
         ),
         is_float=value.dtype.kind not in "OSUbiu",
-        is_telling=bits >= _IDENTIFYING_BITS,
+        is_telling=bits >= _IDENTIFYING_BITS and not _holds_positions(value),
     )
+
+
+def _holds_positions(value: np.ndarray) -> bool:
+    """Labels such as those of a contrastive loss number the rows, whichever examples these are."""
+    count = len(value)
+    if value.dtype == object or value.size not in (count, count**2):
+        return False
+    positions = np.arange(count) if value.size == count else np.eye(count, dtype=bool)
+    return bool(np.array_equal(value.ravel(), positions.ravel()))
 
 
 def _hash(data: bytes | str) -> bytes:

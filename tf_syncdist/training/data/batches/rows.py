@@ -86,11 +86,14 @@ def _between(tensor: Any, start: Any, stop: Any) -> Any:
     if not isinstance(tensor, tf.SparseTensor):
         return tensor[start:stop]
     rest = tensor.dense_shape[1:]
-    return tf.sparse.slice(
+    part = tf.sparse.slice(
         tensor,
         tf.concat([[start], tf.zeros_like(rest)], 0),
         tf.concat([[stop - start], rest], 0),
     )
+    # Keras builds a model from the static width, which the operation drops.
+    part.set_shape(tf.TensorShape([None]).concatenate(tensor.shape[1:]))
+    return part
 
 
 def batch_size(batch: Any) -> tf.Tensor:

@@ -9,7 +9,6 @@ operations and datasets get their seeds.
 This module is loaded together with TensorFlow, so it must not import Keras.
 """
 
-import functools
 import random
 from collections.abc import Callable
 from typing import Any
@@ -23,6 +22,7 @@ from tf_syncdist.training.tf_internals.early_adapter import (
     OPERATION_SEEDS,
     context,
 )
+from tf_syncdist.training.tf_internals.patching import Patch
 
 
 class EagerGenerator(PythonGenerator):
@@ -32,8 +32,9 @@ class EagerGenerator(PythonGenerator):
         self._of_operations = random.Random()
         # Separate, so that an eager operation on one worker does not change its later shuffles.
         self._of_datasets = random.Random()
-        _wrap(OPERATION_SEEDS, self._operation_seeds)
-        _wrap(DATASET_SEEDS, self._dataset_seeds)
+        for patch, seeds in zip(PATCHES, (self._operation_seeds, self._dataset_seeds), strict=True):
+            patch.replacement = seeds
+            patch.install()
         resources.record_handles()
 
     @property
@@ -76,8 +77,9 @@ def _pair(generator: random.Random) -> tuple[int, int]:
     return generator.randrange(1, LIMIT), generator.randrange(1, LIMIT)
 
 
-def _wrap(module: Any, instead: Callable) -> None:
-    original = module.get_seed
-    if isinstance(original, functools.partial):
-        (original,) = original.args
-    module.get_seed = functools.partial(instead, original)
+_REASON = "No public function seeds eager operations without also seeding traced ones."
+# `EagerGenerator` supplies the replacements.
+PATCHES = [
+    Patch(module, "get_seed", lambda original, seed: original(seed), _REASON)
+    for module in (OPERATION_SEEDS, DATASET_SEEDS)
+]

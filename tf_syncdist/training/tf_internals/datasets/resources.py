@@ -18,6 +18,7 @@ import tensorflow as tf
 from tensorflow.core.framework import tensor_pb2
 
 from tf_syncdist.training.tf_internals.early_adapter import DATASET_OPS, EXPERIMENTAL_DATASET_OPS
+from tf_syncdist.training.tf_internals.patching import Patch
 
 Seeds = tuple[int, int]
 
@@ -35,14 +36,8 @@ _UNOPTIMIZED.experimental_optimization.apply_default_optimizations = False
 
 def record_handles() -> None:
     """Makes TensorFlow record the resource handle of every shuffle and cache from now on."""
-    for module, name, create_tiny in (
-        (DATASET_OPS, "shuffle_dataset_v3", _tiny_shuffle),
-        (DATASET_OPS, "cache_dataset_v2", _tiny_cache),
-        (EXPERIMENTAL_DATASET_OPS, "random_dataset_v2", _random),
-    ):
-        original = getattr(module, name)
-        if getattr(original, "func", None) is not _create_and_record:
-            setattr(module, name, functools.partial(_create_and_record, original, create_tiny))
+    for patch in PATCHES:
+        patch.install()
 
 
 def handle_of(dataset: tf.data.Dataset) -> tf.Tensor | None:
@@ -51,7 +46,7 @@ def handle_of(dataset: tf.data.Dataset) -> tf.Tensor | None:
 
 
 def _create_and_record(
-    create: Callable[..., tf.Tensor], create_tiny: Callable[[], tf.Tensor], *args: Any, **kw: Any
+    create_tiny: Callable[[], tf.Tensor], create: Callable[..., tf.Tensor], *args: Any, **kw: Any
 ) -> tf.Tensor:
     if not tf.executing_eagerly():
         return create(*args, **kw)
@@ -119,6 +114,21 @@ def _random(seeds: Seeds = (1, 1), handle: tf.Tensor | None = None) -> tf.Tensor
         rerandomize_each_iteration=True,
         **_SCALAR_INT64,
     )
+
+
+PATCHES = [
+    Patch(
+        module,
+        name,
+        functools.partial(_create_and_record, create_tiny),
+        "A dataset does not reveal the handle of its generator or cache, which a copy must share.",
+    )
+    for module, name, create_tiny in (
+        (DATASET_OPS, "shuffle_dataset_v3", _tiny_shuffle),
+        (DATASET_OPS, "cache_dataset_v2", _tiny_cache),
+        (EXPERIMENTAL_DATASET_OPS, "random_dataset_v2", _random),
+    )
+]
 
 
 def _as_dataset(variant: tf.Tensor) -> tf.data.Dataset:

@@ -14,6 +14,7 @@ import tensorflow as tf
 from tf_syncdist.training.tf_internals import adapter
 
 _CLASSES = (keras.optimizers.Adam, keras.optimizers.AdamW)
+_UPDATE_METHODS = ("update_step", "assign", "assign_add", "assign_sub")
 
 # Smaller variables stay in the processor's cache between passes, and keep the bits of plain Keras.
 _LEAST_ELEMENTS = 2**14
@@ -26,8 +27,7 @@ def update(
     learning_rate: Any,
 ) -> list[tuple[Any, tf.Variable]]:
     """Updates variables with their gradients as far as possible, and returns the other pairs."""
-    # A subclass may have another rule.
-    if type(optimizer) not in _CLASSES or optimizer.amsgrad:
+    if not _has_keras_rule(optimizer) or optimizer.amsgrad:
         return list(pairs)
     others = []
     for gradient, variable in pairs:
@@ -38,6 +38,17 @@ def update(
         else:
             others.append((gradient, variable))
     return others
+
+
+def _has_keras_rule(optimizer: Any) -> bool:
+    """A subclass may have another rule, and a program may replace a method of the update."""
+    methods = (getattr(optimizer, name, None) for name in _UPDATE_METHODS)
+    return type(optimizer) in _CLASSES and all(
+        getattr(method, "__self__", None) is optimizer
+        and method.__func__.__globals__["__name__"].startswith("keras.")
+        for method in methods
+        if method is not None
+    )
 
 
 def _is_usual(gradient: Any, variable: tf.Variable) -> bool:

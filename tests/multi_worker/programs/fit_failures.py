@@ -1,0 +1,90 @@
+"""Lets `fit` fail on one worker in many places, catches the exception, and trains again."""
+
+import warnings
+
+import keras
+import numpy as np
+import task
+import tensorflow as tf
+
+import tf_syncdist
+from tf_syncdist.propagation import PriorityPropagation
+
+X = np.linspace(-1, 1, 24, dtype="float32")[:, None]
+QUIET = {"verbose": 0, "shuffle": False}
+
+
+class Diverged(ValueError):
+    def __init__(self, where, worker):
+        super().__init__(f"diverged in {where}")
+
+
+def fail_in(hook, failing):
+    """Returns the arguments of a `fit` in which a callback fails the second time it is called."""
+    calls = []
+
+    def fail(*_, **__):
+        calls.append(None)
+        if WORKER in failing and len(calls) > hook.count("batch"):
+            raise Diverged(hook, WORKER)
+
+    callback = keras.callbacks.Callback()
+    setattr(callback, hook, fail)
+    return {"x": X, "y": X, "batch_size": 4, "validation_data": (X, X), "callbacks": [callback]}
+
+
+def fail_in_input(failing):
+    def batches():
+        for start in range(0, len(X), 4):
+            if WORKER in failing and start == 12:
+                raise OSError("bad record")
+            yield X[start : start + 4], X[start : start + 4]
+
+    signature = (tf.TensorSpec((None, 1)),) * 2
+    return {"x": tf.data.Dataset.from_generator(batches, output_signature=signature)}
+
+
+def fail_in_arguments(failing):
+    return {"x": X, "y": X[:-1] if WORKER in failing else X, "batch_size": 4}
+
+
+def arguments_of(place, failing):
+    if place.startswith("on_"):
+        return fail_in(place, failing)
+    return fail_in_input(failing) if place == "input" else fail_in_arguments(failing)
+
+
+def train_again(is_by_batch):
+    """Returns the loss of a training that starts from known weights and has an unknown length."""
+    model.set_weights([np.full((1, 1), 3.0), np.zeros(1)])
+    if is_by_batch:
+        return [float(model.train_on_batch(X, X)) for _ in range(2)][-1]
+    data = tf.data.Dataset.from_tensor_slices((X, X)).filter(lambda x, _: x[0] < 2).batch(4)
+    return model.fit(data, epochs=2, **QUIET).history["loss"][-1]
+
+
+warnings.simplefilter("ignore")
+options = dict(task.ARGUMENTS.get("options", {}))
+if options.pop("priority", False):
+    options["propagation"] = PriorityPropagation()
+strategy_class = getattr(tf_syncdist, task.ARGUMENTS.get("strategy", "SyncReplicasStrategy"))
+patience = {key: value for key, value in task.patience().items() if key != "bucket_bytes"}
+strategy = strategy_class(**patience, **options)
+WORKER = strategy.worker_index
+with strategy.scope():
+    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+    model.compile(keras.optimizers.SGD(0.05), "mse")
+
+results = {}
+for place, failing, is_by_batch in task.ARGUMENTS["cases"]:
+    try:
+        model.fit(**arguments_of(place, failing), epochs=2, **QUIET)
+        raised = None
+    except Exception as error:
+        raised = [type(error).__name__, isinstance(error, Diverged), str(error)]
+    if task.ARGUMENTS.get("idles"):
+        # The program does not train again until the other worker has its exception as well.
+        task.meet(strategy, place)
+    results[f"{place} {failing}"] = {"raised": raised, "loss": train_again(is_by_batch)}
+results["expected"] = [train_again(False), train_again(True)]
+task.write(WORKER, results)

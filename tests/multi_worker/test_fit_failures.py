@@ -1,0 +1,47 @@
+"""An exception that leaves `fit` on one worker is raised on all, and all can train again."""
+
+import pytest
+
+pytestmark = pytest.mark.timeout(560)
+
+# Where `fit` fails, on which workers, and whether the program continues with `train_on_batch`.
+CASES = [
+    ("on_epoch_begin", [1], False),
+    ("on_train_batch_end", [1], False),
+    ("on_train_batch_end", [0], True),
+    ("on_train_batch_end", [0, 1], False),
+    ("on_train_begin", [0], False),
+    ("on_test_batch_end", [1], False),
+    ("on_epoch_end", [0], False),
+    ("on_train_end", [0], False),
+    ("input", [1], False),
+    ("arguments", [1], False),
+]
+FEW = [CASES[0], ("on_train_batch_end", [0], False), CASES[-2]]
+ARGUMENTS = {
+    "default": {"cases": CASES},
+    "idle": {"cases": CASES[1:2], "idles": True},
+    "priority": {"cases": FEW, "options": {"priority": True}},
+    "in_order": {"cases": FEW, "options": {"deterministic": True, "transport": "tcp"}},
+    "elastic": {"cases": FEW, "options": {"elastic": True}},
+    "averaging": {"cases": FEW[:2], "strategy": "ModelAveragingStrategy"},
+}
+JOBS = {name: {"workers": 2, "arguments": given} for name, given in ARGUMENTS.items()}
+
+
+@pytest.mark.parametrize(
+    ("name", "place", "failing", "is_by_batch"),
+    [(name, *case) for name, given in ARGUMENTS.items() for case in given["cases"]],
+    ids=str,
+)
+def test_all_workers_raise_and_train_again(jobs, name, place, failing, is_by_batch):
+    job, key = jobs[name], f"{place} {failing}"
+    raised = job.each(key, "raised")
+    kind, is_diverged, text = raised[failing[0]]
+    assert is_diverged == place.startswith("on_")
+    for worker, found in enumerate(raised):
+        assert found[:2] == [kind, is_diverged]
+        if worker not in failing:
+            assert found[2].startswith(text[:50]) and found[2].endswith(f"worker {failing[0]})")
+    expected = [losses[is_by_batch] for losses in job.each("expected")]
+    assert job.each(key, "loss") == pytest.approx(expected, rel=1e-5)

@@ -1,0 +1,167 @@
+"""Raises an exception that has left `fit` on one worker on all the others.
+
+If the exception ends its process, the other workers continue without it, as for any lost worker.
+So a worker reports its exception only when it is clear that the program has caught it: after a
+short delay, or when the program trains again. The others then raise it from whatever they wait for.
+Before the next step, all workers agree on a step number and abandon the steps before it.
+"""
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator
+
+import numpy as np
+
+from tf_syncdist.errors import NonFiniteGradientError, RemoteError, SyncDistError
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.transport.session.session import Session
+
+# An uncaught exception has ended the main thread long before this.
+_GRACE_SECONDS = 3.0
+# These keep a `RaisedError` below `messages.MAX_ERROR_BYTES`.
+_MAX_TEXT_BYTES, _MAX_CLASSES, _MAX_NAME_BYTES = 2000, 8, 200
+
+
+class FitAborted(SyncDistError):
+    """Ends a wait because `fit` has failed on another worker. The program never sees it."""
+
+
+class FitFailures:
+    """Reports this worker's exceptions, raises those of others, and recovers from both.
+
+    Args:
+        session: The worker's session.
+        controller: The worker's step controller.
+        forget_steps: Called when the steps so far are not to be combined or compared any more.
+    """
+
+    def __init__(
+        self, session: Session, controller: RunController, forget_steps: Callable[[], None]
+    ) -> None:
+        self._session = session
+        self._controller = controller
+        self._forget_steps = forget_steps
+        # The `fit` from which this worker has yet to recover, and the exception that ended it.
+        self._failed: tuple[int, pb.RaisedError] | None = None
+        self._timer: threading.Timer | None = None
+
+    @contextlib.contextmanager
+    def shared(self, fit: int) -> Iterator[None]:
+        """Makes a `fit` fail on all workers if it fails on one."""
+        session = self._session
+
+        def check() -> None:
+            if session.job_state.failure_of(fit) is not None:
+                raise FitAborted(f"{FitAborted.__name__}: `fit` has failed on another worker.")
+
+        # A callback may call `fit` on another model.
+        outer_check, session.on_wait = session.on_wait, check
+        try:
+            yield
+        except Exception as error:
+            failure = session.job_state.failure_of(fit)
+            # TensorFlow turns an error in an input thread into one of its own, with the same text.
+            is_remote = failure is not None and FitAborted.__name__ in _text_of(error)
+            if is_remote or _is_of_program(error):
+                self._on_failure(fit, error)
+            if failure is not None and is_remote:
+                raise rebuild(failure.error, failure.worker) from None
+            raise
+        finally:
+            session.on_wait = outer_check
+
+    def _on_failure(self, fit: int, error: Exception) -> None:
+        if self._session.has_failed:
+            return
+        if self._controller.error is None and not self._controller.is_running:
+            # The last complete step may have deferred its update.
+            with contextlib.suppress(SyncDistError):
+                self._controller.settle()
+        self._controller.abort()
+        self._forget_steps()
+        self._failed = (fit, describe(error))
+        self._timer = threading.Timer(_GRACE_SECONDS, self._report_if_caught, self._failed)
+        self._timer.daemon = True
+        self._timer.start()
+
+    def _report_if_caught(self, fit: int, error: pb.RaisedError) -> None:
+        session = self._session
+        if threading.main_thread().is_alive() and not (session.is_leaving or session.has_failed):
+            session.ends.report_failure(fit, error, waits=False)
+
+    def recover(self) -> None:
+        """Waits for the other workers after a failed `fit`, and skips to a common step."""
+        if self._failed is None:
+            return
+        (fit, error), self._failed = self._failed, None
+        session, finished = self._session, self._session.exchanges.finished
+        if self._timer is not None:
+            self._timer.cancel()
+        session.ends.report_failure(fit, error, waits=True)
+        if session.job_state.failure_of(fit) is None:
+            return
+        if session.config.deterministic:
+            # The service reads nothing from a worker whose gradient waits for this worker's.
+            session.send_late(finished)
+        # Nobody has contributed to the step after the one that it was in.
+        unused = np.array([max(self._controller.run, finished) + 1.0])
+        found = session.gather(pb.RECOVERY, fit, 0, unused, largest=1)
+        self._controller.abandon(int(found.values[0]))
+        self._forget_steps()
+
+
+def _is_of_program(error: Exception) -> bool:
+    """Errors of the job itself reach every worker that they concern."""
+    return not isinstance(error, SyncDistError) or isinstance(error, NonFiniteGradientError)
+
+
+def describe(error: Exception) -> pb.RaisedError:
+    """Returns what other workers need in order to raise the same kind of exception."""
+    classes = [kind for kind in type(error).__mro__ if issubclass(kind, Exception)]
+    return pb.RaisedError(
+        classes=[_shortened(_name_of(kind), _MAX_NAME_BYTES) for kind in classes[:_MAX_CLASSES]],
+        text=_shortened(_text_of(error), _MAX_TEXT_BYTES),
+    )
+
+
+def rebuild(error: pb.RaisedError, worker: int) -> Exception:
+    """Returns an exception that the same `except` clauses catch as another worker's.
+
+    It is an instance of a class that this process has already defined. No module is imported, and
+    the constructor of that class is not called.
+    """
+    text = f"{error.text}\n(raised in `fit` on worker {worker})"
+    known = {_name_of(kind): kind for kind in _subclasses(Exception)}
+    for base in (known[name] for name in error.classes if name in known):
+        members = {"__module__": base.__module__, "message": text}
+        members |= {name: getattr(Exception, name) for name in ("__init__", "__str__")}
+        # Some classes cannot be subclassed, or cannot be created without their arguments.
+        with contextlib.suppress(Exception):
+            return type(base.__name__, (base,), members)(text)
+    name = error.classes[0].rpartition(":")[2] if error.classes else "Exception"
+    return RemoteError(f"{name}: {text}")
+
+
+def _subclasses(kind: type) -> Iterator[type]:
+    subclasses: list[type] = type.__subclasses__(kind)
+    for subclass in subclasses:
+        # The classes that `rebuild` has made have the names of their bases.
+        if vars(subclass).get("__init__") is not Exception.__init__:
+            yield subclass
+            yield from _subclasses(subclass)
+
+
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
+def _text_of(error: Exception) -> str:
+    try:
+        return str(error)
+    except Exception:  # noqa: BLE001 - a broken `__str__` must not hide the exception itself
+        return ""
+
+
+def _shortened(text: str, size: int) -> str:
+    return text.encode(errors="replace")[:size].decode(errors="ignore")

@@ -1,0 +1,150 @@
+"""This process as a worker of its job."""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.cluster.common_seed import common_seed
+from tf_syncdist.cluster.roles import ClusterRole
+from tf_syncdist.propagation import Propagation
+from tf_syncdist.propagation.policies import cutter
+from tf_syncdist.training.data.order.agreement import OrderAgreement
+from tf_syncdist.training.data.training_input import JobInputs
+from tf_syncdist.training.job.agreements import CommonRates, Stopping
+from tf_syncdist.training.job.failures import FitFailures
+from tf_syncdist.training.job.joining import join_or_serve
+from tf_syncdist.training.job.membership import Membership, say
+from tf_syncdist.training.job.options import ConnectionOptions
+from tf_syncdist.training.job.seeds import Seeds
+from tf_syncdist.training.metrics.epoch_exchange import EpochExchange
+from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.training.step.common_variables import CommonState
+from tf_syncdist.training.tf_internals.variables import VariableRegistry
+from tf_syncdist.transport.session.session import Session, SessionConfig
+
+
+class Worker:
+    """The state that a strategy and its hooks into Keras share.
+
+    Args:
+        role: This task's place in the cluster.
+        is_synchronous: Whether workers wait for each other, and so count the same steps.
+        slices_batches: Whether workers take different rows of a batch, rather than whole batches.
+
+    Attributes:
+        registry: The variables that were created in the strategy's scope.
+        seeds: Gives each replica's random generators a state of their own.
+        member: The connection to the job; `None` if this is the only worker. All attributes below
+            exist only with a connection, and the last two only if workers are synchronous.
+        controller: Takes the worker through its steps.
+        epochs: Combines metrics and compares weights after an epoch.
+        stopping: Agrees on where a `fit` stops.
+        rates: Agrees on learning rates that callbacks set.
+        failures: Raises one worker's exception on all workers.
+    """
+
+    controller: RunController
+    epochs: EpochExchange
+    stopping: Stopping
+    rates: CommonRates
+    failures: FitFailures
+
+    def __init__(self, role: ClusterRole, is_synchronous: bool, slices_batches: bool) -> None:
+        self.role = role
+        self.is_synchronous = is_synchronous
+        self.registry = VariableRegistry()
+        self.seeds = Seeds(self.registry, role.task_index)
+        self.member: Membership | None = None
+        self._slices_batches = slices_batches
+        self._job_seed: int | None = None
+
+    def join(
+        self, connection: ConnectionOptions, config: Callable[[], SessionConfig], record_trace: str
+    ) -> None:
+        """Connects to the other workers, if there are any; a `ps` task serves them here."""
+        join_or_serve(self.role, connection, record_trace)
+        if self.role.num_workers > 1:
+            prints, port = connection.print_report, connection.status_port
+            self.member = Membership(self.role, config(), prints, record_trace, port)
+
+    def start_rounds(
+        self,
+        state: CommonState,
+        propagation: Propagation,
+        bucket_bytes: int | None = None,
+        make_controller: Callable[..., RunController] = RunController,
+        **options: Any,
+    ) -> None:
+        """Creates what a worker needs for synchronous steps; `options` go to the controller."""
+        session, workers = self.session, self.role.num_workers
+        cut = cutter(propagation, bucket_bytes, session.spread, workers, session.config.on_hosts)
+        self.controller = make_controller(session, state, cut, self._before_step, say, **options)
+        self.epochs = EpochExchange(session, state, self.controller)
+        self.stopping = Stopping(session, self.controller)
+        self.rates = CommonRates(session, self.controller, self.epochs.agree)
+        self.failures = FitFailures(session, self.controller, self._forget_steps)
+        self.share_seed()
+
+    def _before_step(self) -> None:
+        self.failures.recover()
+        self.epochs.forget_sums()
+        self.stopping.before_step()
+
+    def _forget_steps(self) -> None:
+        self.epochs.forget_steps()
+        self.stopping.forget_steps()
+
+    @property
+    def session(self) -> Session:
+        assert self.member is not None and self.member.session is not None
+        return self.member.session
+
+    @property
+    def has_rounds(self) -> bool:
+        """Whether this worker does its steps together with others."""
+        return self.member is not None and self.is_synchronous
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this worker takes part in a job of several workers."""
+        return self.member is not None and not self.member.is_closed
+
+    @property
+    def is_chief(self) -> bool:
+        return self.role.task_index == 0 if self.member is None else self.member.is_chief
+
+    @functools.cached_property
+    def inputs(self) -> JobInputs:
+        return JobInputs(self.session, self.controller)
+
+    @functools.cached_property
+    def orders(self) -> OrderAgreement:
+        count_steps = self.inputs.count_steps
+        return OrderAgreement(self.session, count_steps, self.is_synchronous, self._slices_batches)
+
+    def share_seed(self) -> None:
+        """Seeds the global generators with the job's seed, if that is new to this worker.
+
+        Workers divide a dataset by position, so they must shuffle it in the same way.
+        """
+        if self._job_seed != self.session.job_seed:
+            self._job_seed = self.session.job_seed
+            common_seed.renew(self._job_seed)
+
+    def recover(self) -> None:
+        """Rejoins the other workers if the last `fit` has failed; call it before any exchange."""
+        if self.has_rounds:
+            self.failures.recover()
+
+    def say_once(self, text: str) -> None:
+        """Prints a message that applies to all workers."""
+        if self.member is None:
+            say(text)
+        else:
+            self.controller.say_once(text)
+
+    def read_metric(self, variable: tf.Variable, may_exchange: bool) -> tf.Tensor | None:
+        """Returns a metric variable's value over all workers; `None` if it is this worker's own."""
+        return None if self.member is None else self.epochs.read(variable, may_exchange)

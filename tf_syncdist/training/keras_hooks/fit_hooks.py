@@ -1,0 +1,422 @@
+"""What a worker does around `fit`, `evaluate` and the other methods of `keras.Model`."""
+
+import contextlib
+import re
+import signal
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.cluster.interrupts import exit_status
+from tf_syncdist.errors import (
+    AggregatorUnreachableError,
+    ModelMismatchError,
+    ServiceError,
+    SyncDistError,
+    WaitTimeoutError,
+)
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.data.batches import rows
+from tf_syncdist.training.data.py_datasets import OrderedPyDataset
+from tf_syncdist.training.job.membership import Membership, say
+from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.training.keras_hooks import (
+    common_warnings,
+    compiled_steps,
+    fit_callbacks,
+    keras_call,
+    legacy_keras,
+    training_settings,
+)
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
+from tf_syncdist.training.keras_hooks.shared_files import SharedFiles
+from tf_syncdist.training.metrics import combining, own_logs
+from tf_syncdist.training.metrics.validation import Validation
+from tf_syncdist.training.step.step_tracing import StepTracer
+from tf_syncdist.training.step.traced_step import TracedStep
+from tf_syncdist.training.tf_internals import adapter, epoch_iterators
+from tf_syncdist.training.tf_internals.number_variables import outside_of_run
+from tf_syncdist.training.tf_internals.replicas import WorkerExtended
+from tf_syncdist.training.tf_internals.variables import learning_rates, variables_in_training
+
+# If two processes write one `cache(filename)`, one finds the other's lockfile or misses a shard.
+_CACHE_CONFLICT = re.compile(r"lockfile|[Ee]xisting cache files|\.data-\d+-of-\d+")
+
+
+class FitHooks:
+    """The hooks of one strategy; the patches in `patches.py` call them. Strategies subclass it.
+
+    Args:
+        worker: This worker.
+        tracer: The strategy's tracer.
+        pieces: Into how many pieces a global batch is sliced.
+
+    Attributes:
+        supports_legacy_keras: Whether models of `tf_keras` can be trained.
+        is_elastic: Whether workers share out the pieces of each batch.
+        deals_batches: Whether each worker creates only its own batches of a `PyDataset`.
+        has_batch_for_each_step: Whether consecutive steps take consecutive batches.
+        missed_epochs: How many epochs of the current `fit` were over when this worker joined.
+        share: This worker's fraction of the batch that `train_on_batch` was last given.
+        validation: Divides the validation data of the current `fit`.
+    """
+
+    supports_legacy_keras = False
+    is_elastic = False
+    deals_batches = False
+    has_batch_for_each_step = False
+
+    def __init__(self, worker: Worker, tracer: StepTracer, pieces: int) -> None:
+        self.worker, self.tracer, self.pieces = worker, tracer, pieces
+        self.share = 1.0
+        self.missed_epochs = 0
+        self.validation: Validation | None = None
+        self._index = worker.role.task_index
+        if worker.member is not None:
+            self._files = SharedFiles(worker.session, worker.is_synchronous)
+        if worker.has_rounds:
+            self._warnings = common_warnings.install(holds_back=self._index > 0)
+
+    # What strategies override.
+
+    @property
+    def batches_per_step(self) -> int:
+        """How many of the program's batches all workers take in one step."""
+        return 1
+
+    def why_rows_move(self) -> str:
+        """Says why a worker does not get the same rows of each batch, and what to do; or ""."""
+        return ""
+
+    def batch_like(self, batch: Any) -> Any:
+        """Returns tensors or specs that describe one replica's part of a batch."""
+        return adapter.select_replica(0, batch)
+
+    def before_training(self) -> None:
+        """Called before `fit` or `train_on_batch` in a job of several workers."""
+        self.worker.recover()
+
+    def before_reading_model(self) -> None:
+        """Called before all weights of a model are read, as by `save`."""
+
+    def end_fit(self) -> None:
+        """Called after the last epoch, before the program's callbacks are."""
+
+    # Around a method.
+
+    @contextlib.contextmanager
+    def around(self, call: KerasCall) -> Iterator[None]:
+        """Returns the context in which Keras executes a method of a model."""
+        worker, member = self.worker, self.worker.member
+        if call.trains:
+            own_logs.take_in(call.model, worker.registry.knows)
+        if member is None:
+            yield
+            if call.method == "fit":
+                self.end_fit()
+            return
+        if not worker.is_chief:
+            call.hide_progress()
+        with self._training(call, member) if call.trains else self.testing(call):
+            with self._explaining_errors(call, member):
+                with call.cleanup:
+                    yield
+                worker.controller.settle()
+
+    def testing(self, call: KerasCall) -> contextlib.AbstractContextManager:
+        """Prepares `evaluate`, `predict` or their `_on_batch` forms."""
+        self.worker.controller.settle()
+        is_validation = epoch_iterators.is_validation(call.arguments)
+        if is_validation:
+            # All workers get here, even if the step has no metric whose result they have read.
+            self.worker.epochs.synchronize()
+        if not call.method.startswith("predict"):
+            self.worker.epochs.forget_sums()
+        if is_validation and self.validation is not None:
+            call.cleanup.enter_context(self.validation.divided(call.model, call.data))
+        # The callbacks of a `fit` have been handled by `share_files`.
+        return self._files.testing(None if is_validation else call.arguments.get("callbacks"))
+
+    def _training(self, call: KerasCall, member: Membership) -> contextlib.AbstractContextManager:
+        _check_not_compiled(call.model)
+        if member.interrupted is not None:
+            raise SyncDistError(
+                "Expected a worker that takes part in the job. Received: one that was interrupted "
+                f"by {member.interrupted.name}, so it takes part no more. Start the program "
+                "again to train on; evaluate, predict and save still work."
+            )
+        # TensorFlow's own error for variables of two strategies does not mention the scope.
+        for variable, name in variables_in_training(call.model):
+            self.worker.registry.check(variable, name)
+        combining.check_rows_stay(_recurrent_states(call.model), self.why_rows_move())
+        self.before_training()
+        if call.method == "fit":
+            return self.fitting(call)
+        if not self.is_elastic:
+            self._take_own_rows(call.arguments)
+        return contextlib.nullcontext()
+
+    def _take_own_rows(self, arguments: dict[str, Any]) -> None:
+        """Replaces the arguments of `train_on_batch` by this worker's rows."""
+        # Backup workers see all pieces in turn. Otherwise a worker keeps its piece, as a stateful
+        # recurrent layer requires.
+        turn = self.worker.controller.run if self.pieces < self.worker.role.num_workers else 0
+        index = (turn + self._index) % self.pieces
+        self.share = rows.share_of_arrays(arguments.get("x"), index, self.pieces)
+        for name in ("x", "y", "sample_weight"):
+            if arguments.get(name) is not None:
+                arguments[name] = rows.piece_of_arrays(arguments[name], index, self.pieces)
+
+    @contextlib.contextmanager
+    def fitting(self, call: KerasCall) -> Iterator[None]:
+        """Returns the context of a `fit` in a job of several workers."""
+        worker = self.worker
+        worker.seeds.fold()
+        worker.stopping.begin_fit()
+        first = keras.callbacks.LambdaCallback(
+            on_epoch_end=lambda *_: worker.epochs.synchronize(),
+            on_train_end=lambda *_: self.end_fit(),
+        )
+        callbacks = [first, fit_callbacks.FitCallback(self, call)]
+        if call.is_legacy:
+            callbacks = list(map(legacy_keras.adapted, callbacks))
+        with contextlib.ExitStack() as stack:
+            if worker.is_synchronous:
+                stack.enter_context(worker.failures.shared(worker.stopping.fit))
+                # `begin_fit` sets worker 0's first epoch, but Keras would ignore a zero there.
+                call.arguments["initial_epoch"] = 0 if self._index else call.first_epoch
+            self._agree_on_order(call)
+            if worker.is_synchronous and not call.is_legacy:
+                assert call.order is not None
+                validation = Validation(self.tracer, worker.epochs, call.order)
+                stack.enter_context(adapter.changed(self, {"validation": validation}))
+            with fit_callbacks.surrounding(call, worker.stopping, *callbacks):
+                yield
+            if worker.is_synchronous and not self._is_past():
+                self._wait_for_all_to_succeed()
+
+    def _wait_for_all_to_succeed(self) -> None:
+        """Keeps this worker in `fit` for as long as another worker's callback can still fail it."""
+        session, fit = self.worker.session, self.worker.stopping.fit
+        # Training is complete, whatever happens to the job now.
+        with contextlib.suppress(AggregatorUnreachableError, ServiceError, WaitTimeoutError):
+            step, shown = session.exchanges.finished, self._warnings.shown
+            self._warnings.release(session.gather(pb.FIT_END, fit, step, hashes=shown).hashes)
+
+    @contextlib.contextmanager
+    def _explaining_errors(self, call: KerasCall, member: Membership) -> Iterator[None]:
+        """Replaces the errors in which TensorFlow wraps an interrupt or an error of the job."""
+        earlier_signal = member.interrupted
+        try:
+            yield
+        except BaseException as error:
+            member.failed = call.trains
+            received = None if earlier_signal else member.interrupted
+            if received is not None and isinstance(error, Exception):
+                if received is signal.SIGINT:
+                    raise KeyboardInterrupt from None
+                raise SystemExit(exit_status(received)) from None
+            if isinstance(error, tf.errors.OpError):
+                _check_cache_conflict(error)
+                if self.worker.controller.error is not None:
+                    raise self.worker.controller.error from None
+            raise
+        member.failed = False
+
+    # The course of a `fit`.
+
+    def _is_past(self) -> bool:
+        """Returns whether the job had completed the current `fit` when this worker joined."""
+        if not self.worker.is_synchronous:
+            return False
+        started = self.worker.session.wait_started()
+        return started.in_progress and self.worker.stopping.fit < started.epoch.fit
+
+    def _agree_on_order(self, call: KerasCall) -> None:
+        """Fixes the order of the inputs, before Keras reads any of them."""
+        worker, is_past = self.worker, self._is_past()
+        if worker.is_synchronous:
+            # A service that this worker has restarted may have learned the job's seed since.
+            worker.share_seed()
+        call.order = order = worker.orders.for_fit(call.inputs(), worker.stopping.fit, is_past)
+        call.cleanup.callback(order.finish)
+        arguments, data = call.arguments, call.data
+        if isinstance(data, keras.utils.PyDataset) and data.num_batches is not None:
+            # A replayed step needs no batch, if each step takes the next one. But Keras' threads
+            # start every epoch with the first batch, even in the middle of a pass.
+            restarts = data.workers > 1 and arguments.get("steps_per_epoch")
+            skips = self.has_batch_for_each_step and not (data.use_multiprocessing or restarts)
+            ordered = OrderedPyDataset(
+                data,
+                order.seed,
+                shuffles=bool(arguments.get("shuffle", True)),
+                share=(self._index, worker.role.num_workers) if self.deals_batches else (0, 1),
+                is_replayed=worker.controller.replays if skips else None,
+                share_random_state=order.share_python_state,
+            )
+            arguments.update(x=ordered, shuffle=False)
+
+    def share_files(self, call: KerasCall) -> None:
+        """Keeps callbacks from writing worker 0's files; called before they are given the model."""
+        if self.worker.member is not None:
+            fit, callbacks = self.worker.stopping.fit, call.arguments.get("callbacks")
+            call.cleanup.enter_context(self._files.fitting(fit, callbacks, self._is_past()))
+
+    def epoch_of_chief(self, epoch: int | None) -> int | None:
+        """Returns the epoch that worker 0 has restored from a backup; `None` if that failed."""
+        if not self.worker.has_rounds:
+            return epoch
+        return self.worker.epochs.epoch_of_chief(self.worker.stopping.fit, epoch)
+
+    def begin_fit(self, call: KerasCall, epochs: int, steps_per_epoch: int | None) -> int | None:
+        """Checks that all workers train in the same way; returns the first epoch."""
+        worker, model = self.worker, call.model
+        # Keras has created the metrics in the meantime.
+        own_logs.take_in(model, worker.registry.knows)
+        if self._is_past():
+            return sys.maxsize
+        started, fit = worker.session.wait_started(), worker.stopping.fit
+        is_late = started.in_progress and fit == started.epoch.fit
+        own = training_settings.settings_of(
+            model, batch_size=call.batch_size, epochs=epochs, steps_per_epoch=steps_per_epoch
+        )
+        if self.is_elastic:
+            # A worker that joins with other data must not disturb the job.
+            own |= training_settings.of_arrays(call.arguments, is_late or not self._index)
+        of_chief = self._files.settings_of_chief(fit, training_settings.packed(own), not is_late)
+        difference = training_settings.first_difference(of_chief, own, self._index)
+        if not is_late:
+            return self._begin_together(call, difference)
+        if difference and self.is_elastic and self._index:
+            raise ModelMismatchError(
+                "Expected a worker that trains the same model in the same way as the job that "
+                f"it joins. Received: {difference}. Start the same program with the same "
+                "arguments and data, in the same order."
+            )
+        worker.controller.start_at(started.epoch.run)
+        self.missed_epochs = started.epoch.epoch - call.first_epoch
+        return int(started.epoch.epoch)
+
+    def _begin_together(self, call: KerasCall, difference: str) -> int:
+        """Copies worker 0's first epoch and statistics, and agrees on whether to use XLA."""
+        worker, model = self.worker, call.model
+        self.missed_epochs = 0
+        # All workers compile or none does. The lowest worker that cannot gives its reason.
+        why_not = self.why_not_compiled(model, call.batch_spec)
+        rank = worker.role.num_workers - self._index if why_not else 0
+        restored = epoch_iterators.initial_epoch(model)
+        own = [np.array([call.first_epoch, restored or call.first_epoch])]
+        own += [variable.numpy() for variable in training_settings.statistics(model)]
+        top, epochs, *statistics = worker.epochs.begin_fit(
+            worker.stopping.fit, rank, own, difference
+        )
+        training_settings.normalize_by(model, statistics)
+        if top:
+            compiled_steps.give_up(model, why_not if top == rank else "")
+        if doubt := own_logs.doubt_without_graph(model):
+            worker.say_once(doubt)
+        initial_epoch, first_epoch = map(int, epochs)
+        if initial_epoch != call.first_epoch:
+            say(
+                f"worker {self._index} was given initial_epoch={call.first_epoch}, and uses "
+                f"worker 0's initial_epoch={initial_epoch} instead"
+            )
+            call.first_epoch = initial_epoch
+        return first_epoch
+
+    def why_not_compiled(self, model: Any, batch: Any) -> str:
+        """Says why XLA cannot compile a model's step although it was asked to; or ""."""
+        with tf.init_scope(), self.tracer.at(TracedStep()), self.tracer.scaling(None):
+            return compiled_steps.why_not(model, batch, self.tracer.strategy)
+
+    def begin_epoch(self, call: KerasCall, epoch: int) -> None:
+        worker = self.worker
+        data, steps = call.arguments.get("x"), call.arguments.get("steps_per_epoch")
+        if isinstance(data, OrderedPyDataset):
+            batches, first = steps and steps * self.batches_per_step, epoch - self.missed_epochs
+            # A dataset that shuffles itself after each epoch has to catch up with the others'.
+            for missed in range(first, epoch) if first == call.first_epoch else ():
+                data.begin_epoch(missed, batches)
+                data.on_epoch_end()
+            data.begin_epoch(epoch, batches, worker.controller.run if worker.is_synchronous else 0)
+        if self.validation is not None:
+            self.validation.epoch = epoch - call.first_epoch
+        worker.session.begin_epoch(worker.stopping.fit, epoch, worker.controller.run)
+        if worker.is_synchronous:
+            worker.controller.input.times.pause()
+            worker.rates.begin_epoch(worker.stopping.fit, learning_rates(call.model))
+
+    def end_batch(self) -> None:
+        if self.worker.is_synchronous:
+            self.worker.rates.after_batch()
+            self.worker.stopping.after_batch()
+
+    def end_epoch(self) -> None:
+        if self.worker.is_synchronous:
+            found = self.worker.stopping.after_epoch(self._warnings.shown)
+            if found is not None:
+                self._warnings.release(found.hashes)
+
+    # Logs and updates.
+
+    def epoch_logs(self, model: Any, logs: Any) -> Any:
+        """Returns the logs of an epoch's last step, combined over all workers."""
+        call = keras_call.current()
+        if not (self.worker.has_rounds and call is not None and call.method == "fit" and logs):
+            return logs
+        return own_logs.common(model, logs, self.worker.epochs.combined)
+
+    def batch_logs(self, model: keras.Model, logs: Any) -> Any:
+        """Returns the logs of `train_on_batch` for the global batch."""
+        if not (self.tracer.exchanges_gradients and isinstance(logs, dict)):
+            return logs
+        self.worker.epochs.synchronize(compares=False)
+        return own_logs.like(logs, own_logs.common(model, logs, self.worker.epochs.combined))
+
+    def validation_results(self, model: keras.Model) -> dict[str, Any] | None:
+        """Returns the metrics of a divided validation; `None` if this worker has computed all."""
+        call = keras_call.current()
+        is_test = call is not None and call.method == "evaluate"
+        return self.validation.results(model) if is_test and self.validation else None
+
+    def check_update(self, optimizer: keras.optimizers.Optimizer) -> None:
+        """Raises a `ValueError` if an optimizer is about to update this worker's weights alone."""
+        is_in_step = self.tracer.site is not None or keras_call.is_local()
+        if self.worker.is_open and not is_in_step and not adapter.in_symbolic_scope():
+            raise outside_of_run(f"an update by the optimizer {optimizer.name!r}")
+
+
+def hooks_of(strategy: tf.distribute.Strategy) -> FitHooks | None:
+    """Returns the hooks of a strategy of this package; `None` for any other strategy."""
+    extended = strategy.extended
+    hooks = extended.fit_hooks if isinstance(extended, WorkerExtended) else None
+    return hooks if isinstance(hooks, FitHooks) else None
+
+
+def _recurrent_states(model: Any) -> Iterator[tf.Variable]:
+    """Yields the states of stateful recurrent layers, which `model.variables` leaves out."""
+    for layer in adapter.all_layers(model):
+        if isinstance(layer, keras.layers.RNN) and layer.stateful:
+            yield from (state.value for state in tf.nest.flatten(layer.states or ()))
+
+
+def _check_cache_conflict(error: tf.errors.OpError) -> None:
+    if "IteratorGetNext" in str(error) and _CACHE_CONFLICT.search(str(error)):
+        raise ValueError(
+            "Expected a file of its own for what each worker caches. Received: a dataset whose "
+            "`cache(filename)` names one that another worker, or another iterator, is writing. "
+            'Use `cache(f"{filename}-{strategy.worker_index}")`, or `cache()` to keep it in memory.'
+        ) from error
+
+
+def _check_not_compiled(model: Any) -> None:
+    if not isinstance(model, keras.Model) and getattr(model, "jit_compile", None) is True:
+        raise ValueError(
+            "Expected `jit_compile` to be False or None for a model of legacy Keras, because "
+            "gradients leave a compiled step through Python, which XLA cannot do. Received: "
+            "jit_compile=True. Compile the model with `model.compile(..., jit_compile=False)`."
+        )

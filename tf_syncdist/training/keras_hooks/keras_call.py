@@ -1,0 +1,184 @@
+"""The call of a `keras.Model` method that is in progress.
+
+Keras does not tell a strategy which method is using it: `fit`, `evaluate` and `predict` all
+distribute their input through the same function.
+"""
+
+import contextlib
+import contextvars
+import dataclasses
+import math
+import types
+from collections.abc import Iterator
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data.iterators import WorkerDataset
+from tf_syncdist.training.data.order.input_order import InputOrder, Inputs
+from tf_syncdist.training.data.peeking import read_first
+from tf_syncdist.training.data.py_datasets import OrderedPyDataset
+from tf_syncdist.training.data.training_input import FitInput
+from tf_syncdist.training.tf_internals import adapter
+
+TRAINING_METHODS = ("fit", "train_on_batch")
+_LOOPING_METHODS = ("fit", "evaluate", "predict")
+
+
+@dataclasses.dataclass(eq=False)
+class KerasCall:
+    """One call of a model's method.
+
+    Attributes:
+        method: The name of the method.
+        model: The model.
+        arguments: The arguments by name. Hooks may change them until Keras is called.
+        first_batch: The first batch, if one had to be read in order to build the model.
+        batch_spec: What Keras was told about a batch before the first step, if it has asked.
+        order: The order in which all workers read the inputs of a `fit`.
+        cleanup: Is closed when the method returns.
+        data: The argument `x` as the program passed it.
+        first_epoch: The `initial_epoch` of a `fit`.
+        has_input: Whether the training input has been distributed.
+        batch_size: The batch size if the input is arrays; otherwise `None`.
+        batches: The number of batches if the input is arrays; otherwise 0.
+    """
+
+    method: str
+    model: Any
+    arguments: dict[str, Any] = dataclasses.field(default_factory=dict)
+    first_batch: Any = None
+    batch_spec: Any = None
+    order: InputOrder | None = None
+    cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
+
+    def __post_init__(self) -> None:
+        self.data = self.arguments.get("x")
+        self.first_epoch: int = self.arguments.get("initial_epoch") or 0
+        self.has_input = isinstance(self.data, tf.distribute.DistributedDataset)
+        loops = self.method in _LOOPING_METHODS
+        self.batch_size, self.batches = _batching_of(self.arguments) if loops else (None, 0)
+
+    @property
+    def trains(self) -> bool:
+        return self.method in TRAINING_METHODS
+
+    @property
+    def is_legacy(self) -> bool:
+        return not isinstance(self.model, keras.Model)
+
+    @property
+    def is_standard(self) -> bool:
+        """Whether the model trains with Keras' own `train_step`."""
+        is_inherited = type(self.model).train_step is keras.Model.train_step
+        return self.trains and is_inherited and "train_step" not in vars(self.model)
+
+    def check_input(self) -> None:
+        """Raises a `ValueError` if a distributed dataset was passed where it cannot work."""
+        name = "validation_data" if self.method == "fit" else "x"
+        if isinstance(self.arguments.get(name), WorkerDataset):
+            raise ValueError(
+                f"Expected a dataset that is not distributed as `{name}` of `{self.method}`, "
+                "because every worker evaluates and predicts all of it. Received: one that the "
+                "strategy has distributed, of which each worker has a share. Pass the dataset that "
+                "it was made of."
+            )
+        if self.arguments.get("class_weight") and self.has_input:
+            raise ValueError(
+                "Expected a dataset that is not distributed with `class_weight`, because Keras "
+                "turns it into weights of examples before it distributes them. Received: one that "
+                "the strategy has distributed. Pass the dataset that it was made of."
+            )
+
+    def inputs(self) -> Inputs:
+        """Returns what a `fit` is about to read."""
+        given = [self.data, self.arguments.get("validation_data")]
+        in_python = [x for x in given if isinstance(x, keras.utils.PyDataset | types.GeneratorType)]
+        return Inputs(
+            [x for x in given if isinstance(x, tf.data.Dataset)],
+            has_python_source=bool(in_python),
+            has_python_threads=any(getattr(x, "workers", 1) > 1 for x in in_python),
+            is_per_worker=isinstance(self.data, tf.data.Dataset)
+            and sharding.is_per_worker(self.data),
+        )
+
+    def fit_input(self) -> FitInput:
+        """Returns how a `fit` reads its training input."""
+        data = self.arguments.get("x")
+        return FitInput(
+            array_batches=None if self.batch_size is None else self.batches,
+            py_dataset=data if isinstance(data, OrderedPyDataset) else None,
+            steps_per_epoch=self.arguments.get("steps_per_epoch"),
+            steps_per_execution=1 if self.is_legacy else int(self.model.steps_per_execution),
+            is_legacy=self.is_legacy,
+        )
+
+    def hide_progress(self) -> None:
+        """Turns the progress bar off, unless the program has asked for it."""
+        if self.method in _LOOPING_METHODS and self.arguments.get("verbose", "auto") == "auto":
+            self.arguments["verbose"] = 0
+
+    def takes_training_input(self) -> bool:
+        """Returns whether the input being distributed is the training input; true once per fit."""
+        if self.method != "fit" or self.has_input:
+            return False
+        self.has_input = True
+        return True
+
+    def complete(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
+        """Returns the input with a known end, and reads a first batch if the model needs one."""
+        if self.has_input or self.is_legacy:
+            return dataset
+        dataset = sharding.without_optionals(dataset)
+        data = self.arguments.get("x")
+        if isinstance(data, keras.utils.PyDataset) and data.num_batches is not None:
+            # Reading past the end of the epoch would stop the threads that fetch the next one.
+            return dataset.take(data.num_batches)
+        builds = self.method != "predict" and isinstance(self.data, tf.data.Dataset)
+        if builds and adapter.needs_batch(self.model, dataset.element_spec):
+            self.first_batch, dataset = read_first(dataset, self.order)
+        return dataset
+
+
+_current: contextvars.ContextVar[KerasCall | None] = contextvars.ContextVar(
+    "tf_syncdist_keras_call", default=None
+)
+
+
+def current() -> KerasCall | None:
+    """Returns the innermost call in progress; `None` in a custom loop."""
+    return _current.get()
+
+
+def is_local() -> bool:
+    """Returns whether a method is in progress that involves no other worker, as `evaluate`."""
+    call = _current.get()
+    return call is not None and not call.trains
+
+
+@contextlib.contextmanager
+def in_progress(call: KerasCall) -> Iterator[None]:
+    """Makes a call the current one."""
+    token = _current.set(call)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+def _batching_of(arguments: dict[str, Any]) -> tuple[int | None, int]:
+    """Returns the size and the number of the batches into which Keras slices arrays."""
+    given = tuple(arguments.get(name) for name in ("x", "y", "sample_weight"))
+    if not adapter.can_convert_arrays(given):
+        return None, 0
+    shapes = [array.shape for array in keras.tree.flatten(given) if array is not None]
+    if not shapes or not len(shapes[0]):
+        return None, 0  # Keras reports the mistake.
+    examples = int(shapes[0][0])
+    if arguments.get("validation_split") and arguments.get("validation_data") is None:
+        examples = math.floor(examples * (1.0 - arguments["validation_split"]))
+    steps = arguments.get("steps_per_epoch") or arguments.get("steps")
+    size = arguments.get("batch_size") or (-(-examples // steps) if steps else 32)
+    return size, -(-examples // size)

@@ -1,0 +1,199 @@
+"""Every function of Keras and TensorFlow that this package replaces, and why.
+
+Creating a strategy installs `PATCHES`. For models of other strategies, and for none, they call the
+original. `IMPORT_PATCHES` are installed earlier, when a worker of a multi-worker job imports
+TensorFlow. Two other changes are not functions: `Model.stop_training` becomes a descriptor (see
+`StopTraining`), and `warnings.showwarning` is wrapped (see `common_warnings.py`). Replacements that
+last only while a step is traced are made with `replacing.replaced_here`.
+"""
+
+import functools
+import inspect
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.training.keras_hooks import compiled_steps, legacy_keras, method_hooks
+from tf_syncdist.training.keras_hooks.fit_callbacks import StopTraining
+from tf_syncdist.training.losses import loss_scale
+from tf_syncdist.training.metrics import means
+from tf_syncdist.training.tf_internals import adapter, epoch_iterators
+from tf_syncdist.training.tf_internals.datasets import eager_seeds, resources
+from tf_syncdist.training.tf_internals.patching import Patch
+
+_METHODS = ("fit", "evaluate", "predict", "train_on_batch", "test_on_batch", "predict_on_batch")
+_Optimizer = keras.optimizers.Optimizer
+
+
+def _definer(kind: type, name: str) -> type:
+    """Returns the class that defines a method, ignoring a wrapper on `keras.Model` itself."""
+    bases = kind.__mro__[1:] if kind is keras.Model else kind.__mro__
+    return next(base for base in bases if name in vars(base))
+
+
+def _method_patch(owner: type, method: str) -> Patch:
+    return Patch(
+        owner,
+        method,
+        functools.partial(method_hooks.call_method, method),
+        "Keras does not tell a strategy which method is in progress, and each process would "
+        "shuffle, print and stop on its own.",
+    )
+
+
+@method_hooks.for_our_models
+def _compile(_: Any, *args: Any, **kwargs: Any) -> None:
+    # Another library may have replaced a method since the strategy was created.
+    _patch_shadowed_methods()
+    compiled_steps.compile_model(*args, **kwargs)
+
+
+PATCHES = [
+    # On the base class, so that they outlive a library that wraps and unwraps `keras.Model`.
+    *(_method_patch(_definer(keras.Model, method), method) for method in _METHODS),
+    Patch(
+        # Keras compares this method with that of its defining class when it loads a model.
+        _definer(keras.Model, "compile"),
+        "compile",
+        _compile,
+        "XLA can compile a step only without its all-reduce, so `jit_compile` is handled here.",
+    ),
+    *(
+        Patch(
+            keras.Model,
+            name,
+            method_hooks.read_model,
+            "The asynchronous strategies fetch the common model before it is read.",
+        )
+        for name in ("get_weights", "export")
+    ),
+    *(
+        Patch(
+            keras.Model,
+            name,
+            method_hooks.save,
+            "Several workers may save to one path, and none may read a half-written file.",
+        )
+        for name in ("save", "save_weights")
+    ),
+    Patch(
+        keras.Model,
+        adapter.BUILD,
+        method_hooks.build,
+        "Under a strategy, Keras reads a first batch and discards it.",
+    ),
+    Patch(
+        keras.Model,
+        adapter.METRICS_OR_LOGS,
+        method_hooks.final_logs,
+        "The logs of an epoch, and those of a divided validation, have to cover all workers.",
+    ),
+    Patch(
+        adapter.EpochIterator,
+        "__init__",
+        epoch_iterators.count_batches,
+        "Keras takes the length of an epoch from the program's dataset, not the distributed one.",
+    ),
+    Patch(
+        keras.callbacks.SwapEMAWeights,
+        adapter.SWAP,
+        method_hooks.swap_exactly,
+        "It swaps by additions, which round, so a worker that has it alone would diverge.",
+    ),
+    Patch(
+        _Optimizer,
+        "apply",
+        method_hooks.apply,
+        "Gradients count by their examples, and an update outside of a step must be refused.",
+    ),
+    Patch(
+        _Optimizer,
+        adapter.CLIP,
+        method_hooks.clip,
+        "Keras clips each replica's gradients, where one process clips those of the whole batch.",
+    ),
+    Patch(
+        adapter.LOSSES,
+        adapter.SCALE_LOSS,
+        loss_scale.leave_unscaled,
+        "Keras divides a loss by the number of replicas, although their parts may be unequal.",
+    ),
+    Patch(
+        adapter.LOSSES,
+        adapter.UNSCALE_LOSS,
+        loss_scale.shown_loss,
+        "Keras undoes that division for its logs.",
+    ),
+    Patch(
+        adapter.LOSSES,
+        adapter.REDUCE_LOSS,
+        loss_scale.reduce_loss,
+        "A mean over a mask or over sample weights has to count those of the whole batch.",
+    ),
+    Patch(
+        adapter.COMPILED_LOSSES,
+        "__call__",
+        loss_scale.of_whole_batch,
+        "A loss that compares examples needs the rows of all workers.",
+    ),
+    Patch(
+        keras.Layer,
+        "add_loss",
+        loss_scale.add_loss,
+        "Keras keeps a layer's losses in one list for the threads of all replicas.",
+    ),
+    Patch(
+        tf.GradientTape,
+        "gradient",
+        loss_scale.gradient,
+        "A term that is a sum over examples needs another weight than a mean.",
+    ),
+    Patch(
+        keras.metrics.Mean,
+        "update_state",
+        means.update_mean,
+        "A replica's value counts by its share of the batch.",
+    ),
+]
+if hasattr(adapter.ArrayDataAdapter, "_tf_shuffle"):
+    PATCHES.append(
+        Patch(
+            adapter.ArrayDataAdapter,
+            "_tf_shuffle",
+            method_hooks.shuffle_arrays,
+            "Keras 3.16.0 shuffles arrays with the same seed in every epoch.",
+        )
+    )
+
+# They are defined where they can be loaded without Keras.
+IMPORT_PATCHES = [*eager_seeds.PATCHES, *resources.PATCHES]
+
+
+def install() -> None:
+    """Installs all patches. It may be called again, and then restores any that were removed."""
+    for patch in PATCHES:
+        patch.install()
+    _patch_shadowed_methods()
+    _patch_stop_training(keras.Model)
+
+
+def install_for_legacy_keras() -> None:
+    """Patches the models of `tf_keras` in the same way, if the program uses that package."""
+    model = legacy_keras.model_class()
+    if model is not None:
+        for method in _METHODS:
+            _method_patch(model, method).install()
+        _patch_stop_training(model)
+
+
+def _patch_shadowed_methods() -> None:
+    """Patches another library's wrappers too, since they may call an original that they saved."""
+    for method in _METHODS:
+        if method in vars(keras.Model):
+            _method_patch(keras.Model, method).install()
+
+
+def _patch_stop_training(model: Any) -> None:
+    if not isinstance(inspect.getattr_static(model, "stop_training", None), StopTraining):
+        model.stop_training = StopTraining()

@@ -1,0 +1,22 @@
+"""Lets each replica's value count in a `keras.metrics.Mean` as it does in the whole batch."""
+
+from collections.abc import Callable
+from typing import Any
+
+import keras
+
+from tf_syncdist.training.losses.loss_scale import LossScale, current_scale
+from tf_syncdist.training.tf_internals import adapter
+
+
+@adapter.own_code
+def update_mean(
+    original: Callable, metric: keras.metrics.Mean, /, values: Any, sample_weight: Any = None
+) -> Any:
+    """Replaces `Mean.update_state`."""
+    scale = current_scale()
+    if scale is not None:
+        values = scale.whole(values)
+    if isinstance(scale, LossScale):
+        sample_weight = scale.weight(values, sample_weight)
+    return original(metric, values, sample_weight=sample_weight)

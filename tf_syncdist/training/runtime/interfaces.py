@@ -1,0 +1,59 @@
+"""What the step controller needs to know of a traced step and of the worker's variables.
+
+`training/step/` implements both with TensorFlow, and the simulator implements them without it.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+import numpy as np
+
+# The name, dtype and shape of a variable.
+VariableSpec = tuple[str, str, tuple[int, ...]]
+
+
+class StepSite(Protocol):
+    """One place in a program where training steps happen; see `TracedStep` for the attributes."""
+
+    outputs: list[np.ndarray] | None
+    unlike_replay: str
+    synchronized: bool
+    used: set[int]
+    updates: list[tuple[Any, list[Any]]]
+    deferral: Any
+    local_steps: Any
+
+    @property
+    def may_give_zeros(self) -> bool:
+        """Whether a worker without examples may contribute zeros instead of computing."""
+
+    def name_of(self, exchange: int, tensor: int) -> str:
+        """Returns the name of the variable that a tensor of an exchange belongs to, if known."""
+
+
+class VariableStore(Protocol):
+    """The variables that are identical on all workers, and the new ones that will be."""
+
+    def unsynchronized(self, site: Any) -> list[VariableSpec]:
+        """Selects the variables that a step uses for the first time as the new ones."""
+
+    def read_new(self) -> list[np.ndarray]:
+        """Returns the values of the new variables."""
+
+    def assign_new(self, values: Sequence[np.ndarray | None]) -> None:
+        """Overwrites the new variables, except where a value is `None`."""
+
+    def rename_new(self, names: Sequence[str]) -> None:
+        """Gives the new variables the names that they have on worker 0."""
+
+    def commit(self) -> None:
+        """Adds the new variables to the synchronized ones."""
+
+    def specs(self) -> list[VariableSpec]:
+        """Describes the synchronized variables."""
+
+    def read(self) -> list[np.ndarray]:
+        """Returns the values of the synchronized variables."""
+
+    def assign(self, values: Sequence[np.ndarray]) -> None:
+        """Overwrites the synchronized variables."""

@@ -1,0 +1,39 @@
+"""What is being traced or executed on the current thread."""
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.training.losses.loss_scale import LossScale
+from tf_syncdist.training.step.traced_step import TracedStep
+
+
+class ThreadState(threading.local):
+    """Attributes that each thread has for itself. TensorFlow traces each replica on a thread."""
+
+    @contextlib.contextmanager
+    def changed(self, **values: Any) -> Iterator[None]:
+        """Gives some attributes other values for the duration of the context."""
+        before = {name: getattr(self, name) for name in values}
+        vars(self).update(values)
+        try:
+            yield
+        finally:
+            vars(self).update(before)
+
+
+class StepContext(ThreadState):
+    """The step in progress.
+
+    Attributes:
+        site: The step; `None` outside of `strategy.run`.
+        loss_scale: How the losses of its replicas add up; `None` in a custom loop.
+        piece: In an elastic job, the index of the piece of the batch that stands for a replica.
+    """
+
+    site: TracedStep | None = None
+    loss_scale: LossScale | None = None
+    piece: tf.Tensor | None = None
