@@ -127,9 +127,7 @@ class Case:
     @property
     def shares_keras_generator(self):
         """Whether training may draw from the program's own `SeedGenerator`; see docs/input.md."""
-        steps = self.facts.steps
-        has_barrier = any(step.startswith(("cache", "filter", "window", "zip")) for step in steps)
-        return has_barrier and any("[keras]" in step for step in steps)
+        return any("[keras]" in step for step in self.facts.steps)
 
     @property
     def may_be_previewed(self):
