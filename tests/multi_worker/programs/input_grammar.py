@@ -120,7 +120,7 @@ class Case:
         facts = self.facts
         facts.has_racing_draws |= facts.has_python_threads and facts.has_sequential_python
         later = facts.steps[self._paired_generators_at :] if self._paired_generators_at else []
-        facts.may_lose_pairing = "take_or_skip[take]" in later or "split" in later
+        facts.may_lose_pairing = any(s.startswith(("take_or_skip[take]", "split")) for s in later)
         # A third epoch shows whether a cache that the first one filled is read consistently.
         self.epochs = 3 if facts.has_unfilled_cache or seed % 4 == 0 else 2
 

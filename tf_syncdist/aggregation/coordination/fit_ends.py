@@ -25,7 +25,7 @@ class FitEnds(JobPart):
     """Writes the end of a `fit` into the job's state. Only the first shard decides.
 
     If all workers request a stop after the same step, training stops there. Otherwise some worker
-    may have begun another step, so it stops at the first step that nobody can have begun.
+    may have begun another step, so it stops at the first step that no worker can have begun.
     """
 
     def __init__(self, shard: Shard, gathers: Gathers) -> None:

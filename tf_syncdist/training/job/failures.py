@@ -98,16 +98,22 @@ class FitFailures:
         session, finished = self._session, self._session.exchanges.finished
         if self._timer is not None:
             self._timer.cancel()
+        started = session.wait_started()
+        # A restarted worker repeats the exceptions of its program, but not the job's steps.
+        is_restarted = started.in_progress and not finished
+        if is_restarted and fit < started.epoch.fit:
+            return
         session.ends.report_failure(fit, error, waits=True)
         if session.job_state.failure_of(fit) is None:
             return
-        if session.config.deterministic:
+        if session.config.deterministic and not is_restarted:
             # The service reads nothing from a worker whose gradient waits for this worker's.
             session.send_late(finished)
-        # Nobody has contributed to the step after the one that it was in.
+        # No worker has contributed to the step after the one that it was in.
         unused = np.array([max(self._controller.run, finished) + 1.0])
         found = session.gather(pb.RECOVERY, fit, 0, unused, largest=1)
-        self._controller.abandon(int(found.values[0]))
+        skip_to = self._controller.start_at if is_restarted else self._controller.abandon
+        skip_to(int(found.values[0]))
         self._forget_steps()
 
 

@@ -57,7 +57,7 @@ class FitHooks:
 
     Attributes:
         supports_legacy_keras: Whether models of `tf_keras` can be trained.
-        is_elastic: Whether workers share out the pieces of each batch.
+        is_elastic: Whether the pieces of each batch are assigned in each step.
         deals_batches: Whether each worker creates only its own batches of a `PyDataset`.
         has_batch_for_each_step: Whether consecutive steps take consecutive batches.
         missed_epochs: How many epochs of the current `fit` were over when this worker joined.
@@ -155,7 +155,7 @@ class FitHooks:
         combining.check_rows_stay(_recurrent_states(call.model), self.why_rows_move())
         self.before_training()
         if call.method == "fit":
-            return self.fitting(call)
+            return self._fitting(call, member)
         if not self.is_elastic:
             self._take_own_rows(call.arguments)
         return contextlib.nullcontext()
@@ -172,7 +172,7 @@ class FitHooks:
                 arguments[name] = rows.piece_of_arrays(arguments[name], index, self.pieces)
 
     @contextlib.contextmanager
-    def fitting(self, call: KerasCall) -> Iterator[None]:
+    def _fitting(self, call: KerasCall, member: Membership) -> Iterator[None]:
         """Returns the context of a `fit` in a job of several workers."""
         worker = self.worker
         worker.seeds.fold()
@@ -197,7 +197,8 @@ class FitHooks:
             with fit_callbacks.surrounding(call, worker.stopping, *callbacks):
                 yield
             if worker.is_synchronous and not self._is_past():
-                self._wait_for_all_to_succeed()
+                with self._explaining_errors(call, member):
+                    self._wait_for_all_to_succeed()
 
     def _wait_for_all_to_succeed(self) -> None:
         """Keeps this worker in `fit` for as long as another worker's callback can still fail it."""

@@ -36,7 +36,7 @@ class KerasCall:
         model: The model.
         arguments: The arguments by name. Hooks may change them until Keras is called.
         first_batch: The first batch, if one had to be read in order to build the model.
-        batch_spec: What Keras was told about a batch before the first step, if it has asked.
+        batch_spec: The spec from which Keras has built the model, if it has needed one.
         order: The order in which all workers read the inputs of a `fit`.
         cleanup: Is closed when the method returns.
         data: The argument `x` as the program passed it.

@@ -83,7 +83,7 @@ class UpdateSequence:
         return self._progress.changed(is_reduced=True)
 
     def suspended(self) -> contextlib.AbstractContextManager:
-        """Returns a context in which no all-reduce is taken for that of the current update."""
+        """Returns a context in which no all-reduce counts as that of the current update."""
         return self._progress.changed(awaits_all_reduce=False)
 
     def is_overwritten(self, variable: tf.Variable) -> bool:
