@@ -39,7 +39,8 @@ def test_what_is_written_between_runs_is_not_updated_once_more(job: JobResult) -
 
 
 def test_after_an_error_of_a_callback_no_update_is_lost(job: JobResult) -> None:
-    assert job.common("exception") == [[AFTER[4], True], [AFTER[4] + LAST, False]]
+    # A failing `fit` applies its deferred update before the other workers abandon the next step.
+    assert job.common("exception") == [[AFTER[4], False], [AFTER[4] + LAST, False]]
 
 
 def test_models_that_are_trained_in_turn_are_updated_in_turn(job: JobResult) -> None:

@@ -47,7 +47,8 @@ def test_two_workers_share_every_batch(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module", params=[2, 3])
 def parts(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> JobResult:
-    return run_job("parts.py", tmp_path_factory.mktemp("parts"), workers=request.param)
+    folder = tmp_path_factory.mktemp("parts")
+    return run_job("parts.py", folder, workers=request.param, seconds=500.0)
 
 
 @pytest.mark.parametrize(

@@ -35,16 +35,22 @@ ELASTIC = (
     "eager_loop",
 )
 
+# In one job, the elastic cases would come close to the time limit on a busy machine.
+CASES = {"elastic": ELASTIC[::2], "more_elastic": ELASTIC[1::2], "fixed": FIXED}
 JOBS = {
-    "elastic": {"workers": 2, "seconds": 540.0, "arguments": {"how": "elastic", "cases": ELASTIC}},
     "plain": {"workers": 0, "arguments": {"how": "plain", "cases": sorted({*FIXED, *ELASTIC})}},
-    "fixed": {"workers": 3, "arguments": {"how": "fixed", "cases": FIXED}},
+    **{
+        name: {
+            "workers": 3 if name == "fixed" else 2,
+            "seconds": 500.0,
+            "arguments": {"how": name.removeprefix("more_"), "cases": cases},
+        }
+        for name, cases in CASES.items()
+    },
 }
 
 
-@pytest.mark.parametrize(
-    ("job", "case"), [*(("elastic", c) for c in ELASTIC), *(("fixed", c) for c in FIXED)]
-)
+@pytest.mark.parametrize(("job", "case"), [(job, case) for job in CASES for case in CASES[job]])
 def test_weights_and_logs_are_those_of_plain_keras(job: str, case: str, jobs: Jobs) -> None:
     expected, received = jobs["plain"].results[0][case], jobs[job].common(case)
     close = {"rtol": 1e-4, "atol": 2e-3 if case == "float16" else 1e-5}

@@ -57,11 +57,11 @@ class Median(keras.metrics.Metric):
 
 
 class FromStart(keras.metrics.Metric):
-    """Has one variable that is reset to 2."""
+    """Has one variable that starts from 2."""
 
     def __init__(self, combine):
         super().__init__(name="m")
-        self.combine, self.state = combine, self.add_variable((), "zeros")
+        self.combine, self.state = combine, self.add_variable((), keras.initializers.Constant(2.0))
 
     def reset_state(self):
         self.state.assign(2.0)
