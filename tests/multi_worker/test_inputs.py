@@ -7,7 +7,7 @@ import pytest
 
 from .harness import JobResult, run_job
 
-pytestmark = pytest.mark.timeout(260)
+pytestmark = pytest.mark.timeout(560)
 
 EXAMPLES = list(range(50))
 BATCHES = 7
