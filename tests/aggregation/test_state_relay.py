@@ -117,7 +117,7 @@ def test_who_has_another_lineage_keeps_its_variables_only_if_nobody_can_give_oth
     assert not job.told(0), "it is given that worker's"
 
 
-def test_a_worker_with_another_lineage_waits_for_a_giver_that_is_one_step_behind() -> None:
+def test_a_worker_with_another_lineage_waits_for_a_source_that_is_one_step_behind() -> None:
     job = Job(3, 4)
     job.relay._on_state_request(1, pb.StateRequest(may_keep=True))
     job.relay.tick()

@@ -81,7 +81,8 @@ class CommonRates:
 
     Callbacks are given the logs of this worker's part of a batch, so what they make of them may
     differ. With each run, a worker says which rates they have set. Once these differ, the service
-    names a run that nobody can have passed. From there on, workers meet after every batch.
+    picks a step that no worker can have passed. From that step on, the workers agree on the rates
+    after every batch.
 
     Args:
         agree: Called with learning rates, to take over worker 0's, and with whether workers have
@@ -97,9 +98,9 @@ class CommonRates:
         self.begin_epoch(0, [])
 
     def begin_epoch(self, fit: int, rates: list[Any]) -> None:
-        """Takes note of variables that count how often they were assigned.
+        """Records the rate variables, which count how often they were assigned.
 
-        Between epochs, callbacks decide alike.
+        Between epochs, callbacks make the same decisions on every worker.
         """
         self._fit = fit
         self._rates = rates

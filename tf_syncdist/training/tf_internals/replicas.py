@@ -226,7 +226,7 @@ class WorkerExtended(adapter.MirroredExtended):
     As `strategy.extended`, it is also how patched functions find the parts of a strategy.
 
     Attributes:
-        tracer: The strategy's tracer, which is told what happens in a step.
+        tracer: The strategy's tracer, which records the events of each step.
         fit_hooks: The strategy's `FitHooks`; see `hooks_of`.
     """
 
