@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.training.graph_analysis.constant_folding import folded, known_entries
 from tf_syncdist.training.graph_analysis.tensor_kinds import (
     INVARIANT,
     UNKNOWN,
@@ -50,6 +51,11 @@ def batch_axis_in(shape: TensorKind) -> int | None:
     return None
 
 
+def is_elementwise(op: tf.Operation) -> bool:
+    """Returns whether each entry of an operation's result depends on one entry of each input."""
+    return _RULES.get(op.type) is _elementwise
+
+
 def _rule(names: str, table: dict[str, Rule] = _RULES) -> Callable[[Rule], Rule]:
     def register(rule: Rule) -> Rule:
         table.update(dict.fromkeys(names.split(), rule))
@@ -69,7 +75,7 @@ def _rank(tensor: tf.Tensor) -> int:
 
 
 def _static(tensor: tf.Tensor) -> np.ndarray:
-    value = tf.get_static_value(tensor)
+    value = folded(tensor)
     _require(value is not None)
     return np.asarray(value)
 
@@ -102,16 +108,18 @@ def _is_broadcast_along(tensor: tf.Tensor, from_end: int) -> bool:
 
 
 @_rule(
-    """Abs Acos Acosh Add AddN AddV2 Angle AsString Asin Asinh Atan Atan2 Atanh BitwiseAnd BitwiseOr
-    BitwiseXor Bucketize Cast Ceil CheckNumerics ClipByValue Complex ComplexAbs Conj Cos Cosh
-    DecodeCSV Digamma Div DivNoNan Elu EnsureShape Equal Erf Erfc Exp Expm1 Floor FloorDiv FloorMod
-    Greater GreaterEqual Identity Imag Inv Invert IsFinite IsInf IsNan LeakyRelu LeftShift Less
-    LessEqual Lgamma Log Log1p LogicalAnd LogicalNot LogicalOr Maximum Minimum Mod Mul MulNoNan Neg
-    NotEqual OnesLike Pow Real RealDiv Reciprocal RegexFullMatch RegexReplace Relu Relu6 RightShift
-    Rint Round Rsqrt SelectV2 Selu Sigmoid Sign Sin Sinh Softplus Softsign Sqrt Square
-    SquaredDifference StaticRegexFullMatch StaticRegexReplace StopGradient StringJoin StringLength
-    StringLower StringStrip StringToHashBucket StringToHashBucketFast StringToHashBucketStrong
-    StringToNumber StringUpper Sub Substr Tan Tanh TruncateDiv Xdivy Xlog1py Xlogy ZerosLike"""
+    """Abs Acos Acosh Add AddN AddV2 Angle AsString Asin Asinh Atan Atan2 Atanh Betainc
+    BitwiseAnd BitwiseOr BitwiseXor Bucketize Cast Ceil CheckNumerics ClipByValue Complex
+    ComplexAbs Conj Cos Cosh DecodeCSV Digamma Div DivNoNan Elu EnsureShape Equal Erf Erfc Erfinv
+    Exp Expm1 Floor FloorDiv FloorMod Greater GreaterEqual Identity Igamma Igammac Imag Inv
+    Invert IsFinite IsInf IsNan LeakyRelu LeftShift Less LessEqual Lgamma Log Log1p LogicalAnd
+    LogicalNot LogicalOr Maximum Minimum Mod Mul MulNoNan Ndtri Neg NotEqual OnesLike
+    PlaceholderWithDefault Pow PreventGradient Real RealDiv Reciprocal RegexFullMatch
+    RegexReplace Relu Relu6 RightShift Rint Round Rsqrt SelectV2 Selu Sigmoid Sign Sin Sinh
+    Snapshot Softplus Softsign Sqrt Square SquaredDifference StaticRegexFullMatch
+    StaticRegexReplace StopGradient StringJoin StringLength StringLower StringStrip
+    StringToHashBucket StringToHashBucketFast StringToHashBucketStrong StringToNumber StringUpper
+    Sub Substr Tan Tanh TruncateDiv Xdivy Xlog1py Xlogy ZerosLike"""
 )
 def _elementwise(op: tf.Operation, kinds: Kinds) -> TensorKind:
     pairs = list(zip(op.inputs, kinds, strict=True))
@@ -147,6 +155,30 @@ def _per_image(op: tf.Operation, kinds: Kinds) -> TensorKind:
     return PerExample()
 
 
+@_rule("AvgPool3D Conv3D MaxPool3D")
+def _per_volume(op: tf.Operation, kinds: Kinds) -> TensorKind:
+    _require(_only_input(kinds) == 0)
+    return PerExample()
+
+
+@_rule("SoftmaxCrossEntropyWithLogits SparseSoftmaxCrossEntropyWithLogits")
+def _cross_entropy(op: tf.Operation, kinds: Kinds) -> TensorKind:
+    _require(_common_axis(kinds) == 0)
+    return PerExample()
+
+
+@_rule("InTopKV2")
+def _in_top_k(op: tf.Operation, kinds: Kinds) -> TensorKind:
+    _require(_common_axis(kinds[:2]) == 0 and kinds[2] == INVARIANT)
+    return PerExample()
+
+
+@_rule("Cholesky MatrixBandPart MatrixDeterminant MatrixDiagPartV3 MatrixInverse")
+def _per_matrix(op: tf.Operation, kinds: Kinds) -> TensorKind:
+    _require(_only_input(kinds) == 0 and _rank(op.inputs[0]) > 2)
+    return PerExample()
+
+
 @_rule("ImageProjectiveTransformV2 ImageProjectiveTransformV3")
 def _transform_images(op: tf.Operation, kinds: Kinds) -> TensorKind:
     is_one_transform = kinds[1] == INVARIANT and _is_broadcast_along(op.inputs[1], 2)
@@ -157,6 +189,12 @@ def _transform_images(op: tf.Operation, kinds: Kinds) -> TensorKind:
 
 @_rule("DecodeRaw DecodePaddedRaw")
 def _append_axis(op: tf.Operation, kinds: Kinds) -> TensorKind:
+    return PerExample(_only_input(kinds))
+
+
+@_rule("Bitcast")
+def _bitcast(op: tf.Operation, kinds: Kinds) -> TensorKind:
+    _require(op.inputs[0].dtype.size == op.outputs[0].dtype.size)
     return PerExample(_only_input(kinds))
 
 
@@ -288,7 +326,8 @@ def _tile(op: tf.Operation, kinds: Kinds) -> TensorKind:
     axis = batch_axis_in(kinds[1])
     if axis is None:
         axis = _only_input(kinds)
-        _require(_static(op.inputs[1])[axis] == 1)
+        multiples = known_entries(op.inputs[1])
+        _require(multiples is not None and multiples[axis] == 1)
     else:
         _require(kinds[0] == INVARIANT and _rank(op.inputs[0]) and op.inputs[0].shape[axis] == 1)
     return PerExample(axis)
@@ -408,6 +447,13 @@ def _stack_sizes(op: tf.Operation, kinds: Kinds) -> TensorKind:
 def _concatenate_sizes(op: tf.Operation, kinds: Kinds) -> TensorKind:
     masks = list(map(_mask, op.inputs[:-1], kinds))
     return _sizes(np.concatenate(masks, int(_static(op.inputs[-1]))))
+
+
+@_rule("SplitV", _SIZE_RULES)
+def _split_sizes(op: tf.Operation, kinds: Kinds) -> list[TensorKind]:
+    _require(all(_rank(part) == 1 and part.shape.is_fully_defined() for part in op.outputs))
+    ends = np.cumsum([part.shape[0] for part in op.outputs])
+    return [_sizes(part) for part in np.split(_mask(op.inputs[0], kinds[0]), ends[:-1])]
 
 
 @_rule("Unpack", _SIZE_RULES)
