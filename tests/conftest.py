@@ -21,6 +21,8 @@ _LONG = (
     "multi_worker/test_exchanges.py",
     "faults/test_workers.py",
     "multi_worker/test_losses.py",
+    "multi_worker/test_loss_programs.py",
+    "multi_worker/test_loss_steps.py",
     "multi_worker/test_compiled.py",
     "multi_worker/test_corners.py",
     "multi_worker/test_devices.py",

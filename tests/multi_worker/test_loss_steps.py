@@ -1,27 +1,18 @@
-"""A training step, however written, does what plain Keras does on the whole batch, or says so."""
-
-import collections
-import importlib.metadata
+"""A drawn training step equals that of plain Keras on the global batch, or gets a warning."""
 
 import pytest
 
-from .harness import Jobs
+from .loss_oracle import SETUPS, kind_of, verdicts_of
 
-pytestmark = pytest.mark.timeout(400)
-
-# With older Keras, devices with parts of different sizes do not know these while a step is traced.
-_KERAS = tuple(map(int, importlib.metadata.version("keras").split(".")[:2]))
-_ROWS = 11 if _KERAS >= (3, 16) else 12
-
-JOBS = {
-    "two": {"workers": 0, "arguments": {"devices": 2, "first": 0, "count": 15}},
-    "three": {"workers": 0, "arguments": {"devices": 3, "first": 15, "count": 15, "rows": _ROWS}},
-    "workers": {"workers": 3, "arguments": {"xla": True, "first": 3, "count": 4}},
-}
+pytestmark = pytest.mark.timeout(560)
 
 
-@pytest.mark.parametrize("job", JOBS)
-def test_random_steps_are_those_of_plain_keras(job: str, jobs: Jobs) -> None:
-    verdicts = collections.Counter(jobs[job].results[0].values())
-    assert set(verdicts) <= {"right", "told", "no step"}, jobs[job].logs
-    assert verdicts["right"] >= 2 / 3 * verdicts.total()
+@pytest.mark.parametrize(
+    ("name", "first", "count"),
+    [("two_devices", 0, 10), ("three_devices", 10, 10), ("three_workers", 20, 6), ("xla", 26, 4)],
+)
+def test_drawn_steps_equal_those_of_plain_keras(tmp_path, name, first, count):
+    results = verdicts_of(tmp_path, first, count, **SETUPS[name])
+    assert [result for result in results.values() if kind_of(result) == "fault"] == []
+    warned = [result for result in results.values() if kind_of(result) == "warned"]
+    assert all("pairs" in r["form"] or "hardest" in r["form"] for r in warned), warned

@@ -20,7 +20,7 @@ from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.keras_hooks import compiled_steps, keras_call, method_hooks, patches
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.losses import loss_scale
+from tf_syncdist.training.losses import loss_hooks
 from tf_syncdist.training.metrics import combining
 from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.training.step.common_variables import CommonState, optimizer_variables
@@ -125,16 +125,16 @@ class KerasStrategy(tf.distribute.Strategy):
 
     def _converted(self, fn: Callable, args: tuple) -> Callable:
         """Returns a replica function as it is to be traced, compiled by XLA where possible."""
-        converted = loss_scale.observed(self._tracer, adapter.convert(fn))
+        converted = loss_hooks.with_plan(self._tracer, adapter.convert(fn))
         call, hooks = keras_call.current(), self._hooks
         if call is None or not call.trains or fn != call.model.train_step:
             return self._divided(converted, compiled_model=None)
         # In `train_on_batch`, workers have not agreed on this, so each one finds out for itself.
         why_not = hooks.why_not_compiled(call.model, hooks.batch_like(args[0]))
         scale = self._tracer.loss_scale
-        needs_all_rows = scale is not None and scale.gathers and not hooks.is_elastic
-        if needs_all_rows and compiled_steps.compiles(call.model):
-            why_not = why_not or "the loss needs the rows of all workers"
+        communicates = scale is not None and scale.planned.plan.exchanges_in_step
+        if communicates and not hooks.is_elastic and compiled_steps.compiles(call.model):
+            why_not = why_not or "the step needs values of all workers before its update"
         if why_not:
             compiled_steps.give_up(call.model, why_not if self.is_chief else "")
         return self._divided(converted, call.model if compiled_steps.compiles(call.model) else None)

@@ -28,7 +28,7 @@ from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.keras_hooks import keras_call, legacy_keras, patches
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.losses import known_steps, loss_scale
+from tf_syncdist.training.losses import loss_hooks, planning
 from tf_syncdist.training.losses.loss_scale import LossScale
 from tf_syncdist.training.metrics.whole_batch_metrics import with_whole_batches
 from tf_syncdist.training.runtime.controller import RunController
@@ -372,7 +372,7 @@ class SyncReplicasStrategy(KerasStrategy):
                 scale.shares = self._shares(args[0], share)
             stack.enter_context(self._tracer.scaling(scale))
             if self._member is None or keras_call.is_local():
-                step = loss_scale.observed(self._tracer, adapter.convert(fn))
+                step = loss_hooks.with_plan(self._tracer, adapter.convert(fn))
                 return super().run(step, args, kwargs, options)
             legacy_keras.check(fn)
             if adapter.is_tf_function(fn):
@@ -391,15 +391,15 @@ class SyncReplicasStrategy(KerasStrategy):
         count = in_update if call.trains else len(self.extended.worker_devices)
         if count == 1 or call.method.startswith("predict"):
             return LossScale(count, in_update)
-        found = known_steps.found_of(
+        planned = planning.plan_of(
             tracer,
             call.model,
             "train" if call.trains else "test",
             adapter.convert(step),
-            (self._hooks.batch_like(batch[0]),),
-            tracer.say,
+            self._hooks.batch_like(batch[0]),
+            count,
         )
-        scale = LossScale(count, in_update, found)
+        scale = LossScale(count, in_update, planned)
         scale.is_narrow = _has_narrow_gradients(call.model)
         return scale
 

@@ -45,6 +45,7 @@ class ElasticTracer(StepTracer):
     """Turns training steps into runs of which each worker computes a share."""
 
     controller: ElasticController
+    always_traces = True
     _trace: _Trace | None = None
 
     def in_pieces(
@@ -86,6 +87,9 @@ class ElasticTracer(StepTracer):
         if reduce_op == tf.distribute.ReduceOp.MEAN:
             values = LossScale(2, 2).parts(values, self._trace.share)
         return self._add_up(values, [value.shape for value in values])
+
+    def can_skip_all_reduce(self, optimizer: Any) -> bool:
+        return True
 
     def combine_assigned(self, variables: Sequence[tf.Variable]) -> None:
         """Does nothing, since stages leave no weights apart."""

@@ -14,7 +14,7 @@ from tf_syncdist.training.elastic.stages import (
     Stage,
     stages_of,
 )
-from tf_syncdist.training.losses.loss_trial import is_shown
+from tf_syncdist.training.losses.probe import is_float_scalar
 from tf_syncdist.training.tf_internals import adapter, graph_parts, update_rules, variables
 
 # Their second input is all that they do to a variable.
@@ -238,9 +238,11 @@ class StagedStep:
         returned = [self._steps[n] for n in stage.operations if self._is(n, Kind.RESULT)]
         returned = list({t.name: t for t in returned}.values())
         summands += [
-            Summand((t.name,), _as_result(t), _spec(t), True) for t in returned if is_shown(t)
+            Summand((t.name,), _as_result(t), _spec(t), True)
+            for t in returned
+            if is_float_scalar(t)
         ]
-        others = [t for t in returned if not is_shown(t)]
+        others = [t for t in returned if not is_float_scalar(t)]
 
         def function(numbers: Sequence[int], results: Sequence[tf.Tensor]) -> Callable:
             nodes = self._nodes(numbers)

@@ -96,10 +96,10 @@ def compiled(model: keras.Model, train_step: Callable, scale: Any) -> Callable:
             return divided.backward(data)
 
         function = tf.function(backward, autograph=False, jit_compile=True)
-        traced = function.get_concrete_function(data, tf.TensorSpec([None]))
+        traced = function.get_concrete_function(data, tf.TensorSpec([None], tf.float64))
         counts, scale.counts = scale.counts, None
         assert counts is not None
-        logs, gradients = traced(data, counts.emit(data, scale.add_up))
+        logs, gradients = traced(data, counts.emit(data, scale.sum_of_counts))
         divided.update(gradients)
         return logs
 

@@ -16,7 +16,7 @@ import tensorflow as tf
 
 from tf_syncdist.training.keras_hooks import compiled_steps, legacy_keras, method_hooks
 from tf_syncdist.training.keras_hooks.fit_callbacks import StopTraining
-from tf_syncdist.training.losses import loss_scale
+from tf_syncdist.training.losses import loss_hooks
 from tf_syncdist.training.metrics import means
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators
 from tf_syncdist.training.tf_internals.datasets import eager_seeds, resources
@@ -116,38 +116,32 @@ PATCHES = [
     Patch(
         adapter.LOSSES,
         adapter.SCALE_LOSS,
-        loss_scale.leave_unscaled,
+        loss_hooks.leave_unscaled,
         "Keras divides a loss by the number of replicas, although their parts may be unequal.",
     ),
     Patch(
         adapter.LOSSES,
         adapter.UNSCALE_LOSS,
-        loss_scale.shown_loss,
+        loss_hooks.logged_loss,
         "Keras undoes that division for its logs.",
-    ),
-    Patch(
-        adapter.LOSSES,
-        adapter.REDUCE_LOSS,
-        loss_scale.reduce_loss,
-        "A mean over a mask or over sample weights has to count those of the whole batch.",
     ),
     Patch(
         adapter.COMPILED_LOSSES,
         "__call__",
-        loss_scale.of_whole_batch,
+        loss_hooks.call_compiled_losses,
         "A loss that compares examples needs the rows of all workers.",
     ),
     Patch(
         keras.Layer,
         "add_loss",
-        loss_scale.add_loss,
+        loss_hooks.add_loss,
         "Keras keeps a layer's losses in one list for the threads of all replicas.",
     ),
     Patch(
         tf.GradientTape,
         "gradient",
-        loss_scale.gradient,
-        "A term that is a sum over examples needs another weight than a mean.",
+        loss_hooks.gradient,
+        "A sum over examples needs another weight than a mean, and a step may change gradients.",
     ),
     Patch(
         keras.metrics.Mean,

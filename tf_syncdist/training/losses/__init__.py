@@ -1,1 +1,1 @@
-"""Makes the losses of workers, which have parts of a batch, that of the whole batch."""
+"""Makes the losses and gradients of a step equal those of one process on the global batch."""

@@ -1,4 +1,4 @@
-"""Counts words that are not masked ahead of a compiled step, in which nothing can be exchanged."""
+"""Exchanges counts ahead of a step that XLA compiles, since such a step cannot communicate."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -9,24 +9,24 @@ from tf_syncdist.training.tf_internals import graph_parts
 
 
 class CountsAhead:
-    """The counts that a function needs of all replicas, as far as they follow from its batch.
+    """The scalars, such as numbers of unmasked tokens, that a step needs summed over the replicas.
 
     Args:
-        batch: What stands for the batch while the function is traced, and
-        totals: for a vector with the sum of each count over the replicas.
+        batch: The placeholders of the batch in the compiled function.
+        totals: Its placeholder for a float64 vector with the sum of each count.
     """
 
     def __init__(self, batch: Any, totals: tf.Tensor) -> None:
         self._graph, self._totals = totals.graph, totals
-        self._batch = [t.name for t in _tensors(batch)]
+        self._batch = [tensor.name for tensor in _tensors(batch)]
         self._counts: list[str] = []
         self._nodes: dict[str, Any] = {}
 
     def total_of(self, count: tf.Tensor) -> tf.Tensor | None:
         """Returns the sum of a count; `None` if it depends on variables or random numbers."""
-        reached, left = {}, [count]
-        while left:
-            op = (tensor := left.pop()).op
+        reached, pending = {}, [count]
+        while pending:
+            op = (tensor := pending.pop()).op
             if tensor.graph is not self._graph:
                 return None
             if tensor.name in self._batch or op.name in reached:
@@ -34,18 +34,18 @@ class CountsAhead:
             if op.type == "Placeholder" or op.op_def.is_stateful:
                 return None
             reached[op.name] = op.node_def
-            left += op.inputs
+            pending += op.inputs
         self._nodes |= reached
         self._counts.append(count.name)
         return self._totals[len(self._counts) - 1]
 
-    def emit(self, batch: Any, add_up: Callable[[tf.Tensor], tf.Tensor]) -> tf.Tensor:
-        """Emits the counts of a batch, and returns what `add_up` makes of them."""
+    def emit(self, batch: Any, all_sum: Callable[[tf.Tensor], tf.Tensor]) -> tf.Tensor:
+        """Emits the counts of a batch, and returns their sums over the replicas."""
         if not self._counts:
-            return tf.zeros([0])
+            return tf.zeros([0], tf.float64)
         given = dict(zip(self._batch, _tensors(batch), strict=True))
         library, nodes = self._graph.as_graph_def().library, self._nodes.values()
-        return add_up(tf.stack(graph_parts.emit(self._graph, nodes, library, given, self._counts)))
+        return all_sum(tf.stack(graph_parts.emit(self._graph, nodes, library, given, self._counts)))
 
 
 def _tensors(batch: Any) -> Sequence[tf.Tensor]:

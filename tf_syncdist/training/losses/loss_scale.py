@@ -1,71 +1,99 @@
-"""Makes Keras' losses those of the whole batch where each replica has a part of it.
+"""Applies a `LossPlan` to the step of one replica, and weights replicas by their examples.
 
-Gradients are averaged over the replicas. What is no mean over examples, but a sum, is multiplied
-where it is differentiated, and so is what a step shows of it. `loss_terms.py` finds out which.
+The gradient of an update is the mean of the replicas' gradients, weighted by their shares of the
+global batch. The plan makes that mean equal the gradient of one process.
 """
 
 import contextlib
-import functools
-import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
 import tensorflow as tf
 
-from tf_syncdist.training.losses import loss_terms, loss_trial
+from tf_syncdist.training.loss_analysis.plan import UNSCALED, ScaleFactor, StepPosition
+from tf_syncdist.training.losses import loss_warnings, positions
+from tf_syncdist.training.losses.all_gather import gather_rows
 from tf_syncdist.training.losses.counts_ahead import CountsAhead
-from tf_syncdist.training.losses.loss_terms import Found, Term
-from tf_syncdist.training.losses.loss_trial import Trial
-from tf_syncdist.training.losses.replica_count import counting
-from tf_syncdist.training.losses.whole_batch import gather_batch
-from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.losses.input_edits import InputEditor
+from tf_syncdist.training.losses.planning import StepPlan
+from tf_syncdist.training.losses.probe import is_float_scalar, is_sum, is_update
+from tf_syncdist.training.losses.weighting import times, with_gradient_times
+from tf_syncdist.training.tf_internals import adapter, op_hooks
 from tf_syncdist.training.tf_internals.replacing import replaced_here
 from tf_syncdist.training.tf_internals.replicas import current_tracer
 
-# The reductions of Keras that are means.
-MEANS = {"mean", "mean_with_sample_weight", "sum_over_batch_size"}
+# An eager step whose Python code adds or drops a term executes another number of these.
+_REDUCTIONS = ("L2Loss", "Mean", "Sum")
 
 
 class LossScale:
-    """How the losses of one `strategy.run` add up.
+    """How the losses and gradients of one `strategy.run` combine over the replicas.
 
     Args:
-        count: Over how many replicas gradients are averaged.
-        in_update: How many there are in an update; more than in an evaluation.
-        found: What is known of the step; `None` if all its losses are means.
+        replicas: The number of replicas that share a batch.
+        in_update: The number of replicas in an update; an evaluation has fewer.
+        planned: The plan of the step. By default, all losses are means.
 
     Attributes:
-        shares: How much of the batch's examples each device of this worker has, if parts may
-            differ. 0 stands for a device whose example only stands in.
+        shares: The fraction of the global batch that each device of this worker has; empty if all
+            replicas have the same. A device with the share 0 computes a copy of an example.
         is_narrow: Whether gradients are computed in float16 or float8, and scaled to fit.
-        graph: That of a replica's step, once it has begun.
-        counts: Those that are exchanged ahead of the step, if XLA compiles it.
-        uses: How often the step has needed this scale.
+        graph: The graph of the replica's step, once the step has begun.
+        counts: If XLA compiles the step, the counts that are exchanged ahead of it.
+        uses: How often the step has read the share.
     """
 
-    def __init__(self, count: int, in_update: int, found: Found | None = None) -> None:
-        self.replicas = count
-        self.in_update = in_update
+    def __init__(self, replicas: int, in_update: int, planned: StepPlan | None = None) -> None:
+        self.replicas, self.in_update = replicas, in_update
+        self.planned = planned or StepPlan()
         self.shares: Sequence[tf.Tensor] = ()
         self.graph: tf.Graph | None = None
         self.counts: CountsAhead | None = None
         self.uses, self.is_narrow = 0, False
-        self._found, self.is_tried = found, found is not None
-        self.gathers = found is not None and found.gathers
-        self._terms = iter(found.terms if found else ())
-        self._reduces = iter(found.reduces if found else ())
+        self.gathers = self.planned.plan.gathers
+        self._plan = self.planned.plan
+        self._counter = positions.PositionCounter(self._is_current)
+        self._editor = InputEditor(self)
+        self._reached: set[StepPosition] = set()
+        self._follows_plan = True
+        self._seed: tf.Tensor | None = None
 
-    def begun(self) -> "LossScale":
-        """Returns this scale for a replica that begins its step."""
-        scale = LossScale(self.replicas, self.in_update, self._found)
+    def for_replica(self) -> "LossScale":
+        """Returns a copy for a replica that begins its step."""
+        scale = LossScale(self.replicas, self.in_update, self.planned)
         scale.shares, scale.graph = self.shares, tf.compat.v1.get_default_graph()
         scale.is_narrow, scale.counts = self.is_narrow, self.counts
         return scale
 
+    @contextlib.contextmanager
+    def applying_plan(self) -> Iterator[None]:
+        """Returns the context in which the replica traces or executes its step."""
+        planned, is_eager = self._plan.positions, tf.executing_eagerly()
+        with contextlib.ExitStack() as stack:
+            if planned:
+                stack.enter_context(self._counter.following())
+                for optimizer in (keras.optimizers.Optimizer, keras.optimizers.LossScaleOptimizer):
+                    stack.enter_context(replaced_here(optimizer, "apply", self._apply))
+            if is_eager and self.replicas > 1:
+                types = {position.signature[0] for position in self._plan.edits}.union(_REDUCTIONS)
+                stack.enter_context(op_hooks.in_eager_execution(types, self._before_operation))
+            elif self._plan.edits:
+                stack.enter_context(op_hooks.in_graphs(self._create_operation))
+            yield
+        # Eager execution takes only one branch of each condition.
+        if any(not (is_eager and position.branches) for position in planned - self._reached):
+            self._report_change()
+
+    def suspended(self) -> contextlib.AbstractContextManager:
+        """Returns a context for operations that the probe trace does not have."""
+        return self._counter.suspended()
+
+    # Shares.
+
     @property
     def share(self) -> Any:
-        """How much of the batch's examples the current replica has."""
+        """The fraction of the global batch that the current replica has."""
         self.uses += bool(self.shares)
         if len(self.shares) < 2:
             return self.shares[0] if self.shares else 1 / self.replicas
@@ -73,96 +101,13 @@ class LossScale:
         return self.shares[replica % len(self.shares)]
 
     def parts(self, values: Any, share: Any = None) -> Any:
-        """Returns a replica's means, such as gradients, as what they are of the whole batch's."""
+        """Multiplies values by the replica's share, so that their sum is the weighted mean."""
         if self.replicas < 2:
             return values
-        return _times(values, self.share if share is None else share)
-
-    def exchanged(self, reduce_op: Any, values: Any, reduce: Callable[[Any], Any]) -> Any:
-        """Makes an exchange that the step has asked for itself."""
-        is_sum = str(getattr(reduce_op, "value", reduce_op)).upper() == "SUM"
-        self.uses += 1
-        if next(self._reduces, False) and is_sum:
-            return reduce(self.parts(values))
-        return self.summed(values, reduce) if is_sum else reduce(values)
-
-    def summed(self, values: Any, reduce: Callable[[Any], Any]) -> Any:
-        """Adds values up over the replicas, as a part of what they may differentiate.
-
-        What is learnt is the mean of the replicas' losses, weighted by their shares. So that is the
-        weight of each in the gradient of the sum; and the share by which a replica is going to
-        multiply its gradients is taken out.
-        """
-        if not self.shares:
-            return reduce(values)
-        own = _times(_with_gradient_times(values, self._num_parts()), self.share > 0)
-        return _with_gradient_times(reduce(own), self.share)
-
-    def total_of(self, count: tf.Tensor) -> tf.Tensor | None:
-        """Returns the sum of a count over the replicas; `None` if it cannot be had here."""
-        runs = current_tracer()
-        # With P3, the exchange would keep the update from waiting for the next step.
-        if runs.leaves_worker() and (runs.defers_updates or not runs.may_exchange):
-            return None
-        if self.counts is not None:
-            return self.counts.total_of(count)
-        is_nested = self.graph is not tf.compat.v1.get_default_graph()
-        return None if is_nested or adapter.is_compiled() else self.add_up(count)
-
-    def add_up(self, counts: tf.Tensor) -> tf.Tensor:
-        """Emits the exchange by which replicas add up counts."""
-        with current_tracer().scaling(None):
-            # Narrow values, as with `compression`, could not hold them.
-            own = tf.cast(_times(counts, self.share > 0), tf.float64)
-            return tf.cast(tf.distribute.get_replica_context().all_reduce("SUM", own), tf.float32)
-
-    def gradient(
-        self,
-        original: Callable,
-        tape: Any,
-        target: Any,
-        sources: Any,
-        output_gradients: Any = None,
-        **how: Any,
-    ) -> Any:
-        """Differentiates so that the mean over the replicas is the whole batch's gradient."""
-        if self.is_narrow and self.replicas > 1 and loss_trial.is_update(tape, sources):
-            original = functools.partial(self._in_range, original)
-        if self._found is None or not loss_trial.is_update(tape, sources):
-            return original(tape, target, sources, output_gradients, **how)
-        targets = tf.nest.flatten(target)
-        found = [self._next_terms() for _ in targets]
-        if all(term.is_mean for terms in found for term in terms):
-            return original(tape, target, sources, output_gradients, **how)
-        given = tf.nest.flatten(output_gradients) if output_gradients is not None else None
-        starts = given or [tf.ones_like(value) for value in targets]
-        with contextlib.ExitStack() as stack:
-            # What a term is multiplied by may be learnt, too. The tape may still be recording.
-            with contextlib.suppress(ValueError):
-                stack.enter_context(tape)
-            more = list(map(self._rest, targets, found, starts))
-        starts = [*starts, *map(tf.ones_like, more)]
-        return original(tape, [*targets, *more], sources, starts, **how)
-
-    def whole(self, value: Any) -> Any:
-        """Returns a value that a step shows as it is for the whole batch, as far as it tells."""
-        if self._found is None or not loss_trial.is_shown(value):
-            return value
-        terms = self._next_terms()
-        if all(term.is_mean for term in terms):
-            return value
-        return value + self._rest(value, terms, tf.ones_like(value))
-
-    def returned(self, value: Any) -> Any:
-        """Returns the same for what a step returns, of which Keras takes the mean over devices."""
-        value = self.whole(value)
-        if len(self.shares) < 2 or not loss_trial.is_shown(value):
-            return value
-        weight = tf.math.divide_no_nan(self.share, tf.reduce_mean(self.shares))
-        return tf.math.multiply_no_nan(value, tf.cast(weight, value.dtype))
+        return times(values, self.share if share is None else share)
 
     def weight(self, values: Any, given: Any) -> Any:
-        """Returns the weight of values in a mean over the batches of an epoch."""
+        """Returns the sample weight of values in a `keras.metrics.Mean`."""
         if not self.shares:
             return given
         if given is None:
@@ -171,209 +116,246 @@ class LossScale:
             if not values.shape.rank:
                 return self.share
             given = tf.ones(tf.shape(values)[:1])
-        return _times(tf.cast(given, tf.float32), self.share > 0)
+        return times(tf.cast(given, tf.float32), self.share > 0)
 
-    def _in_range(
-        self, original: Callable, tape: Any, target: Any, sources: Any, starts: Any, **how: Any
-    ) -> Any:
-        """Lets each example's gradient be as small as in the whole batch while it is in float16.
-
-        Else it would overflow where plain Keras' does not, and the update would be left out.
-        """
-        count = self._num_parts()
-        starts = tf.nest.map_structure(tf.ones_like, target) if starts is None else starts
-        found = original(tape, target, sources, _times(starts, 1 / count), **how)
-        # The "gradients" of float8 scales are their new values.
-        restored = [
-            g if g is None or getattr(v, "overwrite_with_gradient", False) else _times(g, count)
-            for g, v in zip(tf.nest.flatten(found), tf.nest.flatten(sources), strict=True)
-        ]
-        return tf.nest.pack_sequence_as(found, restored)
-
-    def _next_terms(self) -> list[Term]:
-        self.uses += 1
-        return next(self._terms, [])
+    def correction(self, factor: ScaleFactor) -> Any:
+        """Returns the number by which a value is multiplied to remove a factor."""
+        by_replicas = float(self.replicas) ** -factor.replicas
+        return self._num_parts() ** factor.rows * by_replicas if factor.rows else by_replicas
 
     def _num_parts(self) -> Any:
-        """Returns how many parts like this one the whole batch has."""
+        """Returns how many parts of this replica's size the global batch has."""
         if not self.shares:
-            return self.replicas
+            return float(self.replicas)
         return 1 / tf.where(self.share > 0, self.share, 1.0)
 
-    def _factor(self, term: Term) -> Any:
-        return self._num_parts() ** term.degree * self.replicas**term.divided
+    # The events of the step; `StepProbe` has the same methods.
 
-    def _rest(self, value: tf.Tensor, terms: list[Term], start: tf.Tensor) -> tf.Tensor:
-        """Returns what the sum of `value * start` lacks of that of a whole batch of such parts."""
-        rest = tf.zeros((), value.dtype)
-        for part, weight, term in self._weighed(value, terms, start) if terms else ():
-            if not term.is_mean:
-                more = tf.cast(self._factor(term) - 1, weight.dtype) * tf.reduce_sum(part * weight)
-                rest += tf.cast(more, value.dtype)
-        return rest
+    def gradient(
+        self,
+        original: Callable,
+        tape: tf.GradientTape,
+        target: Any,
+        sources: Any,
+        output_gradients: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        """Differentiates so that the weighted mean over the replicas is the global gradient."""
+        if self.replicas < 2 or not is_update(tape, sources):
+            with self.suspended():
+                return original(tape, target, sources, output_gradients, *args, **kwargs)
+        self._check_reductions()
+        found = [self._checked_position(positions.GRADIENT) for _ in tf.nest.flatten(target)]
+        with self.suspended():
+            starts = self._output_gradients(target, output_gradients, found)
+            gradients = original(tape, target, sources, starts, *args, **kwargs)
+            if self.is_narrow:
+                gradients = self._widened(gradients, sources)
+            if found[0] in self._plan.reduced_gradients:
+                gradients = self._reduced(gradients, sources)
+        return gradients
 
-    def _weighed(self, value: tf.Tensor, terms: list[Term], start: tf.Tensor) -> Iterator[tuple]:
-        """Yields terms of a value, their gradients in it, and what is known of them."""
-        paths = [term.path for term in terms]
-        if paths == [()] or tf.executing_eagerly():
-            yield value, start, max(terms, key=lambda term: term.kind)
+    def logged(self, value: Any) -> Any:
+        """Removes the factor from a value that the step logs."""
+        factor = self._plan.factors.get(self._position(positions.LOG), UNSCALED)
+        if factor == UNSCALED or not is_float_scalar(value):
+            return value
+        with self.suspended():
+            return times(value, self.correction(factor))
+
+    def returned(self, value: Any) -> Any:
+        """Like `logged`, for a value of which Keras takes the plain mean over the devices."""
+        value = self.logged(value)
+        if len(self.shares) < 2 or not is_float_scalar(value):
+            return value
+        with self.suspended():
+            weight = tf.math.divide_no_nan(self.share, tf.reduce_mean(self.shares))
+            return tf.math.multiply_no_nan(value, tf.cast(weight, value.dtype))
+
+    def exchanged(self, reduce_op: Any, values: Any, reduce: Callable[[Any], Any]) -> Any:
+        """Makes an all-reduce that the step has asked for itself."""
+        self.uses += 1
+        has_gradients = self._position(positions.EXCHANGE) in self._plan.gradient_exchanges
+        with self.suspended():
+            if not has_gradients:
+                return self.summed(values, reduce) if is_sum(reduce_op) else reduce(values)
+            weight = self.share if is_sum(reduce_op) else self.share * int(self.replicas)
+            return reduce(self.parts(values, weight))
+
+    def gathered(self, values: Sequence[Any], is_explicit: bool = False) -> list[tf.Tensor]:
+        """Returns the rows of all replicas."""
+        with self.suspended():
+            tensors = [tf.convert_to_tensor(value) for value in values]
+            return gather_rows(tensors, self.summed, self.share > 0 if self.shares else None)
+
+    # Communication.
+
+    def summed(self, values: Any, reduce: Callable[[Any], Any]) -> Any:
+        """Sums values over the replicas within what they differentiate.
+
+        The objective is the mean of the replicas' losses, weighted by their shares. So each
+        replica's gradient enters the backward all-reduce with that weight. The result is divided
+        by the share, since the replica will multiply its gradients by it.
+        """
+        if not self.shares:
+            return reduce(values)
+
+        def if_counted(value: Any) -> Any:
+            if isinstance(value, tf.IndexedSlices):
+                return times(value, self.share > 0)
+            return tf.where(self.share > 0, value, tf.zeros_like(value))
+
+        own = tf.nest.map_structure(if_counted, with_gradient_times(values, self._num_parts()))
+        return with_gradient_times(reduce(own), self.share)
+
+    def all_sum(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
+        """Returns the sums of float64 tensors over the replicas."""
+        if self.counts is not None:
+            totals = [self.counts.total_of(value) for value in values]
+            if all(total is not None for total in totals):
+                return totals
+        if self.counts is not None or adapter.is_compiled():
+            current_tracer().say(loss_warnings.EXCHANGE_NOT_POSSIBLE)
+            return times(values, self._num_parts())
+        with current_tracer().scaling(None):
+            return self.summed(values, _all_reduce)
+
+    def all_rows(self, rows: tf.Tensor) -> tf.Tensor:
+        return self.gathered([rows])[0]
+
+    def common_seed(self) -> tf.Tensor:
+        """Returns a new seed that is the same on all replicas."""
+        if self._seed is None:
+            with current_tracer().scaling(None):
+                self._seed = tf.bitcast(_all_reduce(_random_number()), tf.int32)[0]
+        self._seed += tf.constant([0, 1])
+        return self._seed
+
+    # Gradients.
+
+    def _output_gradients(self, target: Any, given: Any, found: list[StepPosition]) -> Any:
+        factors = [self._plan.factors.get(position, UNSCALED) for position in found]
+        if self.is_narrow:
+            # In float16, each example's gradient must be as small as in the global batch.
+            # Otherwise it would overflow where that of one process does not.
+            factors = [factor._replace(rows=factor.rows - 1) for factor in factors]
+        if all(factor == UNSCALED for factor in factors):
+            return given
+        targets = tf.nest.flatten(target)
+        starts = [None] * len(targets) if given is None else tf.nest.flatten(given)
+        return [
+            times(tf.ones_like(tensor) if start is None else start, self.correction(factor))
+            for tensor, start, factor in zip(targets, starts, factors, strict=True)
+        ]
+
+    def _widened(self, gradients: Any, sources: Any) -> Any:
+        """Undoes the scaling of narrow gradients."""
+        pairs = zip(tf.nest.flatten(gradients), tf.nest.flatten(sources), strict=True)
+        widened = [g if _is_no_gradient(g, v) else times(g, self._num_parts()) for g, v in pairs]
+        return tf.nest.pack_sequence_as(gradients, widened)
+
+    def _reduced(self, gradients: Any, sources: Any) -> Any:
+        """Returns the global gradients."""
+        tracer, flat = current_tracer(), tf.nest.flatten(gradients)
+        pairs = enumerate(zip(flat, tf.nest.flatten(sources), strict=True))
+        indices = [index for index, pair in pairs if not _is_no_gradient(*pair)]
+        with tracer.scaling(None):
+            # One process has a row for each lookup, and a norm of these is not that of their sum.
+            for index in list(indices):
+                if isinstance(flat[index], tf.IndexedSlices) and tracer.may_exchange:
+                    flat[index] = self._all_slices(flat[index])
+                    indices.remove(index)
+            sent = [self.parts(flat[index]) for index in indices]
+            needs_seed = self._plan.redraws and self._seed is None
+            totals = _all_reduce([*sent, _random_number()] if needs_seed else sent)
+        if needs_seed:
+            self._seed = tf.bitcast(totals.pop(), tf.int32)[0]
+        for index, total in zip(indices, totals, strict=True):
+            flat[index] = total
+        return tf.nest.pack_sequence_as(gradients, flat)
+
+    def _all_slices(self, gradient: tf.IndexedSlices) -> tf.IndexedSlices:
+        own = [self.parts(gradient.values), gradient.indices]
+        rows = gather_rows(own, lambda padded, reduce: reduce(padded), self.share > 0)
+        return tf.IndexedSlices(*rows, gradient.dense_shape)
+
+    def _apply(self, original: Callable, optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Replaces `Optimizer.apply`, and skips its all-reduce if the gradients have had one."""
+        tracer = current_tracer()
+        is_reduced = self._checked_position(positions.UPDATE) in self._plan.reduced_updates
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(self.suspended())
+            if is_reduced and self._follows_plan and tracer.can_skip_all_reduce(optimizer):
+                stack.enter_context(tracer.applying_reduced_gradients())
+            return original(optimizer, *args, **kwargs)
+
+    # Positions.
+
+    def _is_current(self) -> bool:
+        tracer = current_tracer()
+        return tracer is not None and tracer.loss_scale is self
+
+    def _before_operation(self, op_type: str, inputs: list[tf.Tensor]) -> list[tf.Tensor]:
+        position = self._counter.of_operation(op_type, inputs)
+        if position is None or position not in self._plan.edits:
+            return inputs
+        self._reached.add(position)
+        with self.suspended():
+            return self._editor.apply(op_type, inputs, self._plan.edits[position])
+
+    def _create_operation(self, op_type: str, inputs: list[tf.Tensor], create: Callable) -> Any:
+        return create(self._before_operation(op_type, inputs))
+
+    def _position(self, event: tuple) -> Any:
+        position = self._counter.of_event(event)
+        if position is not None:
+            self._reached.add(position)
+        return position
+
+    def _checked_position(self, event: tuple) -> Any:
+        """Like `_position`, but verifies that the edits so far were at the planned operations."""
+        position = self._position(event)
+        expected = self._plan.counts.get(position, {})
+        if any(self._counter.counts[signature] != count for signature, count in expected.items()):
+            self._report_change()
+        return position
+
+    def _check_reductions(self) -> None:
+        """Notices that Python has changed the loss of an eager step since the first one."""
+        if not tf.executing_eagerly() or self._counter.counts[positions.GRADIENT]:
             return
-        found: dict[loss_terms.Path, tuple] = {}
-        for (gone, *part), term in zip(loss_terms.follow(value, paths, start), terms, strict=True):
-            if found.setdefault(gone, (*part, term))[-1].kind != term.kind:
-                current_tracer().say(
-                    "a loss has parts that are means and parts that are sums over examples, which "
-                    "cannot be told apart as they come out of one tf.function. Return them one by "
-                    "one"
-                )
-        yield from found.values()
+        counts = self._counter.counts.items()
+        reductions = sum(count for signature, count in counts if signature[0] in _REDUCTIONS)
+        if self.planned.reductions is None:
+            self.planned.reductions = reductions
+        elif reductions != self.planned.reductions:
+            self._report_change()
+
+    def _report_change(self) -> None:
+        self._follows_plan, self.planned.is_stale = False, True
+        current_tracer().say(loss_warnings.STEP_CHANGED)
+
+    def sum_of_counts(self, counts: tf.Tensor) -> tf.Tensor:
+        """Emits the exchange ahead of a step that XLA compiles."""
+        with current_tracer().scaling(None):
+            return self.summed(counts, _all_reduce)
 
 
-def _times(values: Any, factor: Any) -> Any:
-    def times(value: Any) -> Any:
-        value = value if isinstance(value, tf.IndexedSlices) else tf.convert_to_tensor(value)
-        return tf.math.scalar_mul(tf.cast(factor, value.dtype), value)
-
-    return tf.nest.map_structure(times, values)
+def _all_reduce(values: Any) -> Any:
+    return tf.distribute.get_replica_context().all_reduce("SUM", values)
 
 
-def _with_gradient_times(values: Any, factor: tf.Tensor) -> Any:
-    @tf.custom_gradient
-    def same(value: tf.Tensor) -> tuple:
-        return tf.identity(value), lambda upstream: _times(upstream, factor)
-
-    return tf.nest.map_structure(
-        lambda v: same(v) if isinstance(v, tf.Tensor) and v.dtype.is_floating else v, values
-    )
+def _random_number() -> tf.Tensor:
+    return tf.random.uniform([1], dtype=tf.float64)
 
 
-def current_scale() -> LossScale | Trial | None:
-    """Returns the scale of the step on this thread, if its strategy is one of this package."""
+def _is_no_gradient(gradient: Any, variable: Any) -> bool:
+    """The "gradients" of float8 scales are their new values."""
+    return gradient is None or getattr(variable, "overwrite_with_gradient", False)
+
+
+def current_scale() -> Any:
+    """Returns the `LossScale` or `StepProbe` of the step on this thread, or `None`."""
     tracer = current_tracer()
     return None if tracer is None else tracer.loss_scale
-
-
-# The functions below replace those of Keras and TensorFlow; see `keras_hooks/patches.py`.
-
-
-def of_whole_batch(original: Callable, loss: Any, /, *given: Any, **named: Any) -> Any:
-    scale = current_scale()
-    if scale is not None and scale.gathers:
-        flat = tf.nest.flatten((given, named))
-        whole = iter(gather_batch([v for v in flat if v is not None]))
-        flat = [None if v is None else next(whole) for v in flat]
-        given, named = tf.nest.pack_sequence_as((given, named), flat)
-        # Its masks are those of the whole batch already.
-        if isinstance(scale, LossScale):
-            with adapter.changed(scale, {"graph": None}):
-                return original(loss, *given, **named)
-    return original(loss, *given, **named)
-
-
-@adapter.own_code
-def reduce_loss(
-    original: Callable,
-    values: Any,
-    sample_weight: Any = None,
-    mask: Any = None,
-    reduction: str | None = "sum_over_batch_size",
-    **how: Any,
-) -> Any:
-    """Lets a mean over words that are not masked, or over weights, be that of the whole batch."""
-    scale = current_scale()
-    by_weights = reduction == "mean_with_sample_weight" and sample_weight is not None
-    if scale is None or reduction not in MEANS or (mask is None and not by_weights):
-        return original(values, sample_weight, mask, reduction, **how)
-    if isinstance(scale, Trial):
-        return original(values, None, None, "mean", **how)
-    loss = original(values, sample_weight, mask, reduction, **how)
-    if scale.replicas < 2 or scale.graph is None or not values.shape.rank:
-        return loss
-    weights = mask
-    if by_weights:
-        weights = adapter.apply_mask(sample_weight, mask, "float32", reduction)
-    own = tf.stop_gradient(tf.reduce_sum(tf.cast(weights, tf.float32)))
-    total = scale.total_of(own)
-    if total is None:
-        current_tracer().say(
-            "a loss is a mean over what is not masked, or over sample weights, and each worker "
-            'counts these in its own part of a batch; see "Masking" in docs/keras.md'
-        )
-        return loss
-    return loss * tf.cast(tf.math.divide_no_nan(own, total * scale.share), loss.dtype)
-
-
-@adapter.own_code
-def add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
-    scale = current_scale()
-    is_untried = isinstance(scale, LossScale) and scale.replicas > 1 and not scale.is_tried
-    if is_untried and not (loss_trial.is_of_keras(layer) or layer.activity_regularizer):
-        current_tracer().say(
-            f"the loss that is added to the layer {layer.name!r} is taken for a mean. "
-            "If it is a sum, call `add_loss` in a method of the layer's class"
-        )
-    if scale is not None:
-        adapter.with_losses.add(layer)
-    original(layer, loss)
-
-
-def leave_unscaled(original: Callable, value: Any) -> Any:
-    return original(value) if current_scale() is None else value
-
-
-def shown_loss(original: Callable, value: Any) -> Any:
-    scale = current_scale()
-    if scale is not None and isinstance(value, tf.Tensor) and value.shape.rank:
-        # That is what Keras shows of it, and sums may be in each element.
-        value = tf.reduce_mean(value)
-    if isinstance(scale, Trial):
-        scale.losses.add(id(value))
-    return original(value) if scale is None else value
-
-
-@adapter.own_code
-def gradient(
-    original: Callable, tape: tf.GradientTape, /, target: Any, sources: Any, *args: Any, **how: Any
-) -> Any:
-    scale = current_scale()
-    if scale is None:
-        return original(tape, target, sources, *args, **how)
-    return scale.gradient(original, tape, target, sources, *args, **how)
-
-
-# Functions whose traces are good for one step's only.
-_of_one_step: weakref.WeakSet = weakref.WeakSet()
-
-
-def _call_function(
-    scale: LossScale, original: Callable, function: Any, /, *args: Any, **kwargs: Any
-) -> Any:
-    """Calls a tf.function in a step; one that has needed the scale of another is traced anew."""
-    if function in _of_one_step:
-        function = adapter.with_python_function(function, function.python_function)
-    before = scale.uses
-    made = original(function, *args, **kwargs)
-    if scale.uses > before:
-        _of_one_step.add(function)
-    return made
-
-
-def observed(runs: Any, step: Any) -> Callable:
-    """Returns a step that a replica takes, with what it returns as it is for the whole batch."""
-    if runs.loss_scale is None:
-        return step
-    function = step.python_function if adapter.is_tf_function(step) else step
-
-    @adapter.own_code
-    def call(*args: Any, **kwargs: Any) -> Any:
-        scale = runs.loss_scale
-        with contextlib.ExitStack() as stack:
-            if scale.replicas != scale.in_update:
-                stack.enter_context(counting(lambda: scale.replicas, scale.in_update))
-            stack.enter_context(runs.scaling(own := scale.begun()))
-            if own.replicas > 1:
-                call_function = functools.partial(_call_function, own)
-                stack.enter_context(replaced_here(adapter.FUNCTION, "__call__", call_function))
-            return tf.nest.map_structure(runs.loss_scale.returned, function(*args, **kwargs))
-
-    return call if function is step else adapter.with_python_function(step, call)

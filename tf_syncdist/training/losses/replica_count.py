@@ -1,4 +1,8 @@
-"""How many replicas there are, in numbers that a program may have computed from it long before."""
+"""Marks the numbers that a program computes from `num_replicas_in_sync` before a step.
+
+The analysis traces a step with two replica counts. These classes let a number that was computed
+earlier follow that count when it is converted to a tensor.
+"""
 
 import contextlib
 from collections.abc import Callable
@@ -8,69 +12,45 @@ from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.replacing import replaced_here
 
 
-class _Counted:
-    """A number that follows from how many replicas there are."""
+class ReplicaCount(int):
+    """The number of replicas."""
 
     __slots__ = ()
-    # What Keras' operations take the number for; they do not know subclasses.
-    dtype: type
-
-    def at(self, replicas: int, count: int) -> Any:
-        """Returns what the number would be with so many replicas in place of `count`."""
-        raise NotImplementedError
-
-
-class ReplicaCount(_Counted, int):
-    """How many replicas there are."""
-
-    __slots__ = ()
+    # Keras' operations do not recognize subclasses of Python's numbers.
     dtype = int
-
-    def at(self, replicas: int, count: int) -> int:
-        return int(self) * replicas // count
 
     def __mul__(self, other: Any) -> Any:
         product = int.__mul__(self, other)
-        return _BatchSize(product) if isinstance(product, int) else product
+        return _GlobalBatchSize(product) if isinstance(product, int) else product
 
     __rmul__ = __mul__
 
     def __rtruediv__(self, other: Any) -> Any:
-        share = int.__rtruediv__(self, other)
-        return _Share(share) if isinstance(share, float) else share
+        quotient = int.__rtruediv__(self, other)
+        return _PerReplica(quotient) if isinstance(quotient, float) else quotient
 
 
-class _BatchSize(ReplicaCount):
-    """The size of a batch for all replicas."""
+class _GlobalBatchSize(ReplicaCount):
+    """A multiple of the number of replicas. It is a constant of the program."""
 
     __slots__ = ()
 
 
-class _Share(_Counted, float):
-    """The part of something that one replica has."""
+class _PerReplica(float):
+    """A number that has been divided by the number of replicas."""
 
     __slots__ = ()
     dtype = float
 
-    def at(self, replicas: int, count: int) -> float:
-        return float(self) * count / replicas
 
+def counting(replicas: Callable[[], int], original_count: int) -> contextlib.AbstractContextManager:
+    """Returns a context that converts marked numbers as if there were `replicas()` replicas."""
 
-def counting(
-    replicas: Callable[[], int], count: int, on_batch_size: Callable[[], None] | None = None
-) -> contextlib.AbstractContextManager:
-    """Has tensors made as if there were so many replicas in place of `count`.
-
-    Multiples of that number stay as they are, unless somebody is told of them.
-    """
-
-    def convert(original: Callable, value: Any, *args: Any, **how: Any) -> Any:
-        if isinstance(value, _BatchSize):
-            if on_batch_size is None:
-                return original(value, *args, **how)
-            on_batch_size()
-        if isinstance(value, _Counted):
-            value = value.at(replicas(), count)
-        return original(value, *args, **how)
+    def convert(original: Callable, value: Any, *args: Any, **kwargs: Any) -> Any:
+        if type(value) is ReplicaCount:
+            value = int(value) * int(replicas()) // int(original_count)
+        elif type(value) is _PerReplica:
+            value = float(value) * int(original_count) / int(replicas())
+        return original(value, *args, **kwargs)
 
     return replaced_here(adapter.CONVERSIONS, "convert", convert)

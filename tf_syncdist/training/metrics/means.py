@@ -15,8 +15,10 @@ def update_mean(
 ) -> Any:
     """Replaces `Mean.update_state`."""
     scale = current_scale()
-    if scale is not None:
-        values = scale.whole(values)
-    if isinstance(scale, LossScale):
-        sample_weight = scale.weight(values, sample_weight)
-    return original(metric, values, sample_weight=sample_weight)
+    if scale is None:
+        return original(metric, values, sample_weight=sample_weight)
+    values = scale.logged(values)
+    with scale.suspended():
+        if isinstance(scale, LossScale):
+            sample_weight = scale.weight(values, sample_weight)
+        return original(metric, values, sample_weight=sample_weight)

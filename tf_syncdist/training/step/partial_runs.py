@@ -200,6 +200,7 @@ class PartialTracer(StepTracer):
     controller: PartialController
     update_class = _AccumulatingUpdates
     updates: _AccumulatingUpdates
+    may_reduce_gradients = False
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)

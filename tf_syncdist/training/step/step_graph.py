@@ -189,6 +189,8 @@ def _first_difference(
     runs: StepTracer, site: TracedStep, computed: Counter[int], replayed: Counter[int]
 ) -> str:
     """Says what the function does that a replay of its updates does not, or nothing."""
+    if site.changes_gradients:
+        return "it changes the gradients between their all-reduce and the optimizer"
     if site.exchanges != site.replayed_exchanges:
         return (
             "its exchanges are not one after the other inside of the same Keras optimizers, but "

@@ -72,6 +72,10 @@ class StepTracer:
     """
 
     has_learners = False
+    # Whether a step has a graph even with `run_eagerly=True`.
+    always_traces = False
+    # Whether a step may all-reduce its gradients before it calls the optimizer.
+    may_reduce_gradients = True
     update_class = UpdateSequence
 
     def __init__(
@@ -171,15 +175,30 @@ class StepTracer:
         return functools.partial(self.context.changed, site=self.site, loss_scale=self.loss_scale)
 
     @contextlib.contextmanager
-    def trying(self, trial: Any) -> Iterator[None]:
+    def probing(self, probe: Any) -> Iterator[None]:
         """Provides a replica context for a trace that will never be executed."""
         # It reads the variables of this worker's first replica, and has id 0 on every worker.
         first = self.strategy.worker_index * len(self.strategy.extended.worker_devices)
         with (
-            self.context.changed(site=None, loss_scale=trial, piece=tf.constant(0)),
+            self.context.changed(site=None, loss_scale=probe, piece=tf.constant(0)),
             self.updates.suspended(),
             WorkerReplicaContext(self.strategy, first, self),
         ):
+            yield
+
+    def can_skip_all_reduce(self, optimizer: Any) -> bool:
+        """Returns whether an optimizer can apply gradients that the step has already reduced."""
+        # Only an all-reduce gives devices mirrored values, and repairs a new worker's accumulators.
+        inner = getattr(optimizer, "inner_optimizer", optimizer)
+        accumulates = getattr(inner, "gradient_accumulation_steps", None)
+        return len(self.strategy.extended.worker_devices) == 1 and not accumulates
+
+    @contextlib.contextmanager
+    def applying_reduced_gradients(self) -> Iterator[None]:
+        """Returns the context in which an optimizer does so."""
+        if self.site is not None:
+            self.site.changes_gradients = True
+        with self.scaling(None), self.updates.of_reduced_gradients():
             yield
 
     def fold_seed(self) -> None:

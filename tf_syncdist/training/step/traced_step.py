@@ -56,6 +56,7 @@ class TracedStep:
         rules: How it updates metrics and what layers keep, by the identity of a variable's first
             copy.
         exchanges: For each exchange, in which conditions and loops it is.
+        changes_gradients: Whether it changes gradients between their all-reduce and the optimizer.
         plans: How exchanges are cut, by their numbers, where that is known in the trace.
         replayed_exchanges: The same of a replay.
         shared_updates: Traced updates, which the computed run and its replay have in common.
@@ -91,6 +92,7 @@ class TracedStep:
     def reset(self) -> None:
         """Forgets what was found; TensorFlow traces again when variables were created."""
         self.exchanges: list[tuple[str, ...]] = []
+        self.changes_gradients = False
         self.plans: dict[int, ExchangePlan] = {}
         self.replayed_exchanges: list[tuple[str, ...]] = []
         self.updates: Updates = []

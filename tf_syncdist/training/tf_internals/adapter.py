@@ -5,6 +5,7 @@ Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.2
 """
 
 import contextlib
+import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -175,6 +176,25 @@ FUNCTION = type(tf.function(lambda: None))
 # A graph that is not to become a function as a whole.
 FuncGraph = _private("tensorflow.python.framework.func_graph", "FuncGraph")
 
+# Where operations are created or executed; see `op_hooks.py`.
+CREATE_OP = _seam(FuncGraph, "_create_op_internal")
+EAGER_BINDINGS = _private("tensorflow.python", "pywrap_tfe")
+FAST_PATH = _seam(EAGER_BINDINGS, "TFE_Py_FastPathExecute")
+FallbackException = _private("tensorflow.python.eager.core", "_FallbackException")
+EAGER_EXECUTION = _private("tensorflow.python.eager", "execute")
+_seam(EAGER_EXECUTION, "execute")
+
+# Keras attaches masks, and the logits of probabilities, to tensors. It has no public way to read
+# or set them.
+_ATTRIBUTES = "keras.src.backend.common.tensor_attributes"
+_get_attached = _private(_ATTRIBUTES, "get_tensor_attr")
+attach = _private(_ATTRIBUTES, "set_tensor_attr")
+MASK, LOGITS = "_keras_mask", "_keras_logits"
+# Newer versions of Keras have moved the module that attaches logits.
+_NN = "keras.src.backend.tensorflow.ops.nn"
+if _NN not in sys.modules:
+    _NN = "keras.src.backend.tensorflow.nn"
+
 # A gradient that another tape records is a part of what is learnt. Tapes tell nobody.
 _is_recorded = _private("tensorflow.python.eager.record", "could_possibly_record")
 _IS_RECORDING = _seam(tf.GradientTape(), "_recording")
@@ -183,9 +203,6 @@ _IS_RECORDING = _seam(tf.GradientTape(), "_recording")
 LOSSES = _private("keras.src.losses", "loss")
 SCALE_LOSS = _seam("keras.src.losses.loss", "scale_loss_for_distribution")
 UNSCALE_LOSS = _seam("keras.src.losses.loss", "unscale_loss_for_distribution")
-# And what it divides a loss by, if there are masks or weights, is known only where it does so.
-REDUCE_LOSS = _seam("keras.src.losses.loss", "reduce_weighted_values")
-apply_mask = _private("keras.src.losses.loss", "apply_mask")
 COMPILED_LOSSES = _private("keras.src.trainers.compile_utils", "CompileLoss")
 
 # An optimizer clips a replica's gradients by this, before it adds up those of all.
@@ -208,6 +225,8 @@ MENTIONED = {
         _eval_epoch_iterator _distributed_dataset {BUILD} {METRICS_OR_LOGS}""",
     f"{_TRAINERS}.epoch_iterator": "_num_batches _interrupted_warning",
     "keras.src.metrics.reduction_metrics": METRIC_FUNCTION,
+    "keras.src.backend.common.masking": MASK,
+    _NN: LOGITS,
     # Names by which variables are recognized; see `variables.py`.
     "keras.src.random.seed_generator": "seed_generator_state",
     "keras.src.optimizers.base_optimizer": f"""gradient_accumulator learning_rate iteration
@@ -241,6 +260,12 @@ MENTIONED = {
     f"{_OPS}.zip_op": "_datasets",
     "tensorflow.python.eager.context": "_seed _rng",
 }
+
+
+def attachments(tensor: Any) -> dict[str, Any]:
+    """Returns the mask and the logits that Keras has attached to a tensor, as far as it has."""
+    found = {name: _get_attached(tensor, name) for name in (MASK, LOGITS)}
+    return {name: value for name, value in found.items() if value is not None}
 
 
 def function_of_metric(metric: keras.metrics.Metric) -> Callable | None:

@@ -1,0 +1,164 @@
+"""Trains ordinary programs with nonlinear losses or changed gradients, alone and in the job."""
+
+import contextlib
+import io
+
+import keras
+import numpy as np
+import task
+import tensorflow as tf
+from keras import layers, ops
+
+strategy = task.sync_replicas(print_report=False, **task.ARGUMENTS.get("options", {}))
+ALONE = tf.distribute.OneDeviceStrategy("/cpu:0")
+
+random = np.random.default_rng(0)
+# The last batch has a single example, so one worker has none.
+X = random.normal(size=(15, 4)).astype("float32")
+Y = random.normal(size=(15, 2)).astype("float32")
+TOKENS = random.integers(1, 9, (15, 6)) * (np.arange(6) < random.integers(1, 7, (15, 1)))
+
+
+def network(*middle, kind=keras.Sequential):
+    return kind([keras.Input((4,)), layers.Dense(3, "tanh"), *middle, layers.Dense(2)])
+
+
+def tagger(kind=keras.Sequential):
+    embedding = layers.Embedding(9, 4, mask_zero=True)
+    return kind([keras.Input((6,), dtype="int32"), embedding, layers.Dense(9, "softmax")])
+
+
+class CustomStep(keras.Sequential):
+    def gradients(self, x, y):
+        with tf.GradientTape() as tape:
+            loss = self.compute_loss(x, y, self(x, training=True))
+        return loss, tape.gradient(loss, self.trainable_variables)
+
+
+class Clipped(CustomStep):
+    def train_step(self, data):
+        loss, gradients = self.gradients(*data)
+        gradients, norm = tf.clip_by_global_norm(gradients, 0.1)
+        self.optimizer.apply(gradients, self.trainable_variables)
+        return {"value": loss, "norm": norm}
+
+
+class SharpnessAware(CustomStep):
+    def train_step(self, data):
+        loss, gradients = self.gradients(*data)
+        shifts = [0.3 * g / tf.linalg.global_norm(gradients) for g in gradients]
+        for variable, shift in zip(self.trainable_variables, shifts, strict=True):
+            variable.assign_add(shift)
+        _, gradients = self.gradients(*data)
+        for variable, shift in zip(self.trainable_variables, shifts, strict=True):
+            variable.assign_sub(shift)
+        self.optimizer.apply(gradients, self.trainable_variables)
+        return {"value": loss}
+
+
+class Noisy(CustomStep):
+    def train_step(self, data):
+        loss, gradients = self.gradients(*data)
+        gradients = [1e-6 * g + tf.random.normal(g.shape) for g in gradients]
+        self.optimizer.apply(gradients, self.trainable_variables)
+        return {"value": loss}
+
+
+class GradientPenalty(keras.Sequential):
+    def train_step(self, data):
+        x, y = data
+        with tf.GradientTape() as tape:
+            with tf.GradientTape() as inner:
+                inner.watch(x)
+                error = tf.reduce_mean(tf.square(y - self(x)))
+            slopes = tf.norm(inner.gradient(error, x), axis=1)
+            loss = error + tf.reduce_mean(tf.square(slopes - 1))
+        self.optimizer.apply(tape.gradient(loss, self.trainable_variables))
+        return {"value": loss}
+
+
+class Centers(layers.Layer):
+    def call(self, x):
+        return x - 0.5 * ops.mean(x, axis=0)
+
+
+class ReadsValues(CustomStep):
+    def train_step(self, data):
+        assert np.isfinite(data[0].numpy()).all()
+        loss, gradients = self.gradients(*data)
+        self.optimizer.apply(gradients, self.trainable_variables)
+        return {"value": loss}
+
+
+class CountsInPython(keras.Sequential):
+    steps = 0
+
+    def compute_loss(self, x=None, y=None, y_pred=None, sample_weight=None, training=True):
+        self.steps += 1
+        return ops.mean(ops.square(y - y_pred)) + 0.05 * self.steps * ops.sum(ops.abs(y_pred))
+
+
+def counts_in_python():
+    model = network(kind=CountsInPython)
+    model.steps = 0
+    return model
+
+
+def root(y, p):
+    return ops.sqrt(ops.mean(ops.square(y - p)))
+
+
+CROSS_ENTROPY = "sparse_categorical_crossentropy"
+# For each case: what builds the model, its loss, its data, and whether it runs eagerly.
+CASES = {
+    "mean": (network, "mse", (X, Y), False),
+    "masks": (tagger, CROSS_ENTROPY, (TOKENS, TOKENS), False),
+    "masks_eager": (tagger, CROSS_ENTROPY, (TOKENS, TOKENS), True),
+    "clipped": (lambda: network(kind=Clipped), "mse", (X, Y), False),
+    "clipped_embedding": (lambda: tagger(Clipped), CROSS_ENTROPY, (TOKENS, TOKENS), False),
+    "sharpness_aware": (lambda: network(kind=SharpnessAware), "mse", (X, Y), False),
+    "gradient_penalty": (lambda: network(kind=GradientPenalty), None, (X, Y), False),
+    "layer_with_batch_mean": (lambda: network(Centers()), "mse", (X, Y), False),
+    "untraceable": (lambda: network(kind=ReadsValues), root, (X, Y), True),
+    "python_counter": (counts_in_python, None, (X, Y), True),
+    "functions_eagerly": (network, root, (X, Y), False),
+    "noise": (
+        lambda: network(layers.Dense(400), kind=Noisy),
+        "mse",
+        (X[:7], Y[:7]),
+        False,
+    ),
+}
+
+
+def train(name, scope):
+    build, loss, data, eagerly = CASES[name]
+    keras.utils.set_random_seed(1)
+    with scope():
+        model = build()
+        model.compile(keras.optimizers.SGD(0.2), loss, run_eagerly=eagerly)
+        model.optimizer.build(model.trainable_variables)
+    before = model.get_weights()
+    tf.config.run_functions_eagerly(name == "functions_eagerly")
+    history = model.fit(*data, batch_size=7, shuffle=False, verbose=0).history
+    tf.config.run_functions_eagerly(False)
+    changes = [np.ravel(new - old) for new, old in zip(model.get_weights(), before, strict=True)]
+    return {"change": np.concatenate(changes).tolist(), "history": history}
+
+
+def main():
+    results, controller = {}, strategy._controller
+    for name in task.ARGUMENTS["cases"]:
+        plain, messages = train(name, ALONE.scope), io.StringIO()
+        sites, on_traced = [], strategy.extended.tracer.on_traced
+        strategy.extended.tracer.on_traced = lambda site: (sites.append(site), on_traced(site))  # noqa: B023
+        controller._said.clear()
+        with contextlib.redirect_stderr(messages):
+            results[name] = train(name, strategy.scope)
+        strategy.extended.tracer.on_traced = on_traced
+        exchanges = len(sites[-1].exchanges)
+        results[name] |= {"plain": plain, "messages": messages.getvalue(), "exchanges": exchanges}
+    task.write(strategy.worker_index, results)
+
+
+main()

@@ -1,0 +1,137 @@
+"""Classifies the tensors that the probe trace has declared, such as the outputs of layers."""
+
+import dataclasses
+from collections.abc import Callable, Collection
+
+import tensorflow as tf
+
+from tf_syncdist.training.loss_analysis import step_trace
+from tf_syncdist.training.loss_analysis.operations import VaryingAxes
+from tf_syncdist.training.loss_analysis.plan import SUMMED, UNSCALED, ScaleFactor, StepPosition
+from tf_syncdist.training.loss_analysis.values import (
+    Form,
+    History,
+    Obstacle,
+    RowLayout,
+    TensorValue,
+    merged,
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class DeclarationRules:
+    """Applies declarations.
+
+    Attributes:
+        value_of: Returns what is known of an earlier tensor.
+        varying_axes: See `VaryingAxes`.
+        reduced_gradients: The calls of `tape.gradient` whose results are all-reduced at once.
+    """
+
+    value_of: Callable[[tf.Tensor], TensorValue]
+    varying_axes: VaryingAxes
+    reduced_gradients: Collection[StepPosition]
+
+    def apply(
+        self, declaration: step_trace.Declaration, tensor: tf.Tensor, found: TensorValue
+    ) -> TensorValue:
+        """Returns the value of a tensor, given what the rules for operations have `found`."""
+        match declaration:
+            case step_trace.GivenValue():
+                return declaration.value
+            case step_trace.LayerOutput(is_builtin=True):
+                return self._of_builtin_layer(declaration, tensor)
+            case step_trace.LayerOutput():
+                return self._of_custom_layer(declaration, tensor, found)
+            case step_trace.UpdateGradient():
+                is_reduced = declaration.position in self.reduced_gradients
+                history = History(gradients=frozenset({declaration.position}))
+                return TensorValue(Form.REPLICATED if is_reduced else Form.PARTIAL, history=history)
+            case step_trace.InnerGradient():
+                return self._of_inner_gradient(declaration, tensor)
+            case step_trace.ExchangeResult():
+                return self._of_exchange(declaration)
+            case step_trace.GatheredRows():
+                given = self.value_of(declaration.given)
+                return TensorValue(factor=given.factor, history=_without_guesses(given.history))
+
+    def _of_builtin_layer(self, layer: step_trace.LayerOutput, tensor: tf.Tensor) -> TensorValue:
+        """Keras' layers compute each example by itself, and take the batch along the first axis."""
+        inputs = [self.value_of(given) for given in layer.inputs]
+        history = _without_guesses(merged(value.history for value in inputs))
+        rows = [value for value in inputs if value.form is Form.ROWS]
+        result = self._rows(layer) if rows else TensorValue()
+        result = result.inheriting(dataclasses.replace(history, gradients=frozenset()))
+        trusted = [value for value in inputs if value.history.doubt is None]
+        is_exact = all(value.factor == UNSCALED and value.axis == 0 for value in trusted)
+        if is_exact and all(value.form is not Form.PARTIAL for value in trusted):
+            return result
+        return result.doubted(Obstacle.MIXES_EXAMPLES, tensor.op)
+
+    def _of_custom_layer(
+        self, layer: step_trace.LayerOutput, tensor: tf.Tensor, found: TensorValue
+    ) -> TensorValue:
+        """A layer's output has one row per example, unless an operation visibly combines them."""
+        history = _without_guesses(found.history)
+        has_batch_axis = tensor.shape.rank is None or 0 in self.varying_axes(tensor)
+        if history is found.history or not has_batch_axis:
+            return found
+        return self._rows(layer).inheriting(history)
+
+    def _rows(self, layer: step_trace.LayerOutput) -> TensorValue:
+        if layer.is_ragged:
+            return TensorValue(Form.ROWS, layout=RowLayout(selection="ragged"))
+        inputs = (self.value_of(given) for given in layer.inputs)
+        ordered = sorted(
+            (v for v in inputs if v.form is Form.ROWS and v.layout.selection != "ragged"),
+            key=lambda value: value.is_uniform,
+        )
+        if not ordered:
+            return TensorValue(Form.ROWS)
+        return TensorValue(Form.ROWS, layout=ordered[0].layout, repeats=ordered[0].repeats)
+
+    def _of_inner_gradient(
+        self, gradient: step_trace.InnerGradient, tensor: tf.Tensor
+    ) -> TensorValue:
+        targets = [self.value_of(target) for target in gradient.targets]
+        factors = {summed(target).factor for target in targets}
+        source = TensorValue() if gradient.source is None else self.value_of(gradient.source)
+        history = merged(value.history for value in (*targets, source))
+        factor = min(factors).times(source.factor.power(-1))
+        if source.form is Form.ROWS:
+            # The derivative of a sum by one example's input is that of one process.
+            result = TensorValue(
+                Form.ROWS, factor.times(SUMMED.power(-1)), history, source.axis, source.layout
+            )
+        else:
+            result = TensorValue(Form.PARTIAL, factor, history)
+        if len(factors) == 1 and source.form is not Form.PARTIAL:
+            return result
+        return result.doubted(Obstacle.UNKNOWN_OPERATION, tensor.op)
+
+    def _of_exchange(self, exchange: step_trace.ExchangeResult) -> TensorValue:
+        """A sum over N replicas turns one factor `share` into 1, or else multiplies by N."""
+        given = self.value_of(exchange.given)
+        if given.history.gradients:
+            # `LossScale` weights gradients by their shares.
+            return TensorValue(history=dataclasses.replace(given.history, is_local=False))
+        if given.form is Form.ROWS:
+            # The program adds up rows of different replicas, so it was written for them.
+            return TensorValue(history=given.history)
+        rows = 1 if given.form is Form.SIZES else given.factor.rows
+        factor = ScaleFactor(0, given.factor.replicas - rows + exchange.is_sum)
+        return TensorValue(factor=factor, history=given.history)
+
+
+def summed(target: TensorValue) -> TensorValue:
+    """Returns the value that a tape differentiates: the sum of all entries of its target."""
+    if target.form is Form.ROWS:
+        return TensorValue(Form.PARTIAL, target.factor.times(SUMMED), target.history)
+    return target
+
+
+def _without_guesses(history: History) -> History:
+    """Drops a doubt that rests only on a missing rule."""
+    if history.doubt is None or history.doubt.obstacle is not Obstacle.UNKNOWN_OPERATION:
+        return history
+    return dataclasses.replace(history, doubt=None)

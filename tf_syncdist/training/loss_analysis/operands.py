@@ -1,0 +1,179 @@
+"""The inputs of one operation, which the rules convert to the forms that it needs."""
+
+import dataclasses
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from tf_syncdist.training.loss_analysis.plan import (
+    SUMMED,
+    UNSCALED,
+    InputEdit,
+    ScaleFactor,
+    StepPosition,
+    Treatment,
+)
+from tf_syncdist.training.loss_analysis.values import Form, History, Obstacle, TensorValue, merged
+
+_INTEGER_ARITHMETIC = """Add AddV2 Equal Greater GreaterEqual Less LessEqual Maximum Minimum
+    NotEqual Sub""".split()
+
+
+@dataclasses.dataclass
+class AnalysisState:
+    """What all operations of one analysis share.
+
+    Attributes:
+        may_exchange: Whether the step can communicate within what it differentiates.
+        knows_positions: See `StepTrace`.
+        outer_tensors: In a function or a branch, the `id`s of the tensors that the step has
+            computed outside of it, where they can be all-reduced. Otherwise `None`.
+        missed_exchanges: How often an all-reduce was needed where it is not possible.
+        needed_gradients: The calls of `tape.gradient` whose results must be the global ones.
+        assumes_batch_size: Whether a multiple of the number of replicas was taken for the size
+            of the global batch.
+    """
+
+    may_exchange: bool
+    knows_positions: bool = False
+    outer_tensors: set[int] | None = None
+    missed_exchanges: int = 0
+    needed_gradients: set[StepPosition] = dataclasses.field(default_factory=set)
+    assumes_batch_size: bool = False
+
+    def factor_to_remove(self, value: TensorValue) -> ScaleFactor:
+        """Returns the factor that stands between a value and that of one process."""
+        factor = value.factor
+        if value.form is Form.PARTIAL and factor.rows > 0 > factor.replicas:
+            # A sum that is divided by `per_replica_batch_size * num_replicas_in_sync`.
+            self.assumes_batch_size = True
+            return factor._replace(replicas=0)
+        return factor
+
+
+class Operands:
+    """Records the edits that give an operation suitable inputs.
+
+    Args:
+        op: The operation.
+        values: What is known of its inputs.
+        position: Its position; `None` if it cannot be edited.
+        state: The state of the analysis.
+
+    Attributes:
+        values: What is known of the inputs after the edits so far.
+    """
+
+    def __init__(
+        self,
+        op: tf.Operation,
+        values: Sequence[TensorValue],
+        position: StepPosition | None,
+        state: AnalysisState,
+    ) -> None:
+        self.op, self.values, self.state = op, list(values), state
+        self._position = position
+
+    @property
+    def history(self) -> History:
+        return merged(value.history for value in self.values)
+
+    def indices(self, form: Form) -> list[int]:
+        return [index for index, value in enumerate(self.values) if value.form is form]
+
+    def rescale(self, index: int) -> None:
+        """Removes the factor of an input."""
+        value = self.values[index]
+        if value.factor == UNSCALED:
+            return
+        if value.is_zero:
+            self.values[index] = value.but(factor=UNSCALED)
+        elif value.form is Form.PARTIAL and not self.op.inputs[index].dtype.is_floating:
+            # An integer would be rounded on each replica.
+            self.replicate(index)
+        else:
+            self._edit(index, Treatment.RESCALE)
+
+    def replicate(self, index: int) -> None:
+        """Makes an input the value of one process, or its rows of that value."""
+        value = self.values[index]
+        if value.form is not Form.PARTIAL:
+            self.rescale(index)
+        elif value.history.gradients:
+            # The analysis is repeated with gradients that are reduced where the tape returns them.
+            self.state.needed_gradients |= value.history.gradients
+            self.values[index] = value.but(form=Form.REPLICATED, factor=UNSCALED)
+            self._doubt(index, Obstacle.NEEDS_EXCHANGE)
+        else:
+            self.exchange(index, Treatment.ALL_REDUCE)
+            self.values[index] = self.values[index].but(form=Form.REPLICATED)
+
+    def exchange(self, index: int, treatment: Treatment) -> bool:
+        """Applies a treatment that needs communication; returns whether that is possible."""
+        value = self.values[index]
+        outer = self.state.outer_tensors
+        is_possible = self.state.may_exchange and (
+            outer is None
+            or (treatment is Treatment.ALL_REDUCE and id(self.op.inputs[index]) in outer)
+        )
+        # The shapes of a guessed value may differ between replicas.
+        if is_possible and value.history.doubt is None:
+            self._edit(index, treatment)
+            return True
+        self.state.missed_exchanges += not is_possible
+        if value.factor != UNSCALED:
+            self._edit(index, Treatment.RESCALE)
+        doubt = History(value.doubted(Obstacle.NEEDS_EXCHANGE, self.op).history.doubt)
+        if doubt.doubt is not None and doubt.doubt.op is self.op:
+            # The replica's own estimate takes the place of the global value, with all its edits.
+            doubt = History(doubt.doubt._replace(edits=frozenset()))
+        self.values[index] = self.values[index].inheriting(doubt)
+        return False
+
+    def count_as_number(self, index: int) -> None:
+        """Lets an input that is a number of rows take part in arithmetic."""
+        self.values[index] = as_number(self.values[index])
+
+    def note_draws(self) -> None:
+        """Records how each input that is a random draw could be made the same on all replicas."""
+        for index, value in enumerate(self.values):
+            if value.distribution and self._position is not None:
+                edit = InputEdit(
+                    self._position, index, Treatment.REDRAW, distribution=value.distribution
+                )
+                redrawn = value.inheriting(History(redraws=frozenset({edit})))
+                self.values[index] = redrawn.but(distribution="")
+
+    def _edit(self, index: int, treatment: Treatment) -> None:
+        value = self.values[index]
+        self.values[index] = value.but(factor=UNSCALED)
+        if self._position is None or self._may_be_shape(index):
+            self._doubt(index, Obstacle.UNKNOWN_OPERATION)
+            return
+        factor = self.state.factor_to_remove(value)
+        edit = InputEdit(self._position, index, treatment, factor, value.axis)
+        self.values[index] = self.values[index].inheriting(History(edits=frozenset({edit})))
+
+    def _doubt(self, index: int, obstacle: Obstacle) -> None:
+        self.values[index] = self.values[index].doubted(obstacle, self.op)
+
+    def _may_be_shape(self, index: int) -> bool:
+        """Returns whether an integer may size a tensor of this replica, and so must stay local."""
+        if (
+            self.op.inputs[index].dtype.is_floating
+            or self.values[index].form is not Form.REPLICATED
+        ):
+            return False
+        if self.op.type not in _INTEGER_ARITHMETIC:
+            return True
+        result = self.op.outputs[0]
+        ends_as_float = all(
+            user.type == "Cast" and user.outputs[0].dtype.is_floating for user in result.consumers()
+        )
+        return not (result.dtype.is_bool or ends_as_float)
+
+
+def as_number(count: TensorValue) -> TensorValue:
+    """Returns what is known of a number of rows as an arithmetic value."""
+    form = Form.PARTIAL if count.layout.is_selected else Form.REPLICATED
+    return TensorValue(form, SUMMED, count.history)

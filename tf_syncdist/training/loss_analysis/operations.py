@@ -1,0 +1,126 @@
+"""Classifies the results of one operation that calls no function."""
+
+from collections.abc import Callable
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.training.graph_analysis import row_rules
+from tf_syncdist.training.loss_analysis import example_rules, linearity, size_rules
+from tf_syncdist.training.loss_analysis.operands import Operands
+from tf_syncdist.training.loss_analysis.plan import UNSCALED
+from tf_syncdist.training.loss_analysis.values import (
+    Form,
+    History,
+    NoRuleApplies,
+    Obstacle,
+    TensorValue,
+    require,
+)
+from tf_syncdist.training.tf_internals import subgraphs
+
+# Returns the axes of a tensor whose sizes may depend on the batch size.
+VaryingAxes = Callable[[tf.Tensor], list[int]]
+
+# Operations that draw each entry independently; their first input is the shape. The value names
+# the distribution if `Treatment.REDRAW` supports it.
+_DRAWS = {
+    **dict.fromkeys(("RandomStandardNormal", "StatelessRandomNormalV2"), "normal"),
+    **dict.fromkeys(("RandomUniform", "StatelessRandomUniformV2"), "uniform"),
+    **dict.fromkeys(("TruncatedNormal", "StatelessTruncatedNormalV2"), "truncated_normal"),
+    **dict.fromkeys(("RandomUniformInt", "StatelessRandomUniformIntV2"), ""),
+}
+_VARIABLE_READS = ("LookupTableFindV2", "ReadVariableOp", "ResourceGather", "ResourceGatherNd")
+
+
+def classify(operands: Operands, varying_axes: VaryingAxes) -> list[TensorValue]:
+    """Returns what is known of the results of an operation, or a guess with a `Doubt`."""
+    try:
+        return _by_rules(operands)
+    except NoRuleApplies as error:
+        return guess(operands, error.obstacle, varying_axes)
+
+
+def guess(operands: Operands, obstacle: Obstacle, varying_axes: VaryingAxes) -> list[TensorValue]:
+    """Assumes that an operation is row-wise where its result has rows, and exact elsewhere."""
+    op, history = operands.op, operands.history
+    if history.doubt is not None:
+        # The inputs were guessed, so this operation is not known to be at fault.
+        obstacle = Obstacle.UNKNOWN_OPERATION
+    rows = next((value for value in operands.values if value.form is Form.ROWS), None)
+    results = []
+    for output in op.outputs:
+        axes = varying_axes(output)
+        if axes or (rows is not None and output.shape.rank is None):
+            value = TensorValue(Form.ROWS, axis=axes[0] if axes else 0)
+            value = value if rows is None else value.but(layout=rows.layout)
+        else:
+            value = TensorValue()
+        results.append(value.inheriting(history).doubted(obstacle, op))
+    return results
+
+
+def _by_rules(operands: Operands) -> list[TensorValue]:
+    op = operands.op
+    if op.type == "Const":
+        return [_of_constant(op)]
+    if op.type == "IdentityN":
+        return operands.values
+    if op.type in size_rules.SHAPE_READERS:
+        pairs = zip(op.inputs, operands.values, strict=True)
+        return [size_rules.of_shape_reader(op, *pair) for pair in pairs]
+    if (sizes := size_rules.of_size_arithmetic(operands)) is not None:
+        return sizes
+    size_rules.convert_counts(operands, is_draw=op.type in _DRAWS)
+    operands.note_draws()
+    if op.type in _DRAWS:
+        return [_of_draw(operands)]
+    factor = linearity.prepare(operands)
+    if any(value.has_rows for value in operands.values):
+        results = example_rules.of_rows(operands)
+    else:
+        is_partial = bool(operands.indices(Form.PARTIAL))
+        results = [TensorValue(Form.PARTIAL if is_partial else Form.REPLICATED)] * len(op.outputs)
+    history = operands.history
+    is_zero = _keeps_zero(operands)
+    is_local = op.op_def.is_stateful and op.type not in _VARIABLE_READS
+    is_local |= op.type in subgraphs.PYTHON_CALLS or "Random" in op.type and history.is_random_key
+    if is_local and op.type != "StatelessRandomGetKeyCounter":
+        results = [result.inheriting(History(is_local=True)) for result in results]
+    return [
+        result.but(factor=result.factor.times(factor), is_zero=is_zero).inheriting(history)
+        for result in results
+    ]
+
+
+def _of_constant(op: tf.Operation) -> TensorValue:
+    (output,) = op.outputs
+    is_number = output.dtype.is_floating or output.dtype.is_integer
+    is_small = output.shape.num_elements() == 1
+    return TensorValue(is_zero=is_number and is_small and not np.any(tf.get_static_value(output)))
+
+
+def _keeps_zero(operands: Operands) -> bool:
+    source = {"BroadcastTo": 0, "Cast": 0, "EnsureShape": 0, "Fill": 1, "Identity": 0}.get(
+        operands.op.type
+    )
+    return source is not None and operands.values[source].is_zero
+
+
+def _of_draw(operands: Operands) -> TensorValue:
+    """Random numbers differ between workers in any case; only their distribution has to match."""
+    op, (shape, *others) = operands.op, operands.values
+    require(all(v.form is Form.REPLICATED and v.factor == UNSCALED for v in others))
+    history = operands.history
+    inherited = History(history.doubt, history.edits)
+    if shape.form is Form.SIZES:
+        axis = row_rules.batch_axis_in(size_rules.kind_of(shape))
+        require(axis is not None, Obstacle.MIXES_EXAMPLES)
+        rows = TensorValue(Form.ROWS, axis=axis or 0, layout=shape.layout, is_uniform=True)
+        return rows.inheriting(inherited)
+    require(shape.form is Form.REPLICATED and shape.factor == UNSCALED)
+    if not (op.op_def.is_stateful or history.is_random_key):
+        return TensorValue(history=history)
+    distribution = _DRAWS[op.type]
+    drawn = TensorValue(history=History(is_local=not distribution), distribution=distribution)
+    return drawn.inheriting(inherited)

@@ -1,0 +1,216 @@
+"""Turns the classification of a probe trace into a `LossPlan`."""
+
+import collections
+import dataclasses
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+import tensorflow as tf
+
+from tf_syncdist.training.loss_analysis import declared
+from tf_syncdist.training.loss_analysis.operands import AnalysisState
+from tf_syncdist.training.loss_analysis.plan import (
+    SUMMED,
+    UNSCALED,
+    InputEdit,
+    LossPlan,
+    StepPosition,
+    Treatment,
+)
+from tf_syncdist.training.loss_analysis.propagation import ValuePropagation
+from tf_syncdist.training.loss_analysis.step_trace import StepTrace
+from tf_syncdist.training.loss_analysis.values import (
+    Doubt,
+    Form,
+    History,
+    TensorValue,
+    merged,
+)
+from tf_syncdist.training.loss_analysis.varying_constants import VaryingConstants
+from tf_syncdist.training.tf_internals import subgraphs, variables
+
+
+@dataclasses.dataclass(frozen=True)
+class StepConditions:
+    """What is possible in the real step.
+
+    Attributes:
+        may_exchange: Whether values can be all-reduced within what is differentiated.
+        may_reduce_gradients: Whether gradients can be all-reduced before the optimizer.
+        is_eager: Whether the step runs without a graph.
+        common_variables: The `id`s of the variables that are identical on all workers, besides
+            the trainable ones.
+    """
+
+    may_exchange: bool
+    may_reduce_gradients: bool
+    is_eager: bool
+    common_variables: Collection[int] = ()
+
+
+class PlannedStep(NamedTuple):
+    """A plan and its limits.
+
+    Attributes:
+        plan: The plan.
+        loss_doubt: Why the loss may differ from that of one process.
+        gradient_doubt: The same for what the step does with its gradients.
+        log_doubt: The same for a logged value.
+        assumes_batch_size: See `AnalysisState`.
+    """
+
+    plan: LossPlan
+    loss_doubt: Doubt | None = None
+    gradient_doubt: Doubt | None = None
+    log_doubt: Doubt | None = None
+    assumes_batch_size: bool = False
+
+
+def plan_step(
+    trace: StepTrace, constants: VaryingConstants, conditions: StepConditions
+) -> PlannedStep:
+    """Analyzes a trace, repeatedly if it turns out that gradients must be reduced early."""
+    captured = _captured_histories(trace.graph, conditions.common_variables)
+    reduced: frozenset[StepPosition] = frozenset()
+    while True:
+        state = AnalysisState(conditions.may_exchange, trace.knows_positions)
+        values = ValuePropagation(trace, constants, captured, state, reduced, conditions.is_eager)
+        needed = _needed_gradients(trace, values, state)
+        if needed <= reduced or not conditions.may_reduce_gradients:
+            return _collect(trace, values, state, reduced)
+        reduced |= needed
+
+
+def _captured_histories(graph: tf.Graph, common: Collection[int]) -> dict[int, History]:
+    by_handle = {id(variable.handle): variable for variable in graph.variables}
+    histories = {}
+    for outer, inner in graph.captures:
+        variable = by_handle.get(id(outer))
+        if variable is not None and variables.is_random_state(variable):
+            histories[id(inner)] = History(is_random_key=True)
+        elif variable is not None and not (variable.trainable or id(variable) in common):
+            histories[id(inner)] = History(is_local=True)
+    return histories
+
+
+def _needed_gradients(
+    trace: StepTrace, values: ValuePropagation, state: AnalysisState
+) -> set[StepPosition]:
+    """Returns the gradients that are changed in a way that does not commute with their mean."""
+    results = [*_updates(trace, values), *map(values.value_of, trace.logged.values())]
+    results += [values.value_of(target) for target, _ in trace.targets.values()]
+    used = merged(value.history for value in (*results, *values.assigned)).gradients
+    needed = state.needed_gradients & used
+    # A later forward pass or update may read what was assigned, as in sharpness-aware training.
+    if trace.updates or len(trace.targets) > 1:
+        assigned = [value for value in values.assigned if value.form is Form.PARTIAL]
+        needed |= merged(value.history for value in assigned).gradients
+    return needed
+
+
+def _updates(trace: StepTrace, values: ValuePropagation) -> list[TensorValue]:
+    return [values.value_of(tensor) for tensors in trace.updates.values() for tensor in tensors]
+
+
+def _collect(
+    trace: StepTrace,
+    values: ValuePropagation,
+    state: AnalysisState,
+    reduced: frozenset[StepPosition],
+) -> PlannedStep:
+    losses = {
+        position: _differentiated(values, *target) for position, target in trace.targets.items()
+    }
+    logs = {position: values.value_of(tensor) for position, tensor in trace.logged.items()}
+    applied = [v for v in (*_updates(trace, values), *values.assigned) if v.history.gradients]
+    of_losses, of_gradients, of_logs = histories = [
+        merged(value.history for value in group)
+        for group in (losses.values(), applied, logs.values())
+    ]
+    dropped = (history.doubt.edits for history in histories if history.doubt is not None)
+    edits = merged(histories).edits.difference(*dropped)
+    if reduced:
+        edits |= of_gradients.redraws
+    factors = {position: state.factor_to_remove(v) for position, v in (losses | logs).items()}
+    signatures = {edit.position.signature for edit in edits}
+    plan = LossPlan(
+        edits=_by_position(edits),
+        factors={position: factor for position, factor in factors.items() if factor != UNSCALED},
+        reduced_gradients=reduced,
+        reduced_updates=frozenset(
+            position
+            for position, tensors in trace.updates.items()
+            if _are_identical([values.value_of(tensor) for tensor in tensors])
+        ),
+        gradient_exchanges=frozenset(
+            position
+            for position, tensors in trace.exchanges.items()
+            if any(values.value_of(tensor).history.gradients for tensor in tensors)
+        ),
+        counts={
+            position: {signature: counts.get(signature, 0) for signature in signatures}
+            for position, counts in trace.counts.items()
+        },
+        exchanges_in_step=bool(reduced) or not _can_exchange_ahead(trace, edits),
+    )
+    return PlannedStep(
+        plan, of_losses.doubt, of_gradients.doubt, of_logs.doubt, state.assumes_batch_size
+    )
+
+
+def _differentiated(
+    values: ValuePropagation, target: tf.Tensor, output_gradient: tf.Tensor | None
+) -> TensorValue:
+    value = values.value_of(target)
+    if output_gradient is not None:
+        weight = values.value_of(output_gradient)
+        value = value.but(factor=value.factor.times(weight.factor)).inheriting(weight.history)
+    return declared.summed(value)
+
+
+def _are_identical(gradients: list[TensorValue]) -> bool:
+    """Returns whether gradients have been all-reduced, and changed equally on all replicas."""
+    history = merged(value.history for value in gradients)
+    is_common = not (history.is_local or history.is_random_key or history.doubt)
+    are_replicated = all(value.form is Form.REPLICATED for value in gradients)
+    return bool(history.gradients) and is_common and are_replicated
+
+
+def _by_position(edits: Collection[InputEdit]) -> Mapping[StepPosition, tuple[InputEdit, ...]]:
+    grouped = collections.defaultdict(list)
+    # All workers must emit the exchanges of an operation in the same order.
+    for edit in sorted(edits, key=lambda edit: (edit.operand, edit.treatment.value)):
+        grouped[edit.position].append(edit)
+    return {position: tuple(group) for position, group in grouped.items()}
+
+
+def _can_exchange_ahead(trace: StepTrace, edits: Collection[InputEdit]) -> bool:
+    """Returns whether all exchanges are of counts that follow from the batch alone."""
+    exchanges = [edit for edit in edits if edit.treatment is not Treatment.RESCALE]
+    if not exchanges:
+        return True
+    operations = subgraphs.operations_in(trace.graph)
+    edited = {trace.positions[id(op)]: op for op in operations if id(op) in trace.positions}
+    for edit in exchanges:
+        count = edited[edit.position].inputs[edit.operand]
+        is_count = edit.treatment is Treatment.ALL_REDUCE and edit.factor == SUMMED
+        if not (is_count and count.shape.rank == 0 and _follows_from_batch(trace, count, edits)):
+            return False
+    return True
+
+
+def _follows_from_batch(trace: StepTrace, tensor: tf.Tensor, edits: Collection[InputEdit]) -> bool:
+    batch, edited = set(map(id, trace.batch)), {edit.position for edit in edits}
+    seen, pending = set(), [tensor]
+    while pending:
+        current = pending.pop()
+        op = current.op
+        if id(current) in batch or id(op) in seen:
+            continue
+        if op.type == "Placeholder" or op.op_def.is_stateful:
+            return False
+        if trace.positions.get(id(op)) in edited:
+            return False
+        seen.add(id(op))
+        pending += op.inputs
+    return True

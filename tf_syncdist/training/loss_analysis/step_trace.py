@@ -1,0 +1,98 @@
+"""The input of the analysis: the graph of a step, and what only Python knew while tracing it."""
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import tensorflow as tf
+
+from tf_syncdist.training.loss_analysis.plan import StepPosition
+from tf_syncdist.training.loss_analysis.values import TensorValue
+
+
+class GivenValue(NamedTuple):
+    """A tensor of which everything is known, such as a part of the batch."""
+
+    value: TensorValue
+
+
+class LayerOutput(NamedTuple):
+    """An output of a layer, or its mask.
+
+    Attributes:
+        inputs: The tensors that the layer was called with.
+        is_builtin: Whether Keras' own code computed it, which is not analyzed.
+        is_ragged: Whether the tensor holds the values of a ragged or sparse output.
+    """
+
+    inputs: Sequence[tf.Tensor]
+    is_builtin: bool
+    is_ragged: bool = False
+
+
+class UpdateGradient(NamedTuple):
+    """A gradient with respect to a variable, from the `tape.gradient` call at `position`."""
+
+    position: StepPosition
+
+
+class InnerGradient(NamedTuple):
+    """A gradient that is part of the loss, as in a gradient penalty."""
+
+    targets: Sequence[tf.Tensor]
+    source: tf.Tensor | None
+
+
+class ExchangeResult(NamedTuple):
+    """The result of an all-reduce that the step makes itself."""
+
+    given: tf.Tensor
+    is_sum: bool
+
+
+class GatheredRows(NamedTuple):
+    """The result of `gather_batch`."""
+
+    given: tf.Tensor
+
+
+Declaration = (
+    GivenValue | LayerOutput | UpdateGradient | InnerGradient | ExchangeResult | GatheredRows
+)
+
+
+@dataclasses.dataclass
+class StepTrace:
+    """One probe trace of a step. Tensors and operations are keyed by their `id`.
+
+    Attributes:
+        graph: Its graph, which keeps them alive.
+        batch: The placeholders of the batch.
+        positions: The position of each operation outside of built-in layers.
+        declarations: What Python knew about some tensors, from the innermost call outwards.
+        targets: What the step differentiates for an update, with the output gradient if any.
+        logged: The numbers that it returns or passes to a `keras.metrics.Mean`.
+        updates: The gradients that it passes to each `optimizer.apply`.
+        exchanges: What it passes to each of its own all-reduces.
+        counts: See `LossPlan`; for all signatures.
+        knows_positions: Whether it calls `gather_batch` itself, and so knows that row numbers
+            are those of a replica.
+        counts_replicas: Whether it uses the number of replicas.
+    """
+
+    graph: tf.Graph
+    batch: list[tf.Tensor] = dataclasses.field(default_factory=list)
+    positions: dict[int, StepPosition] = dataclasses.field(default_factory=dict)
+    declarations: dict[int, list[Declaration]] = dataclasses.field(default_factory=dict)
+    targets: dict[StepPosition, tuple[tf.Tensor, tf.Tensor | None]] = dataclasses.field(
+        default_factory=dict
+    )
+    logged: dict[StepPosition, tf.Tensor] = dataclasses.field(default_factory=dict)
+    updates: dict[StepPosition, list[tf.Tensor]] = dataclasses.field(default_factory=dict)
+    exchanges: dict[StepPosition, list[tf.Tensor]] = dataclasses.field(default_factory=dict)
+    counts: dict[StepPosition, Mapping[tuple, int]] = dataclasses.field(default_factory=dict)
+    knows_positions: bool = False
+    counts_replicas: bool = False
+
+    def declare(self, tensor: tf.Tensor, declaration: Declaration) -> None:
+        self.declarations.setdefault(id(tensor), []).append(declaration)

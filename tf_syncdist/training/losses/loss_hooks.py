@@ -1,0 +1,123 @@
+"""The functions that replace those of Keras and TensorFlow; see `keras_hooks/patches.py`."""
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.training.losses import loss_warnings, probe
+from tf_syncdist.training.losses.loss_scale import LossScale, current_scale
+from tf_syncdist.training.losses.replica_count import counting
+from tf_syncdist.training.losses.whole_batch import gather_with_masks
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.replacing import replaced_here
+from tf_syncdist.training.tf_internals.replicas import current_tracer
+
+# The `tf.function`s whose traces have captured the share of one step.
+_step_specific: weakref.WeakSet = weakref.WeakSet()
+
+
+def call_compiled_losses(original: Callable, loss: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Replaces the call of the losses of `compile`; gives them the global batch if planned."""
+    scale = current_scale()
+    if scale is None or not scale.gathers:
+        return original(loss, *args, **kwargs)
+    flat = tf.nest.flatten((args, kwargs))
+    indices = [index for index, value in enumerate(flat) if value is not None]
+    rows = [flat[index] for index in indices]
+    if any(probe.example_bytes(tensor) > probe.MAX_EXAMPLE_BYTES for tensor in rows):
+        if not isinstance(scale, LossScale):
+            raise probe.TooLargeToGather
+        if not scale.planned.is_analyzed:
+            current_tracer().say(loss_warnings.TOO_LARGE_TO_GATHER)
+            return original(loss, *args, **kwargs)
+    for index, gathered in zip(indices, gather_with_masks(rows, is_explicit=False), strict=True):
+        flat[index] = gathered
+    args, kwargs = tf.nest.pack_sequence_as((args, kwargs), flat)
+    return original(loss, *args, **kwargs)
+
+
+@adapter.own_code
+def add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
+    """Replaces `Layer.add_loss`."""
+    if current_scale() is not None:
+        adapter.with_losses.add(layer)
+    original(layer, loss)
+
+
+def leave_unscaled(original: Callable, value: Any) -> Any:
+    """Replaces Keras' division of a loss by the number of replicas."""
+    return original(value) if current_scale() is None else value
+
+
+def logged_loss(original: Callable, value: Any) -> Any:
+    """Replaces the function that undoes this division for the logs."""
+    if current_scale() is None:
+        return original(value)
+    # Keras logs the mean of a loss that is not reduced. Only a scalar is corrected.
+    return tf.reduce_mean(value) if isinstance(value, tf.Tensor) and value.shape.rank else value
+
+
+@adapter.own_code
+def gradient(
+    original: Callable,
+    tape: tf.GradientTape,
+    /,
+    target: Any,
+    sources: Any,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    """Replaces `GradientTape.gradient`."""
+    scale = current_scale()
+    if scale is None:
+        return original(tape, target, sources, *args, **kwargs)
+    return scale.gradient(original, tape, target, sources, *args, **kwargs)
+
+
+def with_plan(tracer: Any, step: Any) -> Callable:
+    """Returns a replica's step that follows the plan of the tracer's current `LossScale`."""
+    if tracer.loss_scale is None:
+        return step
+    function = step.python_function if adapter.is_tf_function(step) else step
+
+    @adapter.own_code
+    def call(*args: Any, **kwargs: Any) -> Any:
+        scale = tracer.loss_scale.for_replica()
+        if scale.planned.hides_batch_size and not tf.executing_eagerly():
+            args = tf.nest.map_structure(_with_unknown_batch_size, args)
+        with contextlib.ExitStack() as stack:
+            if scale.replicas != scale.in_update:
+                stack.enter_context(counting(lambda: scale.replicas, scale.in_update))
+            stack.enter_context(tracer.scaling(scale))
+            if scale.replicas > 1:
+                call_function = functools.partial(_call_function, scale)
+                stack.enter_context(replaced_here(adapter.FUNCTION, "__call__", call_function))
+            stack.enter_context(scale.applying_plan())
+            return tf.nest.map_structure(scale.returned, function(*args, **kwargs))
+
+    return call if function is step else adapter.with_python_function(step, call)
+
+
+def _with_unknown_batch_size(value: Any) -> Any:
+    """With a static size, Keras would compute in Python what the probe trace has in its graph."""
+    if not isinstance(value, tf.Tensor) or not value.shape.rank or value.shape[0] is None:
+        return value
+    return tf.compat.v1.placeholder_with_default(value, [None, *value.shape[1:]])
+
+
+def _call_function(
+    scale: LossScale, original: Callable, function: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Calls a `tf.function` in a step, and retraces it if it has captured another step's share."""
+    if function in _step_specific:
+        function = adapter.with_python_function(function, function.python_function)
+    uses = scale.uses
+    result = original(function, *args, **kwargs)
+    if scale.uses > uses:
+        _step_specific.add(function)
+    return result

@@ -1,0 +1,138 @@
+"""Numbers the operations and events of a step, identically in the probe trace and the real step."""
+
+import collections
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.training.loss_analysis.plan import StepPosition
+from tf_syncdist.training.losses import builtin_layers
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.replacing import replaced_here
+
+# The events of a step that have positions.
+GRADIENT, LOG, UPDATE, EXCHANGE = ("gradient",), ("log",), ("update",), ("exchange",)
+_CONDITION = ("condition",)
+
+
+class PositionCounter:
+    """Assigns positions while one replica traces or executes its step.
+
+    Args:
+        is_current: Returns whether the thread is in this step, and not in a trace of its own
+            that this package makes in between.
+
+    Attributes:
+        counts: How often each signature has occurred in the current branch.
+    """
+
+    def __init__(self, is_current: Callable[[], bool]) -> None:
+        self.counts: collections.Counter[tuple] = collections.Counter()
+        self._is_current = is_current
+        self._is_eager = tf.executing_eagerly()
+        self._branches: tuple[tuple[int, bool], ...] = ()
+        self._graph = _current_graph()
+        self._suspensions = 0
+
+    @property
+    def is_counting(self) -> bool:
+        """Whether the current operation belongs to the part of the step that is analyzed."""
+        if self._suspensions or tf.executing_eagerly() != self._is_eager:
+            return False
+        # Only the first trace builds layers.
+        return self._is_current() and not adapter.in_symbolic_scope()
+
+    @contextlib.contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Returns a context whose operations and events get no positions."""
+        self._suspensions += 1
+        try:
+            yield
+        finally:
+            self._suspensions -= 1
+
+    def of_event(self, signature: tuple) -> StepPosition | None:
+        """Counts an event and returns its position; `None` while counting is suspended."""
+        if not self.is_counting:
+            return None
+        self.counts[signature] += 1
+        return StepPosition(self._branches, signature, self.counts[signature] - 1)
+
+    def of_operation(self, op_type: str, inputs: list[tf.Tensor]) -> StepPosition | None:
+        """Counts an operation and returns its position."""
+        # Other graphs are loop bodies, and functions that TensorFlow traces for its own gradients.
+        if not inputs or self._suspensions or _current_graph() is not self._graph:
+            return None
+        return self.of_event((op_type, inputs[0].dtype, inputs[0].shape.rank))
+
+    @contextlib.contextmanager
+    def following(self, call_layer: Callable[..., Any] | None = None) -> Iterator[None]:
+        """Follows a step into its layers, conditions and inner functions.
+
+        Args:
+            call_layer: Replaces `Layer.__call__`. By default, built-in layers suspend counting.
+        """
+        with (
+            replaced_here(keras.Layer, "__call__", call_layer or self._call_layer),
+            replaced_here(adapter.CONDITIONS, "cond", self._call_condition),
+            replaced_here(adapter.FUNCTION, "__call__", self._call_function),
+        ):
+            yield
+
+    def _call_layer(self, original: Callable, layer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not self.is_counting or not builtin_layers.is_builtin(layer):
+            return original(layer, *args, **kwargs)
+        with self.suspended():
+            return original(layer, *args, **kwargs)
+
+    def _call_function(self, original: Callable, /, *args: Any, **kwargs: Any) -> Any:
+        """Inlines a `tf.function`, whose cached trace would keep the edits of another step."""
+        if not self.is_counting:
+            return original(*args, **kwargs)
+        return adapter.call_in_place(original, *args, **kwargs)
+
+    def _call_condition(
+        self,
+        original: Callable,
+        pred: Any,
+        true_fn: Callable | None = None,
+        false_fn: Callable | None = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        """Counts each branch separately, since eager execution takes only one of them."""
+        position = self.of_event(_CONDITION)
+        if position is not None and true_fn is not None and false_fn is not None:
+            true_fn = self._as_branch(true_fn, (position.number, True))
+            false_fn = self._as_branch(false_fn, (position.number, False))
+        return original(pred, true_fn, false_fn, *args, **kwargs)
+
+    def _as_branch(self, function: Callable, branch: tuple[int, bool]) -> Callable:
+        @adapter.own_code
+        def call() -> Any:
+            inner = {
+                "_branches": (*self._branches, branch),
+                "_graph": _current_graph(),
+                "counts": collections.Counter(),
+            }
+            with adapter.changed(self, inner):
+                return tf.nest.map_structure(_marked_as_result, function())
+
+        return call
+
+
+def _current_graph() -> tf.Graph | None:
+    return None if tf.executing_eagerly() else tf.compat.v1.get_default_graph()
+
+
+def _marked_as_result(value: Any) -> Any:
+    """Passes a result of a branch through an operation at which its factor can be removed."""
+    if not isinstance(value, tf.Tensor) or not value.dtype.is_floating:
+        return value
+    marked = tf.raw_ops.EnsureShape(input=value, shape=value.shape)
+    for name, attached in adapter.attachments(value).items():
+        adapter.attach(marked, name, attached)
+    return marked

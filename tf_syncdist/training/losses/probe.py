@@ -1,0 +1,281 @@
+"""Traces a step for the analysis. The trace is never executed."""
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.training.loss_analysis import step_trace
+from tf_syncdist.training.loss_analysis.plan import StepPosition
+from tf_syncdist.training.loss_analysis.values import Form, Obstacle, RowLayout, TensorValue
+from tf_syncdist.training.losses import builtin_layers, positions, stand_ins
+from tf_syncdist.training.losses.replica_count import counting
+from tf_syncdist.training.tf_internals import adapter, op_hooks
+from tf_syncdist.training.tf_internals.replacing import replaced_here
+from tf_syncdist.training.tf_internals.replicas import current_tracer
+
+# Larger examples are not sent to all workers for the sake of a loss.
+MAX_EXAMPLE_BYTES = 2**20
+# Stands for an unknown size when the size of an example is estimated.
+_ASSUMED_LENGTH = 64
+
+
+class TooLargeToGather(Exception):
+    """A loss needs the global batch, but an example exceeds `MAX_EXAMPLE_BYTES`."""
+
+
+class StepProbe:
+    """Records one trace of a step. It takes the place of the step's `LossScale`.
+
+    Args:
+        rows: The batch size to trace with; `None` for an unknown one.
+        replicas: The number of replicas that the step sees.
+        replicas_in_update: The number that the program saw outside of steps.
+        gathers: Whether the losses of `compile` are given the global batch.
+        skips_models: Whether placeholders replace the calls of built-in models.
+
+    Attributes:
+        trace: The result.
+        has_skipped_models: Whether a call was replaced.
+    """
+
+    def __init__(
+        self,
+        rows: int | None,
+        replicas: int,
+        replicas_in_update: int,
+        gathers: bool,
+        skips_models: bool,
+    ) -> None:
+        self.gathers = gathers
+        self.has_skipped_models = False
+        self._skips_models, self._is_in_builtin = skips_models, False
+        self.trace = step_trace.StepTrace(adapter.FuncGraph("loss_probe"))
+        self._rows, self._replicas, self._replicas_in_update = rows, replicas, replicas_in_update
+        with self.trace.graph.as_default():
+            self._counter = positions.PositionCounter(self._is_current)
+
+    @property
+    def replicas(self) -> int:
+        """The number of replicas; reading it makes the planner trace with a second one."""
+        self.trace.counts_replicas |= self._counter.is_counting
+        return self._replicas
+
+    def record(self, step: Callable, batch: Any) -> None:
+        """Traces `step(batch)`. The caller must have made `trace.graph` the default graph."""
+        inputs = tf.nest.map_structure(self._input_like, batch)
+        with (
+            self._counter.following(self._call_layer),
+            op_hooks.in_graphs(self._create_operation),
+            replaced_here(keras.optimizers.Optimizer, "apply", self._apply),
+            replaced_here(keras.optimizers.LossScaleOptimizer, "apply", self._apply),
+            # An eager step may ask for it.
+            replaced_here(tf.Tensor, "__len__", _static_length),
+            counting(lambda: self.replicas, self._replicas_in_update),
+        ):
+            tf.nest.map_structure(self.logged, step(inputs))
+
+    def suspended(self) -> contextlib.AbstractContextManager:
+        return self._counter.suspended()
+
+    # The events of the step; `LossScale` has the same methods.
+
+    def gradient(
+        self,
+        original: Callable,
+        tape: tf.GradientTape,
+        target: Any,
+        sources: Any,
+        output_gradients: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        """Returns placeholders for gradients, which are not traced."""
+        if not self._counter.is_counting:
+            return original(tape, target, sources, output_gradients, *args, **kwargs)
+        targets = tf.nest.flatten(target)
+        if not is_update(tape, sources):
+            return tf.nest.map_structure(lambda s: self._inner_gradient(targets, s), sources)
+        weights = [None] * len(targets)
+        if output_gradients is not None:
+            weights = tf.nest.flatten(output_gradients)
+        found = [self._checked_position(positions.GRADIENT) for _ in targets]
+        for position, tensor, weight in zip(found, targets, weights, strict=True):
+            self.trace.targets[position] = (tensor, weight if tf.is_tensor(weight) else None)
+        declaration = step_trace.UpdateGradient(found[0])
+        return tf.nest.map_structure(
+            lambda source: self._placeholder(source.shape, _dtype_of(source), declaration), sources
+        )
+
+    def logged(self, value: Any) -> Any:
+        """Records a value that the step returns or passes to a `keras.metrics.Mean`."""
+        position = self._counter.of_event(positions.LOG)
+        if position is not None and is_float_scalar(value):
+            self.trace.logged[position] = value
+        return value
+
+    def exchanged(self, reduce_op: Any, values: Any, reduce: Callable) -> Any:
+        """Returns placeholders for the results of the step's own all-reduce."""
+        position = self._counter.of_event(positions.EXCHANGE)
+        with self.suspended():
+            tensors = [tf.convert_to_tensor(value) for value in tf.nest.flatten(values)]
+        if position is not None:
+            self.trace.exchanges[position] = tensors
+        results = [
+            self._placeholder(t.shape, t.dtype, step_trace.ExchangeResult(t, is_sum(reduce_op)))
+            for t in tensors
+        ]
+        return tf.nest.pack_sequence_as(values, results)
+
+    def gathered(self, values: Sequence[Any], is_explicit: bool) -> list[tf.Tensor]:
+        """Returns placeholders for the rows of all replicas."""
+        self.trace.knows_positions |= is_explicit
+        with self.suspended():
+            tensors = [tf.convert_to_tensor(value) for value in values]
+        return [
+            self._placeholder([None, *t.shape[1:]], t.dtype, step_trace.GatheredRows(t))
+            for t in tensors
+        ]
+
+    # Hooks.
+
+    def _is_current(self) -> bool:
+        tracer = current_tracer()
+        return tracer is not None and tracer.loss_scale is self
+
+    def _create_operation(self, op_type: str, inputs: list[tf.Tensor], create: Callable) -> Any:
+        position = self._counter.of_operation(op_type, inputs)
+        op = create(inputs)
+        if position is not None:
+            self.trace.positions[id(op)] = position
+        return op
+
+    def _apply(self, original: Callable, optimizer: Any, /, grads: Any, *_: Any, **__: Any) -> None:
+        position = self._checked_position(positions.UPDATE)
+        parts = (g.values if isinstance(g, tf.IndexedSlices) else g for g in grads)
+        self.trace.updates[position] = [part for part in parts if tf.is_symbolic_tensor(part)]
+
+    def _call_layer(self, original: Callable, layer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        inputs = [tensor for tensor, _ in _tensors_in((args, kwargs))]
+        if not self._counter.is_counting:
+            is_in_builtin = self._is_in_builtin and not adapter.in_symbolic_scope()
+            output = stand_ins.for_layer(layer, inputs) if is_in_builtin else None
+            return original(layer, *args, **kwargs) if output is None else output
+        is_builtin = builtin_layers.is_builtin(layer)
+        if is_builtin:
+            with self.suspended(), adapter.changed(self, {"_is_in_builtin": True}):
+                outputs = stand_ins.for_model(layer, inputs) if self._skips_models else None
+                self.has_skipped_models |= outputs is not None
+                if outputs is None:
+                    outputs = self._call_layer(original, layer, *args, **kwargs)
+        else:
+            outputs = original(layer, *args, **kwargs)
+        given = set(map(id, inputs))
+        for tensor, is_ragged in _with_attachments(outputs):
+            if id(tensor) not in given:
+                self.trace.declare(tensor, step_trace.LayerOutput(inputs, is_builtin, is_ragged))
+        return outputs
+
+    # Placeholders.
+
+    def _inner_gradient(self, targets: list[tf.Tensor], source: Any) -> tf.Tensor:
+        declaration = step_trace.InnerGradient(
+            targets, source if tf.is_symbolic_tensor(source) else None
+        )
+        return self._placeholder(source.shape, _dtype_of(source), declaration)
+
+    def _placeholder(
+        self, shape: Any, dtype: Any, declaration: step_trace.Declaration | None = None
+    ) -> tf.Tensor:
+        tensor = tf.compat.v1.placeholder(dtype, shape)
+        if declaration is not None:
+            self.trace.declare(tensor, declaration)
+        return tensor
+
+    def _input_like(self, value: Any) -> Any:
+        if not hasattr(value, "shape"):
+            return value
+        spec = value if isinstance(value, tf.TypeSpec) else tf.type_spec_from_value(value)
+        if isinstance(spec, tf.TensorSpec):
+            has_rows = spec.shape.rank != 0
+            shape = [self._rows, *spec.shape[1:]] if spec.shape.rank else spec.shape
+            known = TensorValue(Form.ROWS if has_rows else Form.REPLICATED)
+            self.trace.batch.append(
+                self._placeholder(shape, spec.dtype, step_trace.GivenValue(known))
+            )
+            return self.trace.batch[-1]
+        dense = self._placeholder([self._rows, *spec.shape[1:]], spec.dtype)
+        if isinstance(spec, tf.SparseTensorSpec):
+            made = tf.sparse.from_dense(dense)
+            made.set_shape(dense.shape)
+        else:
+            made = tf.RaggedTensor.from_tensor(dense, ragged_rank=spec.ragged_rank)
+            made = made.with_row_splits_dtype(spec.row_splits_dtype)
+        rows = TensorValue(Form.ROWS, layout=RowLayout(selection="ragged"))
+        for tensor in tf.nest.flatten(made, expand_composites=True):
+            guessed = rows.doubted(Obstacle.UNKNOWN_OPERATION, tensor.op)
+            self.trace.declare(tensor, step_trace.GivenValue(guessed))
+        self.trace.declare(_values_of(made), step_trace.GivenValue(rows))
+        return made
+
+    def _checked_position(self, signature: tuple) -> StepPosition:
+        """Returns the position of an event at which the real step verifies its counts."""
+        position = self._counter.of_event(signature)
+        if position is None:
+            raise ValueError("it updates weights inside a layer of Keras")
+        self.trace.counts[position] = dict(self._counter.counts)
+        return position
+
+
+def is_update(tape: tf.GradientTape, sources: Any) -> bool:
+    """Returns whether a gradient is for an update, and not itself a part of a loss."""
+    are_variables = all(hasattr(source, "assign") for source in tf.nest.flatten(sources))
+    return are_variables and not adapter.is_watched_by_another(tape)
+
+
+def is_float_scalar(value: Any) -> bool:
+    """Returns whether a logged value is one that is combined over the replicas."""
+    return isinstance(value, tf.Tensor) and value.shape.rank == 0 and value.dtype.is_floating
+
+
+def is_sum(reduce_op: Any) -> bool:
+    return str(getattr(reduce_op, "value", reduce_op)).upper() == "SUM"
+
+
+def example_bytes(tensor: tf.Tensor) -> float:
+    """Returns an estimate of the size of one row; infinity if rows cannot be gathered."""
+    if not isinstance(tensor, tf.Tensor) or not tensor.shape.rank or tensor.dtype == tf.string:
+        return math.inf
+    return math.prod(size or _ASSUMED_LENGTH for size in tensor.shape[1:]) * tensor.dtype.size
+
+
+def _static_length(original: Callable, tensor: tf.Tensor) -> int:
+    return original(tensor) if tensor.shape[0] is None else tensor.shape[0]
+
+
+def _dtype_of(source: Any) -> tf.DType:
+    """Returns the dtype of a gradient; a Keras variable reports that of its autocast scope."""
+    return source.value.dtype if isinstance(source, keras.Variable) else source.dtype
+
+
+def _values_of(composite: Any) -> tf.Tensor:
+    return composite.flat_values if isinstance(composite, tf.RaggedTensor) else composite.values
+
+
+def _tensors_in(structure: Any) -> Iterator[tuple[tf.Tensor, bool]]:
+    """Yields the symbolic tensors in a structure, and whether each holds ragged values."""
+    for value in keras.tree.flatten(structure):
+        if isinstance(value, tf.RaggedTensor | tf.SparseTensor):
+            yield _values_of(value), True
+        elif tf.is_symbolic_tensor(value):
+            yield value, False
+
+
+def _with_attachments(outputs: Any) -> Iterator[tuple[tf.Tensor, bool]]:
+    """Like `_tensors_in`, with the masks and logits that a loss can reach through the outputs."""
+    for tensor, is_ragged in _tensors_in(outputs):
+        yield tensor, is_ragged
+        yield from _tensors_in(adapter.attachments(tensor))
