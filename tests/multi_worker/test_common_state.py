@@ -38,16 +38,16 @@ def test_logs_that_are_no_metrics_are_the_same_everywhere(all_needed: JobResult)
 
 
 def test_metrics_are_combined_as_they_are_updated(all_needed: JobResult) -> None:
-    history, moving = all_needed.common("metrics"), np.zeros(2)
+    history, moving = all_needed.common("metrics"), 0.0
     for batch in BATCHES:
-        moving = moving * 0.5 + batch.mean(axis=1) * 0.5
+        moving = moving * 0.5 + batch.mean() * 0.5
     expected = {
         "total": LABELS.sum(),
         "largest": 65.0,
         "smallest": -65.0,
-        "moving": moving.mean(),
+        "moving": moving,
         "mean": BATCHES[-1].mean(),
-        "last": LAST[0] + 2,
+        "last": LABELS[-1],
         "one": LAST[0] + 2,
         "none": LAST[0] + 2,
     }
@@ -55,14 +55,15 @@ def test_metrics_are_combined_as_they_are_updated(all_needed: JobResult) -> None
     assert {k: history[k] for k in expected} == {k: [pytest.approx(v)] for k, v in expected.items()}
 
 
-def test_the_user_is_told_once_of_metrics_that_are_no_sums(all_needed: JobResult) -> None:
-    lines = [
-        line for line in all_needed.logs["worker 0"].splitlines() if "of a metric is no sum" in line
-    ]
+def test_the_user_is_told_once_of_metrics_that_are_no_sums(jobs: Jobs) -> None:
+    # Only with backup workers; otherwise such metrics get the whole batch.
+    assert "of a metric is no sum" not in jobs["all_needed"].logs["worker 0"]
+    logs = jobs["one_more"].logs
+    lines = [line for line in logs["worker 0"].splitlines() if "of a metric is no sum" in line]
     assert len(lines) == 2
     for name, line in zip(("last/state", "moving/state"), sorted(lines), strict=True):
         assert name in line and "add_variable" in line
-    assert "of a metric is no sum" not in all_needed.logs["worker 1"]
+    assert "of a metric is no sum" not in logs["worker 1"]
 
 
 def test_what_layers_keep_is_one_workers_unless_they_say_otherwise(all_needed: JobResult) -> None:

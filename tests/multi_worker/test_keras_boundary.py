@@ -4,13 +4,22 @@ import pytest
 
 pytestmark = pytest.mark.timeout(560)
 
-ON_DEVICES = ("python_metric", "minimum", "sum_from_two", "function_of_a_batch")
+ON_DEVICES = (
+    "python_metric",
+    "minimum",
+    "sum_from_two",
+    "function_of_a_batch",
+    "metrics_that_count_batches",
+)
 AS_IN_ONE_PROCESS = (
     *ON_DEVICES,
     "eager_python_metric",
     "python_result_in_a_variable",
     "nonlinear_function_beside_a_summed_loss",
     "eager_function_of_a_batch",
+    "eager_metrics_that_count_batches",
+    "functions_that_compare_examples",
+    "masked_function_of_a_batch",
     "metric_updated_by_hand",
     "no_trainable_weights",
     "eager_without_trainable_weights",
@@ -25,9 +34,10 @@ AS_IN_ONE_PROCESS = (
     "focal_loss_that_ignores_a_class",
     "wrappers_of_fit",
 )
+WITH_WARNINGS = ("warnings_of_keras", "untraceable_function", "sum_of_scalars")
 JOBS = {
     "plain": {"workers": 0, "arguments": {"cases": AS_IN_ONE_PROCESS}},
-    "workers": {"workers": 2, "arguments": {"cases": ("warnings_of_keras", *AS_IN_ONE_PROCESS)}},
+    "workers": {"workers": 2, "arguments": {"cases": (*WITH_WARNINGS, *AS_IN_ONE_PROCESS)}},
     "devices": {"workers": 2, "arguments": {"cases": ON_DEVICES, "devices": 2}},
 }
 
@@ -42,6 +52,13 @@ def test_the_result_is_that_of_one_process(jobs, case):
 def test_metrics_are_right_with_two_devices_in_each_worker(jobs, case):
     expected = jobs["plain"].results[0][case]
     assert jobs["devices"].common(case) == pytest.approx(expected, rel=1e-5)
+
+
+def test_only_metrics_that_may_differ_get_a_warning(jobs):
+    log = jobs["workers"].logs["worker 0"]
+    untraceable, scalars = (line for line in log.splitlines() if "may differ from that of" in line)
+    assert "'needs_static_size'" in untraceable and "cannot be traced" in untraceable
+    assert "'steps' is not updated with tensors of examples" in scalars
 
 
 def test_a_worker_says_that_it_uses_another_initial_epoch(jobs):

@@ -192,6 +192,7 @@ def main() -> None:
             results: dict[str, Any] = {"error": ""}
         except ValueError as e:
             results = {"error": str(e)}
+        results["metrics"] = metrics(strategy)
     else:
         results = {
             "logs": logs(strategy),

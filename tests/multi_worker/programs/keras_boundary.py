@@ -112,6 +112,88 @@ def eager_function_of_a_batch():
     return function_of_a_batch(tf.reduce_max, run_eagerly=True)
 
 
+class Ratio(keras.metrics.Metric):
+    """Divides two sums; `terms` returns what a batch adds to each."""
+
+    def __init__(self, name, terms):
+        super().__init__(name=name)
+        self.terms = terms
+        self.total, self.count = self.add_variable((), "zeros"), self.add_variable((), "zeros")
+
+    def update_state(self, y_true, y_pred, sample_weight=None):
+        total, count = self.terms(y_pred)
+        self.total.assign_add(total)
+        self.count.assign_add(count)
+
+    def result(self):
+        return self.total / self.count
+
+
+def per_row(name="per_row"):
+    return Ratio(name, lambda y: (tf.reduce_sum(y), tf.cast(tf.shape(y)[0], y.dtype)))
+
+
+def history_of(metrics, rows=14, batch_size=5, **options):
+    model, x = linear(metrics=metrics, **options), X[:rows] + 1
+    fitted = model.fit(x, x / 2, batch_size=batch_size, validation_data=(x + 1, x), **QUIET)
+    return {name: float(value) for name, (value,) in fitted.history.items()}
+
+
+def metrics_that_count_batches(**options):
+    metrics = [
+        Ratio("mean", lambda y: (tf.reduce_mean(y), 1.0)),
+        Ratio("sum", lambda y: (tf.reduce_sum(y), 1.0)),
+        FromStart(lambda worst, y: tf.maximum(worst, tf.reduce_mean(y))),
+    ]
+    return history_of(metrics, **options)
+
+
+def eager_metrics_that_count_batches():
+    return metrics_that_count_batches(run_eagerly=True)
+
+
+def functions_that_compare_examples():
+    def normalized(y_true, y_pred):
+        return y_pred / tf.reduce_max(y_pred)
+
+    def per_class(y_true, y_pred):
+        return tf.reduce_max(y_pred, axis=0)
+
+    def root_of_loss(y_true, y_pred):
+        return tf.sqrt(keras.losses.MeanSquaredError()(y_true, y_pred))
+
+    return history_of([normalized, per_class, root_of_loss, keras.losses.dice])
+
+
+def masked_function_of_a_batch():
+    def m(y_true, y_pred):
+        return y_true[..., 0] / tf.reduce_max(y_true)
+
+    model = keras.Sequential([keras.Input((2, 1)), keras.layers.Masking(3.0)])
+    model.compile("sgd", "mae", metrics=[m])
+    x = X.reshape(7, 2, 1)
+    return model.fit(x, x, batch_size=4, **QUIET).history["m"]
+
+
+def untraceable_function():
+    def needs_static_size(y_true, y_pred):
+        return tf.add_n(tf.unstack(y_pred))
+
+    linear(metrics=[needs_static_size]).train_on_batch(X, X)
+
+
+def sum_of_scalars():
+    class Counting(keras.Sequential):
+        def train_step(self, data):
+            self.steps.update_state(1.0)
+            return super().train_step(data)
+
+    model = Counting([keras.Input((1,)), keras.layers.Dense(1)])
+    model.steps = keras.metrics.Sum(name="steps")
+    model.compile("sgd", "mae")
+    model.fit(X, X, **QUIET)
+
+
 def metric_updated_by_hand():
     eager, traced = keras.metrics.Accuracy(), keras.metrics.Accuracy()
     update = tf.function(traced.update_state)

@@ -318,7 +318,7 @@ class FitHooks:
         training_settings.normalize_by(model, statistics)
         if top:
             compiled_steps.give_up(model, why_not if top == rank else "")
-        if doubt := own_logs.doubt_without_graph(model):
+        if not self.tracer.exchanges_gradients and (doubt := own_logs.doubt_without_graph(model)):
             worker.say_once(doubt)
         initial_epoch, first_epoch = map(int, epochs)
         if initial_epoch != call.first_epoch:

@@ -60,13 +60,18 @@ def over_replicas(combination: Combination, copies: Iterable[np.ndarray]) -> np.
 def prepare_metric(variable: tf.Variable, rule: UpdateRule | None) -> None:
     """Tells a metric variable that it is a minimum or a maximum, before a step first updates it."""
     extremes = {Combination.LARGEST: tf.reduce_max, Combination.SMALLEST: tf.reduce_min}
-    if (reduce := extremes.get(of_metric(variable, rule))) is not None:
+    if (reduce := extremes.get(of_parts(variable, rule))) is not None:
         variable.mark_as_extreme(reduce)
 
 
 def of_metric(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
     if getattr(variable, "covers_whole_batches", False):
         return Combination.ONE
+    return of_parts(variable, rule)
+
+
+def of_parts(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
+    """Returns how a metric variable is combined if each worker has seen different examples."""
     if variable.aggregation is tf.VariableAggregation.SUM:
         return Combination.SUM if rule is None else _METRICS[rule]
     return _SAID.get(variable.aggregation, Combination.ONE)

@@ -286,7 +286,7 @@ class Validation:
             rule = rules.get(id(adapter.components(variable)[0]))
             if rule is None or vars_lib.is_random_state(variable):
                 continue
-            combination = combining.of_metric(variable, rule)
+            combination = combining.of_parts(variable, rule)
             if not adapter.is_sync_on_read(variable) or combination not in _TOGETHER:
                 name = variable.name.split(":")[0]
                 return f"the state {name!r} is neither a sum, nor the largest or smallest value"

@@ -1,9 +1,8 @@
-"""Gives the rows of all workers to the metrics that cannot be combined from parts of a batch.
+"""Passes the examples of all workers to metrics that cannot be combined from parts of a batch.
 
-There are two kinds. A metric function that returns one number for a batch, such as a count or an
-F1 score, is called with the whole batch unless its graph shows that the number is a mean over rows.
-A metric that calls Python, where it may keep its state, is updated with the whole batch on every
-worker.
+A custom metric or metric function is updated with a worker's own examples only if its graph proves
+that the update is separable (see `separability.py`). Otherwise every worker updates it with the
+whole batch. Where that is impossible, worker 0 prints a warning.
 """
 
 import contextlib
@@ -14,13 +13,11 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.training.graph_analysis.row_analysis import RowAnalysis
-from tf_syncdist.training.graph_analysis.tensor_kinds import INVARIANT, PerExample
 from tf_syncdist.training.losses.loss_scale import LossScale
 from tf_syncdist.training.losses.whole_batch import gather_batch
-from tf_syncdist.training.metrics import own_logs
+from tf_syncdist.training.metrics import own_logs, separability
 from tf_syncdist.training.step.step_tracing import StepTracer
-from tf_syncdist.training.tf_internals import adapter, subgraphs
+from tf_syncdist.training.tf_internals import adapter
 
 # Larger examples are not sent to all workers for the sake of a metric.
 _MAX_EXAMPLE_BYTES = 2**20
@@ -28,128 +25,109 @@ _MAX_EXAMPLE_BYTES = 2**20
 
 @contextlib.contextmanager
 def with_whole_batches(model: keras.Model, tracer: StepTracer) -> Iterator[None]:
-    """Intercepts the updates of a model's own metrics while a step is traced or executed."""
+    """Intercepts the updates of a model's metrics while a step is traced or executed."""
+    is_eager = bool(model.run_eagerly) or tf.config.functions_run_eagerly()
     with contextlib.ExitStack() as stack:
         for metric in own_logs.each_metric(model.metrics):
-            function = adapter.function_of_metric(metric)
-            if not own_logs.is_of_keras(metric):
-                update = functools.partial(_update, tracer, metric, metric.update_state)
+            if not separability.is_builtin(metric) or isinstance(metric, keras.metrics.Sum):
+                update = functools.partial(_update, tracer, is_eager, metric, metric.update_state)
                 stack.enter_context(adapter.changed(metric, {"update_state": _unconverted(update)}))
-            elif function is not None and not _module_of(function).startswith("keras."):
-                call = functools.partial(_call, tracer, metric, function)
-                changes = {adapter.METRIC_FUNCTION: _unconverted(call)}
-                stack.enter_context(adapter.changed(metric, changes))
         yield
-
-
-def _module_of(function: Any) -> str:
-    return getattr(function, "__module__", None) or ""
 
 
 def _unconverted(function: Callable) -> Callable:
     return adapter.own_code(lambda *args, **kwargs: function(*args, **kwargs))
 
 
-def _call(tracer: StepTracer, metric: Any, function: Callable, *rows: Any, **options: Any) -> Any:
-    """Calls a metric function, with the whole batch if its result needs that."""
+def _update(
+    tracer: StepTracer, is_eager: bool, metric: Any, update: Callable, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Updates a metric, with the whole batch unless the update is separable."""
     scale: object = tracer.loss_scale
-    call = functools.partial(adapter.convert(function), **options)
+    update = adapter.convert(update)
     if scale is None or (isinstance(scale, LossScale) and scale.replicas < 2):
-        return call(*rows)
-    if tf.executing_eagerly():
-        with tracer.scaling(None):
-            needs_batch = getattr(call(*rows), "shape", ()) == ()
-    else:
-        graph = _trace(tracer, call, rows, {})
-        needs_batch = graph is not None and _is_other_than_mean(graph)
-    if not needs_batch:
-        return call(*rows)
+        return update(*args, **kwargs)
+    if not any(map(_has_rows, tf.nest.flatten((args, kwargs)))):
+        if isinstance(scale, LossScale) and not separability.has_explicit_aggregation(metric):
+            tracer.say(
+                f"the metric {metric.name!r} is not updated with tensors of examples, so its value "
+                "may differ from that of one process: a batch mean or a step count is added once "
+                "per worker. Pass one value per example, or pass a mean to keras.metrics.Mean"
+            )
+        return update(*args, **kwargs)
+    is_separable = _is_separable(tracer, is_eager, metric, update, args, kwargs)
     if not isinstance(scale, LossScale):
-        # The trial of the losses must not take the result for a sum that it has to scale.
-        return tf.zeros((), metric.dtype)
-    rows = _gathered(tracer, metric, rows) or rows
-    with tracer.scaling(None):
-        return call(*rows)
-
-
-def _update(tracer: StepTracer, metric: Any, update: Callable, *args: Any, **kwargs: Any) -> Any:
-    """Updates a metric of the program's own class, with the whole batch if it calls Python."""
-    scale, update = tracer.loss_scale, adapter.convert(update)
-    if scale is None or (isinstance(scale, LossScale) and scale.replicas < 2):
+        # The probe trace of the losses must only see the updates that use the step's scale.
+        return update(*args, **kwargs) if is_separable else None
+    if is_separable:
+        _mark(tracer, metric, covers_whole_batches=False)
         return update(*args, **kwargs)
-    if tf.executing_eagerly():
-        uses_python = not metric.variables
-    else:
-        graph = _trace(tracer, update, args, kwargs)
-        operations = () if graph is None else subgraphs.operations_in(graph)
-        uses_python = any(op.type in subgraphs.PYTHON_CALLS for op in operations)
-    if not uses_python:
-        return update(*args, **kwargs)
-    whole = _gathered(tracer, metric, (args, kwargs)) if isinstance(scale, LossScale) else None
-    if whole is not None:
-        args, kwargs = whole
-        for variable in metric.variables:
-            variable.value.covers_whole_batches = True
-        # The devices of a worker share the metric's Python state.
-        replica = tf.get_static_value(tf.distribute.get_replica_context().replica_id_in_sync_group)
-        if replica % len(tracer.strategy.extended.worker_devices):
-            return None
-    elif isinstance(scale, LossScale):
-        return update(*args, **kwargs)
-    with tracer.scaling(None):
-        return update(*args, **kwargs)
-
-
-def _trace(tracer: StepTracer, function: Callable, args: tuple, kwargs: dict) -> tf.Graph | None:
-    """Returns the graph of a function for batches of any size; `None` if it cannot be traced."""
-
-    def spec_of(value: Any) -> Any:
-        if not (isinstance(value, tf.Tensor) and value.shape.rank):
-            return value
-        return tf.TensorSpec([None, *value.shape[1:]], value.dtype)
-
-    args, kwargs = tf.nest.map_structure(spec_of, (args, kwargs))
-    traced = tf.function(lambda *a, **k: function(*a, **k), autograph=False)
-    try:
-        with tracer.at(None), tracer.scaling(None):
-            return traced.get_concrete_function(*args, **kwargs).graph
-    except Exception:  # noqa: BLE001 - the real call reports a mistake of the program
-        return None
-
-
-def _is_other_than_mean(graph: tf.Graph) -> bool:
-    """Returns whether a function returns one number that is not known to be a mean over rows."""
-    if len(graph.outputs) != 1 or graph.outputs[0].shape.rank != 0:
-        return False
-    result = graph.outputs[0].op
-    while result.type in ("Cast", "Identity") and result.outputs[0].dtype.is_floating:
-        result = result.inputs[0].op
-    if result.type != "Mean":
-        return True
-    captured = {id(inner) for _, inner in graph.captures}
-    kinds = [INVARIANT if id(tensor) in captured else PerExample() for tensor in graph.inputs]
-    return not isinstance(RowAnalysis(graph, kinds).kind_of(result.inputs[0]), PerExample)
-
-
-def _gathered(tracer: StepTracer, metric: Any, values: Any) -> Any:
-    """Returns a nest with the rows of all replicas; `None` after a warning if that fails."""
-    flat = tf.nest.flatten(values)
-    places = [n for n, value in enumerate(flat) if tf.is_tensor(value) and value.shape.rank != 0]
-    why_not = _why_not_gathered(tracer, [flat[place] for place in places])
+    why_not = _why_not_gathered(tracer, tf.nest.flatten((args, kwargs)))
+    if is_separable is None:
+        why_not = "it cannot be traced with an unknown batch size (use tf.shape instead of .shape)"
+    _mark(tracer, metric, covers_whole_batches=not why_not)
     if why_not:
         tracer.say(
             f"the metric {metric.name!r} is computed from each worker's rows of a training batch, "
             f"so its value may differ from that of one process: {why_not}. Use its validation value"
         )
+        # Means are still weighted by the worker's share, but are not taken for terms of a loss.
+        shares_only = LossScale(scale.replicas, scale.in_update)
+        shares_only.shares = scale.shares
+        scale.uses += 1
+        with tracer.scaling(shares_only):
+            return update(*args, **kwargs)
+    args, kwargs = _gathered((args, kwargs))
+    # The devices of a worker share the metric's Python state, so only the first one updates it.
+    replica = tf.get_static_value(tf.distribute.get_replica_context().replica_id_in_sync_group)
+    if replica % len(tracer.strategy.extended.worker_devices):
         return None
-    if not places:
-        return None
-    for place, whole in zip(places, gather_batch([flat[place] for place in places]), strict=True):
-        flat[place] = whole
+    with _as_one_replica(tracer):
+        return update(*args, **kwargs)
+
+
+def _is_separable(
+    tracer: StepTracer, is_eager: bool, metric: Any, update: Callable, args: tuple, kwargs: dict
+) -> bool | None:
+    if separability.is_builtin(metric):
+        return True
+    if is_eager:
+        # Tracing could leave symbolic tensors in the metric's Python state.
+        return separability.has_explicit_aggregation(metric)
+    with tracer.at(None), _as_one_replica(tracer):
+        return separability.is_separable(metric, update, args, kwargs)
+
+
+def _as_one_replica(tracer: StepTracer) -> contextlib.AbstractContextManager:
+    """Without any scale, Keras would divide a `Loss` that a metric calls by the replica count."""
+    return tracer.scaling(LossScale(1, tracer.replicas_in_update))
+
+
+def _mark(tracer: StepTracer, metric: Any, covers_whole_batches: bool) -> None:
+    """Records how training updates a metric, for the exchange after the epoch."""
+    if not tracer.stays_local():
+        for variable in metric.variables:
+            variable.value.covers_whole_batches = covers_whole_batches
+
+
+def _has_rows(value: Any) -> bool:
+    return tf.is_tensor(value) and value.shape.rank != 0
+
+
+def _gathered(values: Any) -> Any:
+    """Returns a nest with the examples of all replicas, and with their Keras masks."""
+    flat = tf.nest.flatten(values)
+    rows = {place: value for place, value in enumerate(flat) if _has_rows(value)}
+    masks = {p: mask for p, value in rows.items() if (mask := adapter.get_mask(value)) is not None}
+    rows, masks = gather_batch((rows, masks))
+    for place, value in rows.items():
+        if place in masks:
+            adapter.set_mask(value, masks[place])
+        flat[place] = value
     return tf.nest.pack_sequence_as(values, flat)
 
 
-def _why_not_gathered(tracer: StepTracer, tensors: list[Any]) -> str:
+def _why_not_gathered(tracer: StepTracer, arguments: list[Any]) -> str:
     scale = tracer.loss_scale
     if tracer.piece is not None:
         return "an elastic job computes a batch in pieces"
@@ -158,10 +136,13 @@ def _why_not_gathered(tracer: StepTracer, tensors: list[Any]) -> str:
     is_nested = scale is None or scale.graph is not tf.compat.v1.get_default_graph()
     if is_nested or adapter.is_compiled():
         return "rows cannot be exchanged in a condition, a loop or a function that XLA compiles"
-    for tensor in tensors:
+    tensors = list(filter(tf.is_tensor, arguments))
+    for tensor in filter(_has_rows, tensors):
         size = tensor.shape[1:].num_elements() if isinstance(tensor, tf.Tensor) else None
         if size is None or tensor.dtype == tf.string:
             return "its arguments are not numbers of a known shape"
         if size * tensor.dtype.size > _MAX_EXAMPLE_BYTES:
             return "its examples are larger than 1 MiB"
+    if not all(map(_has_rows, tensors)) or len({tensor.shape[0] for tensor in tensors}) > 1:
+        return "not all of its arguments have one entry per example"
     return ""
