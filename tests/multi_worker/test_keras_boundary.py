@@ -10,6 +10,7 @@ ON_DEVICES = (
     "sum_from_two",
     "function_of_a_batch",
     "metrics_that_count_batches",
+    "metrics_of_a_worker_without_rows",
 )
 AS_IN_ONE_PROCESS = (
     *ON_DEVICES,
@@ -20,6 +21,7 @@ AS_IN_ONE_PROCESS = (
     "eager_metrics_that_count_batches",
     "functions_that_compare_examples",
     "masked_function_of_a_batch",
+    "eager_metrics_of_a_worker_without_rows",
     "metric_updated_by_hand",
     "no_trainable_weights",
     "eager_without_trainable_weights",

@@ -194,6 +194,19 @@ def sum_of_scalars():
     model.fit(X, X, **QUIET)
 
 
+def metrics_of_a_worker_without_rows(**options):
+    """The all-reduce of `largest` keeps the worker from skipping the last step."""
+
+    def largest(y_true, y_pred):
+        return tf.reduce_max(y_pred)
+
+    return history_of([largest, per_row(), keras.metrics.R2Score()], rows=11, **options)
+
+
+def eager_metrics_of_a_worker_without_rows():
+    return metrics_of_a_worker_without_rows(run_eagerly=True)
+
+
 def metric_updated_by_hand():
     eager, traced = keras.metrics.Accuracy(), keras.metrics.Accuracy()
     update = tf.function(traced.update_state)

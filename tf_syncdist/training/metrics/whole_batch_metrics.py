@@ -29,7 +29,8 @@ def with_whole_batches(model: keras.Model, tracer: StepTracer) -> Iterator[None]
     is_eager = bool(model.run_eagerly) or tf.config.functions_run_eagerly()
     with contextlib.ExitStack() as stack:
         for metric in own_logs.each_metric(model.metrics):
-            if not separability.is_builtin(metric) or isinstance(metric, keras.metrics.Sum):
+            # `means.update_mean` handles Keras' means.
+            if not (separability.is_builtin(metric) and isinstance(metric, keras.metrics.Mean)):
                 update = functools.partial(_update, tracer, is_eager, metric, metric.update_state)
                 stack.enter_context(adapter.changed(metric, {"update_state": _unconverted(update)}))
         yield
@@ -61,7 +62,8 @@ def _update(
         return update(*args, **kwargs) if is_separable else None
     if is_separable:
         _mark(tracer, metric, covers_whole_batches=False)
-        return update(*args, **kwargs)
+        with _ignoring_padding(scale, metric):
+            return update(*args, **kwargs)
     why_not = _why_not_gathered(tracer, tf.nest.flatten((args, kwargs)))
     if is_separable is None:
         why_not = "it cannot be traced with an unknown batch size (use tf.shape instead of .shape)"
@@ -96,6 +98,19 @@ def _is_separable(
         return separability.has_explicit_aggregation(metric)
     with tracer.at(None), _as_one_replica(tracer):
         return separability.is_separable(metric, update, args, kwargs)
+
+
+@contextlib.contextmanager
+def _ignoring_padding(scale: LossScale, metric: Any) -> Iterator[None]:
+    """Reverts an update on a replica that has no examples in this batch, only a padding example.
+
+    A worker normally skips such a step. It cannot if the step has all-reduces besides that of the
+    gradients, or if another one of its devices has examples.
+    """
+    before = [(v, tf.convert_to_tensor(v.value)) for v in metric.variables] if scale.shares else []
+    yield
+    for variable, value in before:
+        variable.assign(tf.where(scale.share > 0, variable.value, value))
 
 
 def _as_one_replica(tracer: StepTracer) -> contextlib.AbstractContextManager:
