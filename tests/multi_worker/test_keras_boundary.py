@@ -22,6 +22,7 @@ AS_IN_ONE_PROCESS = (
     "functions_that_compare_examples",
     "masked_function_of_a_batch",
     "eager_metrics_of_a_worker_without_rows",
+    "eager_numpy_in_metric_and_loss",
     "metric_updated_by_hand",
     "no_trainable_weights",
     "eager_without_trainable_weights",

@@ -207,6 +207,18 @@ def eager_metrics_of_a_worker_without_rows():
     return metrics_of_a_worker_without_rows(run_eagerly=True)
 
 
+def eager_numpy_in_metric_and_loss():
+    def median(y_true, y_pred):
+        return np.median(y_pred.numpy())
+
+    def loss(y_true, y_pred):
+        assert np.isfinite(y_pred).all()
+        return tf.abs(y_pred - y_true)
+
+    metrics = [median, keras.metrics.R2Score()]
+    return history_of(metrics, rows=12, batch_size=4, loss=loss, run_eagerly=True)
+
+
 def metric_updated_by_hand():
     eager, traced = keras.metrics.Accuracy(), keras.metrics.Accuracy()
     update = tf.function(traced.update_state)

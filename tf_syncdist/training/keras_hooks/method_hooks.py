@@ -4,6 +4,7 @@ Each is given the original function before the original's arguments. It calls th
 unless the model or optimizer belongs to a strategy of this package.
 """
 
+import contextlib
 import contextvars
 import functools
 import inspect
@@ -158,6 +159,18 @@ def build(
         is_read = call.first_batch is not None
         data_batch = call.first_batch if is_read else epoch_iterators.replica_spec(iterator)
         call.batch_spec = data_batch
+    # With `run_eagerly`, metrics and losses may use NumPy, which fails on Keras' symbolic tensors.
+    # Keras builds each of the two before it calls it, and the next attempt skips what is built.
+    # A real mistake is raised again by the last attempt or by the first step.
+    for _ in range(2 if model.run_eagerly else 0):
+        with contextlib.suppress(Exception):
+            _build_from_spec(original, model, data_batch)
+    _build_from_spec(original, model, data_batch)
+    if iterator is not None and call is not None and call.method == "fit":
+        hooks.share_files(call)
+
+
+def _build_from_spec(original: Callable, model: keras.Model, data_batch: Any) -> None:
     try:
         original(model, data_batch=data_batch)
     except (TypeError, ValueError) as error:
@@ -166,8 +179,6 @@ def build(
             original(model, data_batch=tf.nest.map_structure(_with_rows, data_batch))
         except (TypeError, ValueError):
             raise error from None
-    if iterator is not None and call is not None and call.method == "fit":
-        hooks.share_files(call)
 
 
 def _with_rows(spec: Any) -> Any:
