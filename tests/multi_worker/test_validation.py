@@ -22,6 +22,7 @@ DIVIDED = {
     "py_dataset_of_threads": (11, 2),
     "one_batch": (1, 2),
     "several_steps": (11, 2),
+    "steps_rounded_up": (8, 2),
     "eager": (11, 2),
     "dice": (11, 2),
     "own_step": (11, 2),

@@ -201,6 +201,7 @@ CASES: dict[str, Callable[[], Any]] = {
     "generator": lambda: fit(generator(), validation_steps=5),
     "one_batch": lambda: fit((x[:5], y[:5])),
     "several_steps": lambda: fit(dataset(), step={"steps_per_execution": 4}),
+    "steps_rounded_up": lambda: fit(dataset(), step={"steps_per_execution": 4}, validation_steps=5),
     "eager": lambda: fit(dataset(), step={"run_eagerly": True}),
     "dice": lambda: fit(loss=dice),
     "own_step": lambda: fit(kind=OwnStep),

@@ -30,7 +30,11 @@ def is_validation(arguments: dict[str, Any]) -> bool:
 
 def validation_batches(model: keras.Model) -> int | None:
     """Returns how many batches the validation of a fit has, if that is known."""
-    return model._eval_epoch_iterator.num_batches
+    batches = model._eval_epoch_iterator
+    if not batches.steps_per_epoch:
+        return batches.num_batches
+    # Keras completes the last execution, even if that exceeds `validation_steps`.
+    return -(-batches.steps_per_epoch // batches.steps_per_execution) * batches.steps_per_execution
 
 
 @contextlib.contextmanager
