@@ -23,6 +23,7 @@ DIVIDED = {
     "one_batch": (1, 2),
     "several_steps": (11, 2),
     "steps_rounded_up": (8, 2),
+    "batch_callback": (11, 2),
     "eager": (11, 2),
     "dice": (11, 2),
     "own_step": (11, 2),
@@ -89,6 +90,12 @@ def test_what_cannot_be_divided_is_computed_by_each_and_named_once(case: str, jo
     assert first == second == jobs["plain"].common(case, "batches")
     assert job.logs["worker 0"].count(WHOLE[case]) == 1
     assert WHOLE[case] not in job.logs["worker 1"]
+
+
+def test_a_callback_that_sees_only_a_part_is_named_once(jobs: Jobs) -> None:
+    log = jobs["workers"].logs["worker 0"]
+    (line,) = (line for line in log.splitlines() if "is called only for this worker's part" in line)
+    assert "LambdaCallback" in line
 
 
 def test_the_order_stays_common_after_worker_0_alone_has_evaluated(jobs: Jobs) -> None:

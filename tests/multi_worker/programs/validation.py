@@ -202,6 +202,9 @@ CASES: dict[str, Callable[[], Any]] = {
     "one_batch": lambda: fit((x[:5], y[:5])),
     "several_steps": lambda: fit(dataset(), step={"steps_per_execution": 4}),
     "steps_rounded_up": lambda: fit(dataset(), step={"steps_per_execution": 4}, validation_steps=5),
+    "batch_callback": lambda: fit(
+        callbacks=[keras.callbacks.LambdaCallback(on_test_batch_end=lambda batch, logs: None)]
+    ),
     "eager": lambda: fit(dataset(), step={"run_eagerly": True}),
     "dice": lambda: fit(loss=dice),
     "own_step": lambda: fit(kind=OwnStep),

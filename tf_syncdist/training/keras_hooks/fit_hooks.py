@@ -136,10 +136,11 @@ class FitHooks:
             self.worker.epochs.synchronize()
         if not call.method.startswith("predict"):
             self.worker.epochs.forget_sums()
+        callbacks = call.arguments.get("callbacks")
         if is_validation and self.validation is not None:
-            call.cleanup.enter_context(self.validation.divided(call.model, call.data))
+            call.cleanup.enter_context(self.validation.divided(call.model, call.data, callbacks))
         # The callbacks of a `fit` have been handled by `share_files`.
-        return self._files.testing(None if is_validation else call.arguments.get("callbacks"))
+        return self._files.testing(None if is_validation else callbacks)
 
     def _training(self, call: KerasCall, member: Membership) -> contextlib.AbstractContextManager:
         _check_not_compiled(call.model)

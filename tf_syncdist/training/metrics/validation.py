@@ -80,7 +80,7 @@ class Validation:
         self._before: list[np.ndarray] = []
 
     @contextlib.contextmanager
-    def divided(self, model: keras.Model, data: Any) -> Iterator[None]:
+    def divided(self, model: keras.Model, data: Any, callbacks: Any) -> Iterator[None]:
         """Lets Keras' `evaluate` read this worker's part only, if `data` can be divided."""
         members = self._epochs.share_out()
         if self._why_not is None:
@@ -89,6 +89,12 @@ class Validation:
             with self._reading_all(model):
                 yield
             return
+        for callback in filter(_has_batch_hooks, getattr(callbacks, "callbacks", ())):
+            self._say_once(
+                f"the callback {type(callback).__name__} is called only for this worker's part of "
+                "the validation batches, so batch numbers, batch logs and `stop_evaluating` refer "
+                "to that part. To see all batches, call `evaluate` in `on_epoch_end`"
+            )
         worker = self._strategy.worker_index
         self._computed = {i for i, member in enumerate(members) if member == worker}
         model.reset_metrics()
@@ -293,6 +299,13 @@ class Validation:
             self._combinations[id(variable)] = combination
             combining.prepare_metric(variable, rule)
         return ""
+
+
+def _has_batch_hooks(callback: keras.callbacks.Callback) -> bool:
+    """Returns whether a callback runs the program's code before or after a validation batch."""
+    hooks = (callback.on_test_batch_begin, callback.on_test_batch_end)
+    modules = (getattr(hook, "__module__", None) or "" for hook in hooks)
+    return not all(module.startswith(("keras.", "tf_syncdist.")) for module in modules)
 
 
 def _calls_python_outside_layers(graph: tf.Graph, model: keras.Model) -> bool:
