@@ -1,5 +1,6 @@
 """What workers have in common after an epoch: logs, metrics, and what layers keep."""
 
+import re
 from typing import Any
 
 import numpy as np
@@ -64,6 +65,12 @@ def test_the_user_is_told_once_of_metrics_that_are_no_sums(jobs: Jobs) -> None:
     for name, line in zip(("last/state", "moving/state"), sorted(lines), strict=True):
         assert name in line and "add_variable" in line
     assert "of a metric is no sum" not in logs["worker 1"]
+
+
+def test_layer_state_that_covers_one_workers_examples_is_named_once(all_needed: JobResult) -> None:
+    names = re.findall(r"(\w+)' depends on each worker's examples", all_needed.logs["worker 0"])
+    # With a static batch size, "rows" adds a constant, so it looks like a step counter.
+    assert sorted(names) == ["label", "last", "queue"]
 
 
 def test_what_layers_keep_is_one_workers_unless_they_say_otherwise(all_needed: JobResult) -> None:

@@ -81,6 +81,13 @@ def run_in_graph(
     owned = [v.value for optimizer, _ in site.updates for v in optimizer.variables]
     site.rules = update_rules.of_kept(traced, runs.registry, owned) | site.rules
     runs.on_traced(site)
+    if runs.exchanges_gradients:
+        for variable in update_rules.unreduced_state(traced, runs.registry, site.rules):
+            runs.say(
+                f"the variable {variable.name.split(':')[0]!r} depends on each worker's examples, "
+                "and all workers take worker 0's value after an epoch. To choose, create it with "
+                "add_weight(..., aggregation='sum'), 'mean' or 'only_first_replica'"
+            )
     outputs = tf.nest.flatten(traced.structured_outputs, expand_composites=True)
     _check_outputs([o for o in outputs if tf.is_tensor(o)])
 

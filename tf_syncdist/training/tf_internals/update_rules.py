@@ -85,11 +85,34 @@ def come_apart(
     """
     used = registry.containers(function.graph.variables)
     weights = [v for v in used if v.trainable and v.dtype.is_floating and id(v) not in updated]
-    first = {id(adapter.components(v)[0]): v for v in weights}
+    return _written_from_batch(function, used, weights)
+
+
+def unreduced_state(
+    function: Any, registry: VariableRegistry, rules: dict[int, UpdateRule]
+) -> list[tf.Variable]:
+    """Returns layer state that depends on a worker's examples, and is worker 0's by default."""
+    used = registry.containers(function.graph.variables)
+    candidates = [
+        v
+        for v in used
+        if is_kept(v)
+        and not is_local(v)
+        and v.aggregation is tf.VariableAggregation.NONE
+        and (rule := rules.get(id(adapter.components(v)[0]))) is not None
+        and not (rule is _AVERAGED and v.dtype.is_floating)
+    ]
+    return _written_from_batch(function, used, candidates)
+
+
+def _written_from_batch(
+    function: Any, used: Sequence[tf.Variable], candidates: Sequence[tf.Variable]
+) -> list[tf.Variable]:
+    first = {id(adapter.components(v)[0]): v for v in candidates}
     if not first or not first.keys() & writes_of(function, function.graph.variables).keys():
         return []
     local = [adapter.components(v)[0] for v in used if is_local(v)]
-    watched = [*local, *(adapter.components(v)[0] for v in weights)]
+    watched = [*local, *(adapter.components(v)[0] for v in candidates)]
     depends_on = _read(function, watched, (), follows=True).depends_on
     apart = {_OWN, *map(id, local)}
     while more := {v for v, on in depends_on.items() if on & apart} - apart:
