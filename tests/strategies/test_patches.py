@@ -143,3 +143,17 @@ def test_the_tested_versions_are_those_that_pip_installs():
     for library, (first, last) in versions.TESTED.items():
         line = f"{library.lower()} >={first[0]}.{first[1]},<{last[0]}.{last[1] + 1}"
         assert re.search(rf"^{re.escape(line)}$", settings["options"]["install_requires"], re.M)
+
+
+def test_a_trainer_that_is_no_model_can_still_be_compiled(strategy):
+    """Keras' own tests combine the base class of `Model`, which has our patches, with layers."""
+    trainer = keras.Model.__bases__[0]
+
+    class Trainable(trainer, keras.layers.Dense):
+        def __init__(self):
+            keras.layers.Dense.__init__(self, 1)
+            trainer.__init__(self)
+
+    layer = Trainable()
+    layer.compile("sgd", "mse")
+    assert layer.compiled

@@ -35,7 +35,7 @@ def for_our_models(replacement: Callable) -> Callable:
 
     @functools.wraps(replacement)
     def call(original: Callable, owner: Any, /, *args: Any, **kwargs: Any) -> Any:
-        model = owner if isinstance(owner, keras.Model) else owner.model
+        model = owner.model if isinstance(owner, keras.callbacks.Callback) else owner
         hooks = hooks_of(model.distribute_strategy)
         if hooks is None:
             return original(owner, *args, **kwargs)
