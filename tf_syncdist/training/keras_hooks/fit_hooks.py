@@ -136,10 +136,11 @@ class FitHooks:
             self.worker.epochs.synchronize()
         if not call.method.startswith("predict"):
             self.worker.epochs.forget_sums()
+        callbacks = call.arguments.get("callbacks")
         if is_validation and self.validation is not None:
-            call.cleanup.enter_context(self.validation.divided(call.model, call.data))
+            call.cleanup.enter_context(self.validation.divided(call.model, call.data, callbacks))
         # The callbacks of a `fit` have been handled by `share_files`.
-        return self._files.testing(None if is_validation else call.arguments.get("callbacks"))
+        return self._files.testing(None if is_validation else callbacks)
 
     def _training(self, call: KerasCall, member: Membership) -> contextlib.AbstractContextManager:
         _check_not_compiled(call.model)
@@ -318,7 +319,7 @@ class FitHooks:
         training_settings.normalize_by(model, statistics)
         if top:
             compiled_steps.give_up(model, why_not if top == rank else "")
-        if doubt := own_logs.doubt_without_graph(model):
+        if not self.tracer.exchanges_gradients and (doubt := own_logs.doubt_without_graph(model)):
             worker.say_once(doubt)
         initial_epoch, first_epoch = map(int, epochs)
         if initial_epoch != call.first_epoch:
