@@ -113,7 +113,7 @@ class PositionCounter:
     def _as_branch(self, function: Callable, branch: tuple[int, bool]) -> Callable:
         @adapter.own_code
         def call() -> Any:
-            inner = {
+            inner: dict[str, Any] = {
                 "_branches": (*self._branches, branch),
                 "_graph": _current_graph(),
                 "counts": collections.Counter(),

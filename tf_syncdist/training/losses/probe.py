@@ -17,7 +17,7 @@ from tf_syncdist.training.tf_internals import adapter, op_hooks
 from tf_syncdist.training.tf_internals.replacing import replaced_here
 from tf_syncdist.training.tf_internals.replicas import current_tracer
 
-# Larger examples are not sent to all workers for the sake of a loss.
+# Larger examples are not sent to all workers for the sake of a loss or a metric.
 MAX_EXAMPLE_BYTES = 2**20
 # Stands for an unknown size when the size of an example is estimated.
 _ASSUMED_LENGTH = 64

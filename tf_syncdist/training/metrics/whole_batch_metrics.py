@@ -14,13 +14,11 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.training.losses.loss_scale import LossScale
+from tf_syncdist.training.losses.probe import MAX_EXAMPLE_BYTES
 from tf_syncdist.training.losses.whole_batch import gather_batch
 from tf_syncdist.training.metrics import own_logs, separability
 from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.tf_internals import adapter
-
-# Larger examples are not sent to all workers for the sake of a metric.
-_MAX_EXAMPLE_BYTES = 2**20
 
 
 @contextlib.contextmanager
@@ -56,10 +54,23 @@ def _update(
                 "per worker. Pass one value per example, or pass a mean to keras.metrics.Mean"
             )
         return update(*args, **kwargs)
-    is_separable = _is_separable(tracer, is_eager, metric, update, args, kwargs)
     if not isinstance(scale, LossScale):
-        # The probe trace of the losses must only see the updates that use the step's scale.
-        return update(*args, **kwargs) if is_separable else None
+        # The loss analysis leaves out what a metric computes from examples.
+        return None
+    with scale.suspended():
+        return _update_from_examples(tracer, scale, is_eager, metric, update, args, kwargs)
+
+
+def _update_from_examples(
+    tracer: StepTracer,
+    scale: LossScale,
+    is_eager: bool,
+    metric: Any,
+    update: Callable,
+    args: tuple,
+    kwargs: dict,
+) -> Any:
+    is_separable = _is_separable(tracer, is_eager, metric, update, args, kwargs)
     if is_separable:
         _mark(tracer, metric, covers_whole_batches=False)
         with _ignoring_padding(scale, metric):
@@ -133,11 +144,7 @@ def _gathered(values: Any) -> Any:
     """Returns a nest with the examples of all replicas, and with their Keras masks."""
     flat = tf.nest.flatten(values)
     rows = {place: value for place, value in enumerate(flat) if _has_rows(value)}
-    masks = {p: mask for p, value in rows.items() if (mask := adapter.get_mask(value)) is not None}
-    rows, masks = gather_batch((rows, masks))
-    for place, value in rows.items():
-        if place in masks:
-            adapter.set_mask(value, masks[place])
+    for place, value in gather_batch(rows).items():
         flat[place] = value
     return tf.nest.pack_sequence_as(values, flat)
 
@@ -156,7 +163,7 @@ def _why_not_gathered(tracer: StepTracer, arguments: list[Any]) -> str:
         size = tensor.shape[1:].num_elements() if isinstance(tensor, tf.Tensor) else None
         if size is None or tensor.dtype == tf.string:
             return "its arguments are not numbers of a known shape"
-        if size * tensor.dtype.size > _MAX_EXAMPLE_BYTES:
+        if size * tensor.dtype.size > MAX_EXAMPLE_BYTES:
             return "its examples are larger than 1 MiB"
     if not all(map(_has_rows, tensors)) or len({tensor.shape[0] for tensor in tensors}) > 1:
         return "not all of its arguments have one entry per example"

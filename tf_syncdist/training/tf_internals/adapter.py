@@ -215,9 +215,6 @@ LOGS_IN_ORDER = _seam(keras.Model, "_flatten_metrics_in_order")
 
 # The function of a `MeanMetricWrapper`, which decides whether the metric needs the whole batch.
 METRIC_FUNCTION = "_fn"
-# A mask is an attribute of its tensor, which an all-reduce does not carry along.
-get_mask = _private("keras.src.backend.common.masking", "get_keras_mask")
-set_mask = _private("keras.src.backend.common.masking", "set_keras_mask")
 
 # Private names that are used elsewhere in `tf_internals`, by the module whose code must mention
 # them. Without this check, a renamed attribute, method or variable would go unnoticed.
