@@ -98,12 +98,6 @@ class CountsInPython(keras.Sequential):
         return ops.mean(ops.square(y - y_pred)) + 0.05 * self.steps * ops.sum(ops.abs(y_pred))
 
 
-def counts_in_python():
-    model = network(kind=CountsInPython)
-    model.steps = 0
-    return model
-
-
 def root(y, p):
     return ops.sqrt(ops.mean(ops.square(y - p)))
 
@@ -120,7 +114,7 @@ CASES = {
     "gradient_penalty": (lambda: network(kind=GradientPenalty), None, (X, Y), False),
     "layer_with_batch_mean": (lambda: network(Centers()), "mse", (X, Y), False),
     "untraceable": (lambda: network(kind=ReadsValues), root, (X, Y), True),
-    "python_counter": (counts_in_python, None, (X, Y), True),
+    "python_counter": (lambda: network(kind=CountsInPython), None, (X, Y), True),
     "functions_eagerly": (network, root, (X, Y), False),
     "noise": (
         lambda: network(layers.Dense(400), kind=Noisy),

@@ -34,8 +34,9 @@ _RULES: dict[str, _Rule] = {}
 
 _SUM = TensorValue(Form.PARTIAL, SUMMED)
 # If no rule proves these operations row-wise, they work along the batch axis.
-_ALONG_AN_AXIS = """ArgMax ArgMin Cumprod Cumsum LogSoftmax RandomShuffle ReverseV2 Roll Softmax
-    TopKV2 Unique UniqueV2 UniqueWithCounts UnsortedSegmentSum""".split()
+_ALONG_AN_AXIS = """ArgMax ArgMin Cumprod Cumsum RandomShuffle ReverseV2 Roll Unique UniqueV2
+    UniqueWithCounts""".split()
+_ALONG_LAST_AXIS = ("LogSoftmax", "Softmax", "TopKV2")
 # Row numbers pass through these operations, from their first input.
 _CARRY_POSITIONS = "Cast ConcatV2 ExpandDims Identity Pack Reshape Squeeze Transpose".split()
 
@@ -54,7 +55,7 @@ def of_rows(operands: Operands) -> list[TensorValue]:
     numbered = [i for i, value in enumerate(operands.values) if value.positions_in is not None]
     if numbered == [0] and op.type in _CARRY_POSITIONS:
         return [result.but(positions_in=operands.values[0].positions_in) for result in results]
-    require(not numbered or operands.state.knows_positions, Obstacle.MIXES_EXAMPLES)
+    require(not numbered or operands.state.knows_positions)
     return results
 
 
@@ -95,6 +96,8 @@ def _obstacle(operands: Operands) -> Obstacle:
     mixes = op.type in _ALONG_AN_AXIS
     if op.type == "GatherV2":
         mixes = 0 in rows and _reads_batch_axis(operands, 2)
+    elif op.type in _ALONG_LAST_AXIS:
+        mixes = 0 in rows and operands.values[0].axis == op.inputs[0].shape.rank - 1
     elif row_rules.is_elementwise(op):
         mixes = len({op.inputs[i].shape.rank - operands.values[i].axis for i in rows}) > 1
     return Obstacle.MIXES_EXAMPLES if mixes else Obstacle.UNKNOWN_OPERATION
@@ -183,7 +186,9 @@ def _reshape(operands: Operands) -> TensorValue:
     per_example = rows.repeats * math.prod(size or 1 for size in source[rows.axis + 1 :])
     per_row = math.prod(size or 1 for size in result[axis:][1:])
     # With -1, a row that does not divide an example would span several of them.
-    require(sizes.form is Form.SIZES or per_example % per_row == 0, Obstacle.MIXES_EXAMPLES)
+    is_certain = source[rows.axis + 1 :].is_fully_defined()
+    obstacle = Obstacle.MIXES_EXAMPLES if is_certain else Obstacle.UNKNOWN_OPERATION
+    require(sizes.form is Form.SIZES or per_example % per_row == 0, obstacle)
     return _common_rows(operands).but(axis=axis, repeats=max(per_example // per_row, 1))
 
 

@@ -110,6 +110,12 @@ class LossPlan:
         return frozenset(self.edits).union(self.factors, *changed)
 
     @property
+    def rescales(self) -> bool:
+        """Whether the step has sums over examples, or divides by the number of replicas."""
+        edits = (edit for group in self.edits.values() for edit in group)
+        return bool(self.factors) or any(edit.treatment is Treatment.RESCALE for edit in edits)
+
+    @property
     def redraws(self) -> bool:
         """Whether the replicas need a common seed."""
         edits = (edit for group in self.edits.values() for edit in group)

@@ -83,8 +83,14 @@ def convert_counts(operands: Operands, is_draw: bool) -> None:
     """Converts the sizes that an operation uses as numbers."""
     op = operands.op
     size_inputs = (0,) if is_draw else _SIZE_INPUTS.get(op.type, ())
+    has_positions = any(value.positions_in is not None for value in operands.values)
     for index in operands.indices(Form.SIZES):
-        if index not in size_inputs:
+        if index in size_inputs:
+            continue
+        if has_positions and operands.state.knows_positions:
+            # The step locates its own rows among the gathered ones.
+            operands.values[index] = TensorValue(history=operands.values[index].history)
+        else:
             require(np.all(operands.values[index].is_count))
             operands.count_as_number(index)
 

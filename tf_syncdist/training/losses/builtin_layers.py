@@ -4,8 +4,8 @@ import keras
 
 from tf_syncdist.training.tf_internals import adapter
 
-# Layers of Keras that run code of the program.
-_WRAPPERS = ("FlaxLayer", "JaxLayer", "Lambda", "TFSMLayer", "TorchModuleWrapper")
+# Layers of Keras that run code of the program, or that blend examples.
+_ANALYZED = ("CutMix", "Lambda", "MixUp", "TFSMLayer")
 
 
 def is_builtin(layer: keras.Layer) -> bool:
@@ -17,13 +17,17 @@ def _is_builtin_itself(layer: keras.Layer) -> bool:
     if "call" in vars(layer) or layer.activity_regularizer is not None:
         return False
     definer = next(kind for kind in type(layer).__mro__ if "call" in vars(kind))
-    if not definer.__module__.startswith("keras.") or definer.__name__ in _WRAPPERS:
+    if not definer.__module__.startswith("keras.") or definer.__name__ in _ANALYZED:
         return False
     if not isinstance(layer, keras.Model) and not type(layer).__module__.startswith("keras."):
         # A subclass may override a method that `call` uses.
         overridden = set(vars(type(layer))) & set(dir(definer))
         if not overridden <= {"__doc__", "__init__", "__module__", "build", "get_config"}:
             return False
+    activation = getattr(layer, "activation", None)
+    module = getattr(activation, "__module__", None) or ""
+    if callable(activation) and not module.startswith(("keras.", "tensorflow.")):
+        return False
     # A functional model may apply `keras.ops` between its layers.
     if not all(isinstance(step, keras.Layer) for step in getattr(layer, "operations", ())):
         return False

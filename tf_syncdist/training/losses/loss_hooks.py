@@ -24,8 +24,17 @@ _step_specific: weakref.WeakSet = weakref.WeakSet()
 def call_compiled_losses(original: Callable, loss: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Replaces the call of the losses of `compile`; gives them the global batch if planned."""
     scale = current_scale()
-    if scale is None or not scale.gathers:
+    if scale is None:
         return original(loss, *args, **kwargs)
+    if scale.gathers:
+        args, kwargs = _global_arguments(scale, args, kwargs)
+    # Keras weights the log of each loss by the static batch size, which the plan may have hidden.
+    weight = scale.static_rows if isinstance(scale, LossScale) else None
+    with adapter.changed(scale, {"default_weight": weight}):
+        return original(loss, *args, **kwargs)
+
+
+def _global_arguments(scale: Any, args: tuple, kwargs: dict) -> tuple[tuple, dict]:
     flat = tf.nest.flatten((args, kwargs))
     indices = [index for index, value in enumerate(flat) if value is not None]
     rows = [flat[index] for index in indices]
@@ -34,11 +43,10 @@ def call_compiled_losses(original: Callable, loss: Any, /, *args: Any, **kwargs:
             raise probe.TooLargeToGather
         if not scale.planned.is_analyzed:
             current_tracer().say(loss_warnings.TOO_LARGE_TO_GATHER)
-            return original(loss, *args, **kwargs)
+            return args, kwargs
     for index, gathered in zip(indices, gather_with_masks(rows, is_explicit=False), strict=True):
         flat[index] = gathered
-    args, kwargs = tf.nest.pack_sequence_as((args, kwargs), flat)
-    return original(loss, *args, **kwargs)
+    return tf.nest.pack_sequence_as((args, kwargs), flat)
 
 
 @adapter.own_code
@@ -88,6 +96,8 @@ def with_plan(tracer: Any, step: Any) -> Callable:
     @adapter.own_code
     def call(*args: Any, **kwargs: Any) -> Any:
         scale = tracer.loss_scale.for_replica()
+        batch = [v for v in tf.nest.flatten(args) if isinstance(v, tf.Tensor) and v.shape.rank]
+        scale.static_rows = batch[0].shape[0] if batch else None
         if scale.planned.hides_batch_size and not tf.executing_eagerly():
             args = tf.nest.map_structure(_with_unknown_batch_size, args)
         with contextlib.ExitStack() as stack:

@@ -41,6 +41,8 @@ class LossScale:
         is_narrow: Whether gradients are computed in float16 or float8, and scaled to fit.
         graph: The graph of the replica's step, once the step has begun.
         counts: If XLA compiles the step, the counts that are exchanged ahead of it.
+        static_rows: The replica's batch size, if it is known while the step is traced.
+        default_weight: The sample weight of a logged value for which none is given.
         uses: How often the step has read the share.
     """
 
@@ -50,6 +52,8 @@ class LossScale:
         self.shares: Sequence[tf.Tensor] = ()
         self.graph: tf.Graph | None = None
         self.counts: CountsAhead | None = None
+        self.static_rows: int | None = None
+        self.default_weight: int | None = None
         self.uses, self.is_narrow = 0, False
         self.gathers = self.planned.plan.gathers
         self._plan = self.planned.plan
@@ -108,6 +112,7 @@ class LossScale:
 
     def weight(self, values: Any, given: Any) -> Any:
         """Returns the sample weight of values in a `keras.metrics.Mean`."""
+        given = self.default_weight if given is None else given
         if not self.shares:
             return given
         if given is None:

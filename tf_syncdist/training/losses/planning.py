@@ -169,7 +169,7 @@ class _Planner:
             rows, int(replicas), self.tracer.replicas_in_update, gathers, self._skips_models
         )
         with probe.trace.graph.as_default(), self.tracer.probing(probe):
-            with _restoring_numbers(self.model):
+            with _restoring_numbers(self.model) if self.is_eager else contextlib.nullcontext():
                 probe.record(self.step, self.batch)
         self._has_skipped_models |= probe.has_skipped_models
         return probe.trace
@@ -185,22 +185,23 @@ class _Planner:
             yield loss_warnings.ASSUMED_BATCH_SIZE
         name = f"{self.kind}_step"
         is_custom = getattr(type(self.model), name) is not getattr(keras.Model, name)
-        if self.tracer.program_counts_replicas and is_custom and not planned.plan.positions:
+        if self.tracer.program_counts_replicas and is_custom and not planned.plan.rescales:
             yield loss_warnings.HIDDEN_REPLICA_COUNT
 
 
 @contextlib.contextmanager
 def _restoring_numbers(model: keras.Model) -> Iterator[None]:
-    """Undoes what tracing does to counters that the layers of a model keep in Python."""
+    """Undoes what tracing does to counters that an eager model keeps in Python."""
     before = [
         (layer, name, value)
         for layer in adapter.all_layers(model)
         if layer.built
-        for name, value in vars(layer).items()
-        if type(value) in (int, float)
+        for name, value in (vars(type(layer)) | vars(layer)).items()
+        if type(value) in (int, float) and not name.startswith("__")
     ]
     try:
         yield
     finally:
         for layer, name, value in before:
-            vars(layer)[name] = value
+            if name in vars(layer):
+                vars(layer)[name] = value
