@@ -25,6 +25,7 @@ SETUPS = {
     "three_devices": {"workers": 0, "devices": 3, "rows": _UNEVEN_ROWS},
     "xla": {"workers": 2, "xla": True},
     "float16": {"workers": 2, "float16": True},
+    "priority": {"workers": 2, "priority": True},
     "elastic": {"workers": 2, "options": {"elastic": True}},
     "backup_workers": {"workers": 3, "backup_workers": 1},
 }

@@ -1,7 +1,7 @@
 """Takes drawn training steps on several devices or workers, and compares each with plain Keras.
 
 The arguments are "first" and "count" (the seeds), and optionally "devices", "rows", "xla",
-"float16", "backup_workers" and "options" (of the strategy).
+"float16", "priority", "backup_workers" and "options" (of the strategy).
 """
 
 import contextlib
@@ -14,6 +14,8 @@ import numpy as np
 import task
 import tensorflow as tf
 
+from tf_syncdist.propagation import PriorityPropagation
+
 # The replicas have parts of different sizes, unless their number divides the rows.
 ROWS = task.ARGUMENTS.get("rows", 12)
 DEVICES = task.ARGUMENTS.get("devices", 1)
@@ -24,7 +26,10 @@ STEPS = 2
 
 (cpu,) = tf.config.list_physical_devices("CPU")
 tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * DEVICES)
-strategy = task.sync_replicas(print_report=False, **task.ARGUMENTS.get("options", {}))
+OPTIONS = task.ARGUMENTS.get("options", {})
+if task.ARGUMENTS.get("priority"):
+    OPTIONS["propagation"] = PriorityPropagation()
+strategy = task.sync_replicas(print_report=False, **OPTIONS)
 grammar.ReplicaNumbers.count = strategy.num_replicas_in_sync
 grammar.ReplicaNumbers.global_batch_size = 4 * strategy.num_replicas_in_sync
 

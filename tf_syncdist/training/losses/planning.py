@@ -59,7 +59,8 @@ def plan_of(
         replicas: The number of replicas that share a batch.
     """
     is_eager = tf.executing_eagerly() and not tracer.always_traces
-    shapes = [(v.shape, v.dtype) for v in tf.nest.flatten(batch) if hasattr(v, "shape")]
+    arrays = [value for value in tf.nest.flatten(batch) if hasattr(value, "shape")]
+    shapes = [(tf.TensorShape(value.shape), value.dtype) for value in arrays]
     is_static = is_eager or all(shape[:1].is_fully_defined() for shape, _ in shapes)
     key = str([is_eager, is_static, *((shape[1:], dtype) for shape, dtype in shapes if shape)])
     known = _plans.setdefault(getattr(model, f"{kind}_function"), {})
