@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-from tf_syncdist.cluster import failed_tasks
+from tf_syncdist.cluster import departures, failed_tasks
 from tf_syncdist.errors import WaitTimeoutError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.config import SessionConfig
@@ -48,6 +48,8 @@ class Session(Reconnecting):
     def __init__(self, config: SessionConfig, on_notice: Callable[[str], None]) -> None:
         super().__init__(config, on_notice)
         self.chief = 0
+        # For each former member, the number of steps that this worker had completed when it left.
+        self._left_at: dict[int, int] = {}
         self._all_gone = self._is_spread = False
         # On a new stream, they say again what is needed in this order.
         self.shares = SharesClient(self) if config.can_move else None
@@ -177,6 +179,17 @@ class Session(Reconnecting):
         with self.changed:
             self.is_leaving = True
             self.say("goodbye", to_all=True, goodbye=pb.Goodbye(reason=reason, run=run))
+            departure = departures.Departure(run, self._final_members())
+        departures.record(departure)
+
+    def _final_members(self) -> list[str]:
+        """Returns the addresses of the workers that were members during the last round."""
+        if not self.config.has_rounds:
+            return []
+        last_step = self.exchanges.finished - 1
+        left_late = {worker for worker, step in self._left_at.items() if step >= last_step}
+        members = self.job_state.members | left_late
+        return [address for worker, address in enumerate(self.config.workers) if worker in members]
 
     def dismiss(self) -> None:
         """Lets `ps` tasks end that have no part in the job, which is over."""
@@ -203,7 +216,10 @@ class Session(Reconnecting):
 
     def _on_state(self, shard: ShardLink, message: pb.JobState, *_: object) -> None:
         had_started = self.started is not None
+        members_before = self.job_state.members
         super()._on_state(shard, message)
+        for worker in members_before - self.job_state.members:
+            self._left_at[worker] = self.exchanges.finished
         if not had_started:
             self._say_batches(self._batches)
         # When the job is over workers leave, and nobody inherits anything.

@@ -1,0 +1,54 @@
+"""Records how far each worker got, so that the launcher can tell whether training finished.
+
+Exit codes alone cannot distinguish a worker that the job continued without from one that completed
+training and then failed to save the model.
+"""
+
+import contextlib
+import dataclasses
+import json
+import os
+from collections.abc import Mapping
+
+from tf_syncdist.cluster import unnamed_files
+
+_VARIABLE = "TF_SYNCDIST_DEPARTURE_FILE"
+
+
+@dataclasses.dataclass(frozen=True)
+class Departure:
+    """A worker's view of the job at the moment it left.
+
+    Attributes:
+        step: Number of steps that the worker completed.
+        final_members: Addresses of the workers that were still members during its last step.
+    """
+
+    step: int
+    final_members: list[str]
+
+
+def record(departure: Departure) -> None:
+    """Reports this worker's departure to its launcher. Does nothing without a launcher."""
+    with contextlib.suppress(KeyError, OSError), open(os.environ[_VARIABLE], "w") as file:
+        json.dump(dataclasses.asdict(departure), file)
+
+
+class DepartureFile:
+    """An unnamed file in which one start of a worker records its departure."""
+
+    def __init__(self) -> None:
+        self._file = unnamed_files.create()
+
+    @property
+    def variables(self) -> Mapping[str, str]:
+        """The environment variable through which the worker finds the file."""
+        return {_VARIABLE: unnamed_files.path_of(self._file)}
+
+    def collect(self) -> Departure | None:
+        """Closes the file and returns its record, or `None` if the worker wrote none."""
+        with self._file as file:
+            try:
+                return Departure(**json.load(file))
+            except ValueError:
+                return None
