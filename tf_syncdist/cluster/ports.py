@@ -16,6 +16,9 @@ HOST = "127.0.0.1"
 
 STATUS_PORT_VARIABLE = "TF_SYNCDIST_STATUS_PORT"
 
+STATUS_PROXY_VARIABLE = "TF_SYNCDIST_STATUS_PROXY"
+"""Set for tasks whose status page the launcher serves under a URL of its own."""
+
 # Names that mean loopback on every machine.
 _LOOPBACK_NAMES = ("localhost", "localhost.localdomain")
 

@@ -2,6 +2,7 @@
 
 import atexit
 import logging
+import os
 import signal
 import sys
 import threading
@@ -10,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from tf_syncdist.cluster.interrupts import InterruptWatcher, exit_now
-from tf_syncdist.cluster.ports import STATUS_PORT_VARIABLE, machine_of
+from tf_syncdist.cluster.ports import STATUS_PORT_VARIABLE, STATUS_PROXY_VARIABLE, machine_of
 from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.cluster.service_process import ChildAggregator
 from tf_syncdist.errors import AggregatorUnreachableError, SyncDistError
@@ -89,7 +90,7 @@ class Membership:
         try:
             if not role.aggregators and role.task_index == 0:
                 self._child = self._start_first_service()
-                if status_port:
+                if status_port and STATUS_PROXY_VARIABLE not in os.environ:
                     scheme = "https" if config.credentials.uses_tls else "http"
                     host = role.address.rpartition(":")[0]
                     say(f"the job's page is at {scheme}://{host}:{status_port}/")
