@@ -15,6 +15,7 @@ _LONG = (
     "multi_worker/test_input_property.py",
     "multi_worker/test_models.py",
     "cluster/test_hosts.py",
+    "cluster/test_fault_table.py",
     "platforms/test_slurm.py",
     "examples/test_examples.py",
     "multi_worker/test_propagation.py",

@@ -53,5 +53,5 @@ def test_nothing_is_ever_unpickled() -> None:
         if forbidden.search(line) and "_pb2" not in path.name
     ]
     # The launcher runs its own source on machines that the user's ssh reaches.
-    found = [line for line in found if not line.startswith("boot.py: WORDS = ")]
+    found = [line for line in found if not line.startswith("boot.py: AGENT_SIGNATURE = ")]
     assert not found

@@ -4,21 +4,21 @@ usage: python -m tf_syncdist.launch --num_workers=N [options] SCRIPT [arguments]
        python -m tf_syncdist.launch --hosts=A,B:2 [options] SCRIPT [arguments]
 
   --num_workers=N      how many processes run the script; 2:6 for an elastic job
-  --hosts=A,B:2        run one worker on machine A and two on B, over ssh
-  --copy               bring the script's folder to these machines
-  --env=A,B            pass these environment variables on to them, too
+  --hosts=A,B:2        run one worker on host A and two on B, over ssh
+  --hostfile=FILE      read the hosts from a file, with lines like `B slots=2`
+  --copy               send the project folder to these hosts
+  --workdir=DIR        their working directory, if it differs from this one
+  --python=PATH        their interpreter, if it differs from this one
+  --env=A,B            forward these environment variables to them, too
   --status_port=8080   show the job on a page in the browser
-  --max_restarts=K     start each task that fails again, up to K times
-  --stop_on_failure    end all tasks as soon as one has failed for good
+  --max_restarts=K     restart each task that fails, up to K times
+  --stop_on_failure    end all tasks as soon as one has failed permanently
   --gpus_per_worker=K  give each worker K of the machine's GPUs; one by default
   --num_ps=N           run N aggregation services in processes of their own
   --helpfull           list all options
 
 Options before the script are the launcher's, all after it are the script's.
 `-m MODULE` may stand in place of the script.
-
-Each worker finds its place in the cluster in the environment variable
-TF_CONFIG, and each line of its output is shown with its name.
 
 example: python -m tf_syncdist.launch --num_workers=3 train.py --epochs=5
 """
@@ -29,7 +29,7 @@ from collections.abc import Callable, Sequence
 from absl import app, flags
 
 from tf_syncdist.cluster.launcher import arguments, launcher
-from tf_syncdist.cluster.machines import on_hosts
+from tf_syncdist.cluster.remote import remote_job
 
 flags.DEFINE_string(
     "num_workers",
@@ -40,21 +40,58 @@ flags.DEFINE_string(
 flags.DEFINE_string(
     "hosts",
     None,
-    "Machines that run the workers, as ssh knows them, such as 10.0.0.1,me@gpu-2:4 for one worker "
-    "on the first and four on the second; or a file with one of them on each line. Default: this "
-    "machine.",
+    "ssh destinations that run the workers, such as 10.0.0.1,me@gpu-2:4,node[01-04] for four "
+    "workers on gpu-2 and one on each other host; or a host file. Default: this machine.",
+)
+flags.DEFINE_string(
+    "hostfile", None, "File with a host on each line, such as `gpu-2 slots=4` or `gpu-2:4`."
 )
 flags.DEFINE_boolean(
     "copy",
     False,
-    "Whether to bring the script's folder to the same place on all machines of --hosts. Only what "
-    "differs there is sent, and nothing is deleted.",
+    "Whether to send the project folder to the hosts. Environments, secrets and files that Git "
+    "ignores are left out. A file that is newer on a host is kept, and nothing is deleted.",
+)
+flags.DEFINE_string(
+    "workdir", "", "Working directory on the other hosts. Default: the current directory's path."
+)
+flags.DEFINE_string(
+    "python",
+    "",
+    "Interpreter on the other hosts: a path, or a name on their PATH. Default: the path of the "
+    "launcher's interpreter.",
+)
+flags.DEFINE_string(
+    "setup",
+    "",
+    "Command that the login shell of each other host runs before Python starts, such as "
+    "'module load cuda'.",
+)
+flags.DEFINE_list(
+    "network_interface",
+    [],
+    "Network interface over which the hosts train, such as ib0; list several if the hosts name it "
+    "differently. Default: the one on which ssh arrives, or else any that all hosts reach.",
 )
 flags.DEFINE_list(
     "env",
     [],
-    "Environment variables that go to all machines of --hosts, such as HF_TOKEN,'WANDB_*'. Those "
-    "of TensorFlow, Keras, CUDA and Python go there anyway, unless they look like secrets.",
+    "Environment variables to forward to the hosts, such as HF_TOKEN,'WANDB_*'. Those of "
+    "TensorFlow, Keras, CUDA and Python are forwarded anyway, except CUDA_VISIBLE_DEVICES and "
+    "names that look like secrets.",
+)
+flags.DEFINE_float(
+    "start_timeout_seconds",
+    30.0,
+    "How long the login to a host may take, including its shell's startup files and --setup.",
+    lower_bound=1.0,
+)
+flags.DEFINE_float(
+    "host_timeout_seconds",
+    50.0,
+    "How long a host keeps its tasks running without contact with the launcher. Raise it if the "
+    "launcher's network may drop out, as with a VPN.",
+    lower_bound=5.0,
 )
 flags.DEFINE_integer("num_ps", 0, "How many aggregation services are started.", lower_bound=0)
 flags.DEFINE_float(
@@ -99,12 +136,22 @@ def _serve_page(port: int, ask: Callable[[str], tuple[str, str, int]]) -> str:
     return serve_for_another_machine(port, ask)
 
 
+def _reject_host_flags() -> None:
+    for name in ("workdir", "python", "setup", "network_interface"):
+        if flags.FLAGS[name].value:
+            raise arguments.LaunchError(
+                f"--{name} applies only to other hosts. Received: {flags.FLAGS[name].serialize()} "
+                "without --hosts or --hostfile. Name the hosts, or remove the flag."
+            )
+
+
 def main(argv: Sequence[str]) -> int:
     """Runs the command behind the program's name as the flags say; returns the exit status."""
     try:
-        if flags.FLAGS.hosts is None:
+        if flags.FLAGS.hosts is None and flags.FLAGS.hostfile is None:
+            _reject_host_flags()
             return launcher.launch(argv[1:], flags.FLAGS)
-        return on_hosts.launch(argv[1:], flags.FLAGS, _serve_page)
+        return remote_job.launch(argv[1:], flags.FLAGS, _serve_page)
     except KeyboardInterrupt:
         # Before there was a job.
         return 130

@@ -13,6 +13,8 @@ import pytest
 
 import tf_syncdist
 
+from .ssh_hosts import NoSshError, SshHosts
+
 _ROOT = Path(tf_syncdist.__file__).parents[1]
 _DEADLINE_SECONDS = 45.0
 
@@ -101,3 +103,23 @@ def launch(tmp_path: Path) -> Iterator[Callable[..., Launched]]:
     yield start
     for launched in started:
         launched.close()
+
+
+@pytest.fixture(scope="session")
+def ssh_hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SshHosts]:
+    """Four hosts that reach each other by ssh. Tests use them through `hosts`."""
+    try:
+        started = SshHosts(4, tmp_path_factory.mktemp("ssh"))
+    except NoSshError as reason:
+        pytest.skip(str(reason))
+    with started:
+        yield started
+
+
+@pytest.fixture
+def hosts(ssh_hosts: SshHosts) -> Iterator[SshHosts]:
+    """The ssh hosts. The test fails if it leaves a process on any of them."""
+    yield ssh_hosts
+    leftovers = ssh_hosts.leftovers()
+    ssh_hosts.reset()
+    assert not leftovers

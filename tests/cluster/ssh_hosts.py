@@ -2,13 +2,16 @@
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import subprocess
 import sys
+import textwrap
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import tf_syncdist
 
@@ -16,6 +19,7 @@ from ..hosts import Hosts, why_not
 
 ROOT = Path(tf_syncdist.__file__).parents[1]
 _SECONDS = 60.0
+_JOB_SECONDS = 150.0
 
 _SERVER = """
 Port 22
@@ -75,6 +79,8 @@ class SshHosts:
     Attributes:
         hosts: The hosts, with links that can be cut.
         addresses: The IP address of each.
+        client_path: A PATH whose `ssh` uses the test's configuration.
+        home: The home directory of the user `custom`, whose shell is bash.
     """
 
     def __init__(self, count: int, directory: Path) -> None:
@@ -92,6 +98,9 @@ class SshHosts:
         user = "sshd:x:65533:65534::/run/sshd:/usr/sbin/nologin\n"
         hashed = subprocess.check_output(["openssl", "passwd", "-6", PASSWORD], text=True).strip()
         users = Path("/etc/passwd").read_text() + f"guest:{hashed}:0:0::/:/bin/sh\n"
+        self.home = directory / "home"
+        self.home.mkdir()
+        users += f"custom:*:0:0::{self.home}:/bin/bash\n"
         (directory / "passwd").write_text(users if "\nsshd:" in users else users + user)
         # In place of ~/.ssh, which is the user's own.
         program = directory / "bin" / "ssh"
@@ -100,6 +109,7 @@ class SshHosts:
             f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/ssh_config "$@"\n'
         )
         program.chmod(0o755)
+        self.client_path = f"{program.parent}:{os.environ['PATH']}"
         self.hosts = Hosts(count, apart=True)
         self.addresses = self.hosts.addresses
         self.trust(self.addresses)
@@ -111,6 +121,7 @@ class SshHosts:
                 self.hosts.start(host, command, log, self._programs)
             for host in range(count):
                 self._wait_for_server(directory / f"sshd{host}.log")
+            self._idle_pids = [set(self.hosts.pids(host)) for host in range(count)]
         except BaseException:
             self.hosts.close()
             raise
@@ -145,13 +156,23 @@ class SshHosts:
         """Starts the launcher on a host, in a directory; `prefix` stands before its command."""
         command = [*prefix, python, "-m", "tf_syncdist.launch", *arguments]
         own = {
-            "PATH": f"{self._directory / 'bin'}:{os.environ['PATH']}",
+            "PATH": self.client_path,
             "PYTHONPATH": str(ROOT),
             **(environment or {}),
         }
         # `nsenter` goes to the directory of the process that it follows.
         command = ["sh", "-c", 'cd "$1"; shift; exec "$@"', "sh", str(directory), *command]
         return self.hosts.start(host, command, log, own)
+
+    @contextlib.contextmanager
+    def mounted(self, host: int, source: Path, target: Path) -> Iterator[None]:
+        """Lets one host see the directory `source` in place of `target`."""
+        source.mkdir(exist_ok=True)
+        self.run(host, "mount", "--bind", source, target)
+        try:
+            yield
+        finally:
+            self.run(host, "umount", "--lazy", target)
 
     def close_ports(self, host: int, ports: str, verdict: str = "drop") -> None:
         """Lets a host's firewall drop what comes to some ports, such as `!= 22`, or reject it."""
@@ -178,6 +199,34 @@ class SshHosts:
                 if words.startswith("sshd: ") and "[listener]" not in words:
                     os.kill(pid, signal.SIGKILL)
 
+    def leftovers(self) -> list[str]:
+        """Returns the command lines of the processes that tests have left, after a grace period."""
+        deadline = time.monotonic() + _SECONDS / 2
+        while True:
+            found = []
+            for host, idle in enumerate(self._idle_pids):
+                for pid in set(self.hosts.pids(host)) - idle:
+                    with contextlib.suppress(OSError):
+                        found.append(Path(f"/proc/{pid}/cmdline").read_text())
+            if not found or time.monotonic() > deadline:
+                return found
+            time.sleep(0.05)
+
+    def kill_started_processes(self, host: int) -> None:
+        """Kills the processes that tests have started on a host."""
+        for pid in set(self.hosts.pids(host)) - self._idle_pids[host]:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def reset(self) -> None:
+        """Undoes what a test has done to links, processes and ssh's configuration."""
+        for host in range(len(self.addresses)):
+            self.kill_started_processes(host)
+            self.hosts.heal(host)
+        (self.home / ".bashrc").unlink(missing_ok=True)
+        self.configure("")
+        self.trust(self.addresses)
+
     def run(self, host: int, *command: str | Path) -> None:
         """Runs a command on a host to its end."""
         log = self._directory / "commands.log"
@@ -189,6 +238,54 @@ class SshHosts:
         while "Server listening" not in log.read_text():
             assert time.monotonic() < deadline, log.read_text()
             time.sleep(0.01)
+
+
+class SshLaunch:
+    """A launcher on host 0 that runs `script` as script.py.
+
+    Unless the first argument names the hosts, hosts 0 and 2 run one worker and host 1 runs two.
+    """
+
+    def __init__(
+        self, hosts: SshHosts, directory: Path, script: str, *arguments: str, **options: Any
+    ) -> None:
+        path, source = directory / "script.py", textwrap.dedent(script)
+        if not path.exists() or path.read_text() != source:
+            path.write_text(source)
+        self._log = directory.with_name(f"{directory.name}.log")
+        self._log.unlink(missing_ok=True)
+        self._hosts = hosts
+        command = arguments or ("script.py",)
+        if not command[0].startswith(("--hosts=", "--hostfile=")):
+            first, second, third, _ = hosts.addresses
+            command = (f"--hosts={first},{second}:2,{third}", *command)
+        self.process = hosts.launch(directory, *command, log=self._log, **options)
+
+    @property
+    def text(self) -> str:
+        """The launcher's output so far."""
+        return self._log.read_text(errors="replace")
+
+    def wait(self, seconds: float = _JOB_SECONDS) -> int:
+        """Returns the launcher's exit status."""
+        return self.process.wait(seconds)
+
+    def interrupt(self, signum: int = signal.SIGINT) -> None:
+        """Sends a signal to the launcher itself."""
+        for pid in self._hosts.hosts.pids(0):
+            words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+            if words[1:3] == [b"-m", b"tf_syncdist.launch"]:
+                os.kill(pid, signum)
+
+    def wait_for(self, pattern: str, count: int = 1) -> list[str]:
+        """Waits until the output has `count` matches of a pattern, and returns all matches."""
+        deadline = time.monotonic() + _JOB_SECONDS
+        while True:
+            has_ended = self.process.poll() is not None
+            if len(found := re.findall(pattern, self.text)) >= count:
+                return found
+            assert time.monotonic() < deadline and not has_ended, self.text
+            time.sleep(0.05)
 
 
 def _programs(directory: Path) -> dict[str, str]:

@@ -15,8 +15,9 @@ import pytest
 
 from tf_syncdist.cluster import child_process
 from tf_syncdist.cluster.child_process import guard
-from tf_syncdist.cluster.launcher.launcher import LaunchedJob, Task
+from tf_syncdist.cluster.launcher.launcher import LaunchedJob
 from tf_syncdist.cluster.launcher.relay import Relay
+from tf_syncdist.cluster.launcher.task import Task
 from tf_syncdist.cluster.ports import reserve_ports
 
 pytestmark = pytest.mark.timeout(60)
@@ -223,3 +224,23 @@ def test_a_task_that_cannot_start_leaves_no_other_behind(tmp_path: Path) -> None
         with pytest.raises(OSError, match="no room"):
             job.run()
         assert first.returncode == -signal.SIGKILL
+
+
+def test_ctrl_c_prints_one_line_for_each_worker(launch: Launch) -> None:
+    script = """
+        import os, time
+        try:
+            print("ready"); time.sleep(100)
+        except KeyboardInterrupt:
+            if '"index": 1' in os.environ["TF_CONFIG"]:
+                raise OSError("cleanup failed") from None
+            raise
+    """
+    job = launch(script, "--num_workers=2", "--grace_seconds=40", "script.py")
+    job.wait_for("ready", 2)
+    job.process.send_signal(signal.SIGINT)
+    assert job.wait() == 130
+    _, interrupted = (line for line in job.lines if line.startswith("[worker 0]"))
+    assert interrupted.startswith("[worker 0] KeyboardInterrupt at File")
+    assert "[worker 1] Traceback (most recent call last):" in job.lines
+    assert "[worker 1] OSError: cleanup failed" in job.lines

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from tf_syncdist.cluster.child_process import guard
-from tf_syncdist.cluster.launcher.launcher import RESTARTS_VARIABLE, LaunchedJob, Task
+from tf_syncdist.cluster.launcher.launcher import LaunchedJob
 from tf_syncdist.cluster.launcher.relay import Relay
+from tf_syncdist.cluster.launcher.task import RESTARTS_VARIABLE, Task
 from tf_syncdist.cluster.ports import reserve_ports
 
 pytestmark = pytest.mark.timeout(60)

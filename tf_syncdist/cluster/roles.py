@@ -42,7 +42,7 @@ def slurm_step(environment: Mapping[str, str], may_grow: bool = False) -> dict[s
     try:
         index = int(environment["SLURM_PROCID"])
         own_place = int(environment["SLURM_NODEID"]), int(environment["SLURM_LOCALID"])
-        nodes = list(_names(environment["SLURM_STEP_NODELIST"]))
+        nodes = list(expand_node_list(environment["SLURM_STEP_NODELIST"]))
         job, step = int(environment["SLURM_JOB_ID"]), int(environment["SLURM_STEP_ID"])
         first_port = _FIRST_PORT + _STEP_PORTS * ((job + _JOBS_BETWEEN_STEPS * step) % _STEPS)
         places = _places(environment)
@@ -60,7 +60,7 @@ def slurm_step(environment: Mapping[str, str], may_grow: bool = False) -> dict[s
     return {"cluster": {"worker": workers}, "task": {"type": "worker", "index": index}}
 
 
-def _names(nodes: str) -> Iterator[str]:
+def expand_node_list(nodes: str) -> Iterator[str]:
     """Yields the names in a list such as "login,n[08-10,12]"."""
     for part in re.findall(r"(?:\[[^]]*\]|[^][,])+", nodes):
         pieces = re.findall(r"\[([^]]*)\]|([^][]+)", part)

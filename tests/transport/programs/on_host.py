@@ -86,7 +86,7 @@ def main(directory: str, options: str) -> None:
         cutoff=cutoff.serialize(cutoff.BackupWorkers(given["b"])),
         address=role.address,
         detection_seconds=given["detection_seconds"],
-        credentials=Credentials(insecure=True),
+        credentials=Credentials.from_environment(insecure=True),
         transport=given.get("transport", "tcp"),
         standbys=role.standbys,
         workers=role.workers,

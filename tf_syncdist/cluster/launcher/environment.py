@@ -88,9 +88,15 @@ class WorkerGpus(NamedTuple):
 
 
 def assign(
-    environment: Mapping[str, str], num_workers: int, per_worker: int | None = None
+    environment: Mapping[str, str],
+    num_workers: int,
+    per_worker: int | None = None,
+    first_worker: int = 0,
 ) -> WorkerGpus:
-    """Gives each worker GPUs of its own: by default one, or all of them to a single worker."""
+    """Gives each worker GPUs of its own: by default one, or all of them to a single worker.
+
+    The log lines number the workers from `first_worker`.
+    """
     untold = [dict[str, str]() for _ in range(num_workers)]
     if per_worker == 0:
         return WorkerGpus([{VISIBLE_VARIABLE: ""} for _ in untold])
@@ -115,7 +121,7 @@ def assign(
         {VISIBLE_VARIABLE: ",".join(gpu.name for gpu in part), OWN_GPUS_VARIABLE: "1", **growth}
         for part in parts
     ]
-    return WorkerGpus(variables, _lines(gpus, parts, per_worker))
+    return WorkerGpus(variables, _lines(gpus, parts, per_worker, first_worker))
 
 
 def _check(gpus: Sequence[Gpu], num_workers: int, per_worker: int, why_none: str) -> None:
@@ -134,11 +140,11 @@ def _why_none(environment: Mapping[str, str]) -> str:
 
 
 def _lines(
-    gpus: Sequence[Gpu], parts: Sequence[Sequence[Gpu]], per_worker: int | None
+    gpus: Sequence[Gpu], parts: Sequence[Sequence[Gpu]], per_worker: int | None, first_worker: int
 ) -> list[str]:
     owners = ", ".join(
         f"worker {worker}: {' '.join(gpu.label for gpu in part)}"
-        for worker, part in enumerate(parts)
+        for worker, part in enumerate(parts, first_worker)
     )
     lines = [f"GPUs: {owners}"]
     if len(parts) > len(gpus):

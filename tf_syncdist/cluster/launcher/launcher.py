@@ -10,22 +10,18 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from absl import flags
 
 from tf_syncdist.cluster import failed_tasks
-from tf_syncdist.cluster.child_process import ChildProcess, guard, let_others_finish
+from tf_syncdist.cluster.child_process import guard
 from tf_syncdist.cluster.common_seed import SEED_VARIABLE
+from tf_syncdist.cluster.launcher import verdict
 from tf_syncdist.cluster.launcher.arguments import LaunchError, check_arguments, workers
-from tf_syncdist.cluster.launcher.environment import (
-    assign,
-    shared_environment,
-    tf_config,
-    with_threads,
-)
+from tf_syncdist.cluster.launcher.environment import assign, shared_environment, tf_config
 from tf_syncdist.cluster.launcher.relay import Relay
+from tf_syncdist.cluster.launcher.task import Task, signal_name
 from tf_syncdist.cluster.ports import (
     HOST,
     STATUS_PORT_VARIABLE,
@@ -34,156 +30,6 @@ from tf_syncdist.cluster.ports import (
     reserve_ports,
 )
 from tf_syncdist.cluster.service_process import UNFINISHED_STATUS, program
-
-# The first pause; each further one of the same task is twice as long. A task that fails at once
-# (a port not yet free, a file that another process is about to write) has some time to do better.
-_FIRST_PAUSE_SECONDS = 0.5
-_MAX_PAUSE_SECONDS = 30.0
-
-RESTARTS_VARIABLE = "TF_SYNCDIST_RESTARTS"
-"""Environment variable that tells a task how often it has been started again."""
-
-
-class Process(Protocol):
-    """A task's process, here or on another machine; `ChildProcess` says more."""
-
-    def poll(self) -> int | None: ...
-
-    def send_signal(self, signum: int) -> None: ...
-
-    def close(self) -> None: ...
-
-
-class Place(Protocol):
-    """Another machine on which tasks run."""
-
-    def start(
-        self, task: "Task", environment: Mapping[str, str], workers: int, stdout: int, stderr: int
-    ) -> Process: ...
-
-    def tell(self, task: "Task") -> None:
-        """Lets the tasks of all machines know that one has failed for good."""
-
-
-@dataclasses.dataclass(eq=False)
-class Task:
-    """A process of a job, together with what it has started itself.
-
-    A terminal's Ctrl-C reaches it through the launcher only, and a signal reaches all of it.
-
-    Attributes:
-        returncode: Exit code, or minus the signal that killed it; `None` before its end.
-        signalled: Whether the launcher has sent it a signal, so that its end is no failure.
-        restart_at: When it is going to be started again, if it is.
-        lost: How it was lost, if nobody knows of its end.
-    """
-
-    task_type: str
-    index: int
-    command: Sequence[str]
-    env: Mapping[str, str]
-    port: int
-    returncode: int | None = None
-    signalled: bool = False
-    restarts: int = 0
-    restart_at: float | None = None
-    host: str = HOST
-    place: Place | None = None
-    lost: str = ""
-    _process: Process | None = None
-
-    def __post_init__(self) -> None:
-        self.name = f"{self.task_type} {self.index}"
-        self.address = f"{self.host}:{self.port}"
-
-    @property
-    def running(self) -> bool:
-        return self._process is not None and self.returncode is None
-
-    @property
-    def goes_on(self) -> bool:
-        """Whether it runs or is going to be started again."""
-        return self.running or self.restart_at is not None
-
-    @property
-    def failed(self) -> bool:
-        """Whether it has ended in another way than it should."""
-        if self.task_type == "ps" and self.returncode == UNFINISHED_STATUS:
-            # That is the workers' failure.
-            return False
-        return bool(self.returncode) and not self.signalled
-
-    def describe_end(self) -> str:
-        """Returns for instance `worker 1 failed with exit code 3`."""
-        if self.lost:
-            return f"{self.name} {self.lost}"
-        code = self.returncode or 0
-        if code >= 0:
-            return f"{self.name} failed with exit code {code}"
-        return f"{self.name} was killed by {signal_name(-code)}"
-
-    def start(self, guard: subprocess.Popen[bytes], relay: Relay, workers: int) -> None:
-        """Starts it on its machine, where there are so many workers then."""
-        self.returncode, self.signalled, self.lost = None, False, ""
-        if self.restart_at is not None:
-            self.restart_at = None
-            self.restarts += 1
-        out, err = relay.open(self.name)
-        try:
-            env = {**self.env, RESTARTS_VARIABLE: str(self.restarts)}
-            if self.place is not None:
-                self._process = self.place.start(self, env, workers, out, err)
-                return
-            env = with_threads(env, workers)
-            self._process = process = ChildProcess(self.command, env, out, err, guard)
-            if self.task_type == "worker":
-                let_others_finish(process.pid)
-        finally:
-            os.close(out)
-            os.close(err)
-
-    def poll(self, relay: Relay) -> bool:
-        """Looks, without waiting, whether it has just ended. Only one call says so."""
-        if self._process is None or self.returncode is not None:
-            return False
-        self.returncode = self._process.poll()
-        if self.returncode is None:
-            return False
-        relay.end(self.name)
-        return True
-
-    def plan_restart(self, now: float, max_restarts: int) -> str:
-        """Says when it is going to be started again; empty if it has been so often enough."""
-        if self.restarts >= max_restarts:
-            return ""
-        pause = min(_FIRST_PAUSE_SECONDS * 2**self.restarts, _MAX_PAUSE_SECONDS)
-        self.restart_at = now + pause
-        return f"starting it again in {pause:g} s ({self.restarts + 1} of {max_restarts})"
-
-    def tell_others(self) -> None:
-        """Lets them wait for it no longer, as it has failed for good."""
-        if self.place is None:
-            failed_tasks.note(self.env, self.address, self.describe_end())
-        else:
-            self.place.tell(self)
-
-    def send_signal(self, signum: int) -> None:
-        if self._process is not None and self.running:
-            self.signalled = True
-            self._process.send_signal(signum)
-
-    def close(self) -> None:
-        if self._process is not None:
-            self._process.close()
-            self.returncode = self._process.poll()
-
-
-def signal_name(signum: int) -> str:
-    try:
-        return signal.Signals(signum).name
-    except ValueError:
-        return f"signal {signum}"
-
 
 _POLL_SECONDS = 0.02
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -197,8 +43,8 @@ def launch(command: Sequence[str], options: flags.FlagValues) -> int:
     The options are the flags of `launch`, which say what each means.
 
     Returns:
-        The exit status for the launcher: 0 if all tasks succeeded in the end, that of the task that
-        failed first, or 128 plus the signal that stopped the job.
+        The exit status for the launcher: 0 if the job finished, even without some workers; that of
+        the task whose failure ended it; or 128 plus the signal that stopped the job.
     """
     first_workers, num_workers = workers(options.num_workers)
     check_arguments(command, num_workers, options.grace_seconds)
@@ -281,7 +127,8 @@ class LaunchedJob:
         self._workers = [task for task in self.tasks if task.task_type == "worker"]
         self._received: list[int] = []
         self._stopped_by: int | None = None
-        self._first_failed: Task | None = None
+        # Tasks that failed with no restarts left, in the order of their failures.
+        self._failed: list[Task] = []
         # What is still to be sent to all tasks, mildest first; None unless they are to end.
         self._signals: list[int] | None = None
         self._next_signal_at = 0.0
@@ -317,6 +164,8 @@ class LaunchedJob:
     def _start(self, *tasks: Task) -> None:
         there = (w for w in self._workers if w in tasks or (w.goes_on and not w.signalled))
         workers = collections.Counter(worker.place for worker in there)
+        # An elastic job can start a failed worker again on request.
+        self._failed = [task for task in self._failed if task not in tasks]
         for task in tasks:
             task.start(self.watchdog, self.relay, workers[task.place])
 
@@ -327,6 +176,7 @@ class LaunchedJob:
         for task in self.tasks:
             if task.poll(self.relay):
                 self._task_ended(task)
+        self._cancel_late_restarts()
         now = self.clock()
         for task in self.tasks:
             if task.restart_at is not None and now >= task.restart_at:
@@ -342,12 +192,27 @@ class LaunchedJob:
             self._say_workers("; ".join(filter(None, (task.describe_end(), plan))))
             if plan:
                 return
-            self._first_failed = self._first_failed or task
-            task.tell_others()
+            self._failed.append(task)
+            task.announce_failure()
             if self.options.stop_on_failure and not any(other.signalled for other in self.tasks):
                 self._stop_all(signal.SIGTERM, signal.SIGKILL)
         elif task.signalled and self._signals is None:
             self._say_workers(f"{task.name} has ended")
+        self._stop_services_if_unused()
+
+    def _cancel_late_restarts(self) -> None:
+        """Gives up planned restarts once the other workers have finished training."""
+        waiting = [task for task in self._workers if task.restart_at is not None]
+        if not waiting or any(task.running for task in self._workers):
+            return
+        if verdict.finishers(self._workers):
+            for task in waiting:
+                task.restart_at = None
+                self._failed.append(task)
+                self.relay.say(f"not restarting {task.name}, because training has finished")
+            self._stop_services_if_unused()
+
+    def _stop_services_if_unused(self) -> None:
         if self._signals is None and not self._has_workers:
             # Services end by themselves after their workers, or else they are asked to.
             self._stop_all(signal.SIGTERM, signal.SIGKILL)
@@ -381,6 +246,8 @@ class LaunchedJob:
         for signum in {*received} - {_MORE, _FEWER}:
             if self._stopped_by is None:
                 self._stopped_by = signum
+                if signum == signal.SIGINT:
+                    self.relay.expect_interrupts()
                 self._stop_all(signum, signal.SIGTERM, signal.SIGKILL)
             self._send_next_signal()
 
@@ -439,13 +306,24 @@ class LaunchedJob:
         if self._stopped_by is not None:
             self.relay.say(f"job was stopped by {signal_name(self._stopped_by)}")
             return 128 + self._stopped_by
-        if self._first_failed is not None:
-            # Others may have failed for want of it, and have said more since.
-            first = self._first_failed
-            self.relay.say(f"job failed: {first.describe_end()}", quoted=first.name)
-            code = first.returncode or 0
-            return code if code >= 0 else 128 - code
-        return 0
+        if not self._failed:
+            return 0
+        fatal = self._failed
+        if not self.options.stop_on_failure:
+            fatal = verdict.fatal_failures(self._failed, self.tasks)
+        if not fatal:
+            self.relay.say(verdict.survival_summary(self._failed, self.tasks))
+            return 0
+        # Later failures are often only a consequence of the first one.
+        first = fatal[0]
+        if verdict.lost_only_service(first, self.tasks):
+            self.relay.say(
+                "the only aggregation service ended with worker 0; to let a job on one host "
+                "survive that, add --num_ps=1 or --max_restarts"
+            )
+        self.relay.say(f"job failed: {first.describe_end()}", quoted=first.name)
+        code = first.returncode or 0
+        return code if code >= 0 else 128 - code
 
     def _drain(self) -> None:
         """Waits for the output's reader as long as nobody wants to stop, as any program does."""

@@ -4,6 +4,7 @@ Everything here is about bytes: what a task writes need not be UTF-8, and a laun
 decodes it would stop a job for the sake of a broken character in a file name.
 """
 
+import itertools
 import re
 
 # A line longer than this is cut, so that a task which never ends one cannot fill the memory.
@@ -72,6 +73,41 @@ class LineBuffer:
             if not (is_end or self._was_chatter):
                 kept.append(line)
         return kept
+
+
+_TRACEBACK_START = b"Traceback (most recent call last):"
+_MAX_HELD_LINES = 1000
+
+
+class InterruptFilter:
+    """Shortens the traceback of a `KeyboardInterrupt` to its outermost frame.
+
+    After Ctrl-C, every worker prints a long traceback through Keras that explains nothing.
+    """
+
+    def __init__(self) -> None:
+        self._held: list[bytes] = []
+
+    def feed(self, lines: list[bytes], is_last: bool) -> list[bytes]:
+        """Returns the lines to print. Lines from the start of a traceback on are held back."""
+        passed = []
+        for line in lines:
+            if line == b"KeyboardInterrupt" and self._held:
+                passed.append(self._summary())
+                self._held = []
+            elif self._held or line == _TRACEBACK_START:
+                self._held.append(line)
+            else:
+                passed.append(line)
+        if is_last or len(self._held) > _MAX_HELD_LINES:
+            passed += self._held
+            self._held = []
+        return passed
+
+    def _summary(self) -> bytes:
+        pairs = itertools.pairwise(self._held)
+        outermost = [frame for start, frame in pairs if start == _TRACEBACK_START]
+        return b"KeyboardInterrupt" + (b" at " + outermost[-1].strip() if outermost else b"")
 
 
 # A traceback without the message at its end.

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from tf_syncdist.cluster.launcher.output import LineBuffer, last_words
+from tf_syncdist.cluster.launcher.output import InterruptFilter, LineBuffer, last_words
 
 STDOUT = 1
 STDERR = 2
@@ -113,6 +113,7 @@ class Relay:
         self._selector = selectors.DefaultSelector()
         # The last that each task has written to stderr.
         self._errors: dict[str, bytes] = {}
+        self._interrupt_filters: dict[str, InterruptFilter] = {}
 
     def open(self, task: str) -> list[int]:
         """Returns the pipes for a task's output and errors, which the caller closes."""
@@ -124,6 +125,10 @@ class Relay:
             self._selector.register(reader, selectors.EVENT_READ, (task, fd, LineBuffer()))
             writers.append(writer)
         return writers
+
+    def expect_interrupts(self) -> None:
+        """Shortens the tracebacks that the tasks are about to print because of Ctrl-C."""
+        self._interrupt_filters = {task: InterruptFilter() for task in self._errors}
 
     def pass_on(self, seconds: float) -> None:
         """Passes on what tasks write within some time."""
@@ -159,12 +164,15 @@ class Relay:
         with contextlib.suppress(BlockingIOError):
             data = os.read(key.fd, _READ_BYTES)
         lines = buffer.feed(data)
-        if is_last or not data:
+        is_last = is_last or not data
+        if is_last:
             lines += buffer.feed(b"\n") if buffer.partial else []
             self._selector.unregister(key.fd)
             os.close(key.fd)
         if fd == STDERR:
             lines = buffer.without_chatter(lines) if self._filters else lines
+            if task in self._interrupt_filters:
+                lines = self._interrupt_filters[task].feed(lines, is_last)
             text = b"".join(line + b"\n" for line in lines)
             self._errors[task] = (self._errors[task] + text)[-_LAST_BYTES:]
         self.console.write(task, fd, lines, buffer.partial)

@@ -1,0 +1,209 @@
+"""Executes the launcher's requests and commands on one host. `boot.py` starts it.
+
+The agent ends, and kills its tasks, when the connection closes or the launcher's heartbeats stop.
+"""
+
+import contextlib
+import http.client
+import os
+import queue
+import signal
+import ssl
+import sys
+import threading
+import time
+from typing import IO, NoReturn, cast
+
+from tf_syncdist.cluster import failed_tasks, machine_gpus, unnamed_files
+from tf_syncdist.cluster.agent import boot, cleanup, file_receiver, framing, probes, protocol
+from tf_syncdist.cluster.agent.task_runner import TaskRunner
+from tf_syncdist.cluster.child_process import guard
+from tf_syncdist.cluster.launcher.environment import assign, shared_environment
+from tf_syncdist.cluster.ports import reserve_ports
+from tf_syncdist.cluster.service_process import program
+
+_POLL_SECONDS = 0.02
+_STATUS_SECONDS = 5.0
+
+# With more unsent messages, the agent stops reading output, so that tasks wait for a slow reader.
+_MAX_UNSENT = 100
+
+_STDOUT, _STDERR = 1, 2
+
+
+def serve(timeout_seconds: float) -> NoReturn:
+    """Serves the launcher over stdin and stdout, then ends the process."""
+    # Stray prints must not corrupt the frames.
+    output = os.dup(_STDOUT)
+    os.dup2(_STDERR, _STDOUT)
+    for signum in (signal.SIGINT, signal.SIGHUP):
+        # Only the launcher decides when the job ends.
+        signal.signal(signum, signal.SIG_IGN)
+    with contextlib.ExitStack() as resources:
+        timed_out = Agent(sys.stdin.buffer, output, resources).run(timeout_seconds)
+    if timed_out:
+        cleanup.end_ssh_session()
+    # A normal exit would wait for the thread that is blocked reading stdin.
+    os._exit(0)
+
+
+class Agent:
+    """The state of one host.
+
+    Args:
+        source: The stream of the launcher's messages.
+        output: The file descriptor that leads to the launcher.
+        resources: Collects what must be released at the end.
+    """
+
+    def __init__(self, source: IO[bytes], output: int, resources: contextlib.ExitStack) -> None:
+        self._resources = resources
+        self._received: queue.SimpleQueue[protocol.ToAgent | None] = queue.SimpleQueue()
+        self._unsent: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        self._last_received_at = time.monotonic()
+        self._environment, _ = shared_environment(os.environ)
+        self._environment |= resources.enter_context(failed_tasks.shared_list())
+        self._shared_files: dict[str, IO[bytes]] = {}
+        self._probe_server: probes.ProbeServer | None = None
+        self._receiver = file_receiver.FileReceiver()
+        resources.callback(self._receiver.close)
+        self._tasks = TaskRunner(self._environment, resources.enter_context(guard()), self._send)
+        resources.callback(self._tasks.close)
+        threading.Thread(target=self._read_messages, args=(source,), daemon=True).start()
+        threading.Thread(target=self._write_messages, args=(output,), daemon=True).start()
+
+    def run(self, timeout_seconds: float) -> bool:
+        """Serves until the launcher disconnects or times out; returns whether it timed out."""
+        while time.monotonic() < self._last_received_at + timeout_seconds:
+            wait_seconds = _POLL_SECONDS
+            if self._tasks.is_busy and self._unsent.qsize() <= _MAX_UNSENT:
+                self._tasks.forward_output(_POLL_SECONDS)
+                wait_seconds = 0.0
+            with contextlib.suppress(queue.Empty):
+                while (message := self._received.get(timeout=wait_seconds)) is not None:
+                    self._handle(message)
+                    wait_seconds = 0.0
+                return False
+            self._tasks.report_exits()
+        return True
+
+    def _handle(self, message: protocol.ToAgent) -> None:
+        match message:
+            case protocol.KeepAlive():
+                pass
+            case protocol.AgentCall(request=protocol.FetchStatus() | protocol.ProbePorts()):
+                # These wait for the network, possibly while tasks run.
+                threading.Thread(target=self._answer, args=(message,), daemon=True).start()
+            case protocol.AgentCall():
+                self._answer(message)
+            case protocol.ReplaceAgent():
+                cleanup.end_previous_agent(message.pid, message.ports)
+            case protocol.AppendToSharedFile():
+                self._append_to_shared_file(message)
+            case protocol.SetVariables():
+                self._environment |= message.variables
+                if self._probe_server is not None:
+                    # The preflight checks are over, and a task needs the port.
+                    self._probe_server.close()
+            case protocol.StartTask():
+                self._tasks.start(message)
+            case protocol.SignalTask():
+                self._tasks.send_signal(message.task, message.signum)
+            case protocol.AnnounceFailure():
+                if message.has_joined:
+                    failed_tasks.note(self._environment, message.address)
+                failed_tasks.note(self._environment, message.address, message.description)
+            case _:
+                _unhandled(message)
+
+    def _answer(self, call: protocol.AgentCall) -> None:
+        try:
+            value = self._execute(cast(protocol.AnyRequest, call.request))
+        except (OSError, ValueError, http.client.HTTPException) as error:
+            errno = error.errno if isinstance(error, OSError) else None
+            self._send(protocol.AgentRefusal(call.number, str(error), errno))
+        else:
+            self._send(protocol.AgentReply(call.number, value))
+
+    def _execute(self, request: protocol.AnyRequest) -> object:
+        match request:
+            case protocol.StatFiles():
+                return [file_receiver.existing_file(request.folder, p) for p in request.paths]
+            case protocol.HashFiles():
+                return [boot.hash_file(os.path.join(request.folder, p)) for p in request.paths]
+            case protocol.WriteFile():
+                self._receiver.write(request)
+                return None
+            case protocol.Prepare():
+                return self._prepare(request)
+            case protocol.ProbePorts():
+                return probes.probe_all(request.targets)
+            case protocol.FetchStatus():
+                return self._fetch_status(request)
+            case _:
+                _unhandled(request)
+
+    def _prepare(self, request: protocol.Prepare) -> protocol.Prepared:
+        gpus = assign(
+            os.environ, request.num_workers, request.gpus_per_worker, request.first_worker
+        )
+        gpu_count = 0
+        if request.gpus_per_worker is None:
+            with contextlib.suppress(machine_gpus.UnknownGpusError):
+                gpu_count = len(machine_gpus.find(os.environ))
+        ports = self._resources.enter_context(reserve_ports(request.num_ports))
+        self._probe_server = probes.ProbeServer(ports[0], request.probe_token)
+        # Client address, client port, server address, server port.
+        connection = os.environ.get("SSH_CONNECTION", "").split()
+        return protocol.Prepared(
+            ports=ports,
+            probe_ports=self._probe_server.ports,
+            interfaces=probes.network_interfaces(),
+            ssh_address=connection[2] if len(connection) == 4 else "",
+            worker_variables=list(gpus.variables),
+            gpu_notes=list(gpus.lines),
+            gpu_count=gpu_count,
+            python=sys.executable,
+            service_command=program("tf_syncdist.aggregator"),
+        )
+
+    def _append_to_shared_file(self, command: protocol.AppendToSharedFile) -> None:
+        file = self._shared_files.get(command.variable)
+        if file is None:
+            file = self._resources.enter_context(unnamed_files.create())
+            self._shared_files[command.variable] = file
+            self._environment[command.variable] = unnamed_files.path_of(file)
+        file.write(command.data)
+        file.flush()
+
+    def _fetch_status(self, request: protocol.FetchStatus) -> protocol.HttpResponse:
+        context = ssl.create_default_context(cafile=self._environment["TF_SYNCDIST_TLS_CA"])
+        headers = {"Authorization": f"Bearer {self._environment['TF_SYNCDIST_TOKEN']}"}
+        connection = http.client.HTTPSConnection(
+            request.address, request.port, timeout=_STATUS_SECONDS, context=context
+        )
+        with contextlib.closing(connection):
+            connection.request("GET", request.path, headers=headers)
+            response = connection.getresponse()
+            content_type = response.getheader("Content-Type", "text/plain")
+            return protocol.HttpResponse(response.read().decode(), content_type, response.status)
+
+    def _send(self, message: protocol.ToLauncher) -> None:
+        self._unsent.put(framing.encode(message))
+
+    def _read_messages(self, source: IO[bytes]) -> None:
+        with contextlib.suppress(EOFError, OSError):
+            while True:
+                self._received.put(framing.read(source))
+                self._last_received_at = time.monotonic()
+        self._received.put(None)
+
+    def _write_messages(self, output: int) -> None:
+        with contextlib.suppress(OSError):
+            framing.write_frames(output, self._unsent)
+        self._received.put(None)
+
+
+def _unhandled(message: NoReturn) -> NoReturn:
+    """Makes mypy report a message type that a `match` statement leaves out."""
+    raise AssertionError(f"unhandled message: {message!r}")

@@ -1,0 +1,49 @@
+"""Ends the processes that a broken connection to the launcher leaves on a host."""
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from tf_syncdist.cluster.agent import boot
+from tf_syncdist.cluster.ports import ANY_HOST, listen
+
+_POLL_SECONDS = 0.02
+_PORT_SECONDS = 5.0
+
+
+def end_previous_agent(pid: int, ports: Sequence[int]) -> None:
+    """Kills the agent of a broken connection, and waits until its tasks have freed `ports`."""
+    with contextlib.suppress(OSError):
+        # The ID may have been reused, after a reboot even by this agent.
+        is_agent = boot.AGENT_SIGNATURE.encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
+        if is_agent and pid != os.getpid():
+            os.kill(pid, signal.SIGKILL)
+    deadline = time.monotonic() + _PORT_SECONDS
+    for port in ports:
+        while not _is_free(port) and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+
+
+def _is_free(port: int) -> bool:
+    try:
+        listen(ANY_HOST, port, 1).close()
+    except OSError:
+        return False
+    return True
+
+
+def end_ssh_session() -> None:
+    """Ends the sshd process that serves this agent's dead connection, if it serves nothing else.
+
+    Otherwise that process stays until TCP gives up, which takes about 15 minutes.
+    """
+    parent = os.getppid()
+    with contextlib.suppress(OSError):
+        title = Path(f"/proc/{parent}/cmdline").read_bytes().rstrip(b"\0 ")
+        children = Path(f"/proc/{parent}/task/{parent}/children").read_text().split()
+        is_session = title.startswith(b"sshd") and title.endswith(b"@notty")
+        if is_session and children == [str(os.getpid())]:
+            os.kill(parent, signal.SIGTERM)

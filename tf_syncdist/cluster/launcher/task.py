@@ -1,0 +1,199 @@
+"""One task of a job: its process, on this host or another, and its restarts."""
+
+import dataclasses
+import os
+import signal
+import subprocess
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from tf_syncdist.cluster import failed_tasks
+from tf_syncdist.cluster.child_process import ChildProcess, let_others_finish
+from tf_syncdist.cluster.departures import Departure, DepartureFile
+from tf_syncdist.cluster.launcher.environment import with_threads
+from tf_syncdist.cluster.launcher.relay import Relay
+from tf_syncdist.cluster.ports import HOST
+from tf_syncdist.cluster.service_process import UNFINISHED_STATUS
+
+# The pause before a restart doubles each time, so that a transient cause has time to clear.
+_FIRST_PAUSE_SECONDS = 0.5
+_MAX_PAUSE_SECONDS = 30.0
+
+RESTARTS_VARIABLE = "TF_SYNCDIST_RESTARTS"
+"""Environment variable with the number of times that a task has been restarted."""
+
+
+class Process(Protocol):
+    """A task's process. The methods behave like those of `ChildProcess`."""
+
+    departure: Departure | None
+
+    def poll(self) -> int | None: ...
+
+    def send_signal(self, signum: int) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class LocalProcess(ChildProcess):
+    """A task's process on this host.
+
+    Attributes:
+        departure: What the worker recorded when it left the job; set once the process has ended.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        command: Sequence[str],
+        env: Mapping[str, str],
+        stdout: int,
+        stderr: int,
+        guard: subprocess.Popen[bytes],
+    ) -> None:
+        self.departure: Departure | None = None
+        self._departure_file: DepartureFile | None = DepartureFile()
+        super().__init__(command, {**env, **self._departure_file.variables}, stdout, stderr, guard)
+        if name.startswith("worker"):
+            let_others_finish(self.pid)
+
+    def poll(self) -> int | None:
+        status = super().poll()
+        if status is not None and self._departure_file is not None:
+            self.departure = self._departure_file.collect()
+            self._departure_file = None
+        return status
+
+
+class Place(Protocol):
+    """A host that runs tasks through an agent."""
+
+    def start(
+        self, task: "Task", environment: Mapping[str, str], workers: int, stdout: int, stderr: int
+    ) -> Process: ...
+
+    def announce_failure(self, task: "Task") -> None:
+        """Notifies the tasks of all hosts that `task` has failed permanently."""
+
+
+@dataclasses.dataclass(eq=False)
+class Task:
+    """A process of a job, together with its descendants.
+
+    A terminal's Ctrl-C reaches it only through the launcher, and signals go to its process group.
+
+    Attributes:
+        returncode: Exit code, or minus the signal that killed it; `None` while it runs.
+        signalled: Whether the launcher has sent it a signal, in which case its end is no failure.
+        restart_at: Time of the planned restart, if any.
+        lost: How the launcher lost contact with the task, if its exit code is unknown.
+    """
+
+    task_type: str
+    index: int
+    command: Sequence[str]
+    env: Mapping[str, str]
+    port: int
+    returncode: int | None = None
+    signalled: bool = False
+    restarts: int = 0
+    restart_at: float | None = None
+    host: str = HOST
+    place: Place | None = None
+    lost: str = ""
+    _process: Process | None = None
+
+    def __post_init__(self) -> None:
+        self.name = f"{self.task_type} {self.index}"
+        self.address = f"{self.host}:{self.port}"
+
+    @property
+    def running(self) -> bool:
+        return self._process is not None and self.returncode is None
+
+    @property
+    def goes_on(self) -> bool:
+        """Whether the task is running or waiting for a restart."""
+        return self.running or self.restart_at is not None
+
+    @property
+    def failed(self) -> bool:
+        """Whether the task has ended with an error that the launcher did not cause."""
+        if self.task_type == "ps" and self.returncode == UNFINISHED_STATUS:
+            # This status reports a failure of the workers.
+            return False
+        return bool(self.returncode) and not self.signalled
+
+    @property
+    def departure(self) -> Departure | None:
+        """What the worker recorded when it left the job, if it left in an orderly way."""
+        return self._process.departure if self._process else None
+
+    def describe_end(self) -> str:
+        """Returns for instance `worker 1 failed with exit code 3`."""
+        if self.lost:
+            return f"{self.name} {self.lost}"
+        code = self.returncode or 0
+        if code >= 0:
+            return f"{self.name} failed with exit code {code}"
+        return f"{self.name} was killed by {signal_name(-code)}"
+
+    def start(self, guard: subprocess.Popen[bytes], relay: Relay, workers: int) -> None:
+        """Starts the task on its host, whose cores are then shared by `workers` workers."""
+        self.returncode, self.signalled, self.lost = None, False, ""
+        if self.restart_at is not None:
+            self.restart_at = None
+            self.restarts += 1
+        out, err = relay.open(self.name)
+        try:
+            env = {**self.env, RESTARTS_VARIABLE: str(self.restarts)}
+            if self.place is None:
+                env = with_threads(env, workers)
+                self._process = LocalProcess(self.name, self.command, env, out, err, guard)
+            else:
+                self._process = self.place.start(self, env, workers, out, err)
+        finally:
+            os.close(out)
+            os.close(err)
+
+    def poll(self, relay: Relay) -> bool:
+        """Returns whether the task has ended since the previous call. Does not wait."""
+        if self._process is None or self.returncode is not None:
+            return False
+        self.returncode = self._process.poll()
+        if self.returncode is None:
+            return False
+        relay.end(self.name)
+        return True
+
+    def plan_restart(self, now: float, max_restarts: int) -> str:
+        """Schedules a restart and describes it; returns "" if the task has no restarts left."""
+        if self.restarts >= max_restarts:
+            return ""
+        pause = min(_FIRST_PAUSE_SECONDS * 2**self.restarts, _MAX_PAUSE_SECONDS)
+        self.restart_at = now + pause
+        return f"starting it again in {pause:g} s ({self.restarts + 1} of {max_restarts})"
+
+    def announce_failure(self) -> None:
+        """Notifies the other tasks of a permanent failure, so that they stop waiting."""
+        if self.place is None:
+            failed_tasks.note(self.env, self.address, self.describe_end())
+        else:
+            self.place.announce_failure(self)
+
+    def send_signal(self, signum: int) -> None:
+        if self._process is not None and self.running:
+            self.signalled = True
+            self._process.send_signal(signum)
+
+    def close(self) -> None:
+        if self._process is not None:
+            self._process.close()
+            self.returncode = self._process.poll()
+
+
+def signal_name(signum: int) -> str:
+    try:
+        return signal.Signals(signum).name
+    except ValueError:
+        return f"signal {signum}"

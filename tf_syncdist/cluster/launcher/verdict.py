@@ -1,0 +1,53 @@
+"""Decides whether a job with failed tasks has nevertheless finished its training. No I/O."""
+
+from collections.abc import Sequence
+
+from tf_syncdist.cluster.departures import Departure
+from tf_syncdist.cluster.launcher.task import Task
+
+
+def fatal_failures(failed: Sequence[Task], tasks: Sequence[Task]) -> list[Task]:
+    """Returns the tasks in `failed` whose failure the job did not survive, in the same order.
+
+    The job survived a failure if other workers trained on afterwards and exited with 0. A worker
+    that fails after the last step is fatal, because it may have been saving the model.
+    """
+    departures = finishers(tasks)
+    return [task for task in failed if not _was_survived(task, departures)]
+
+
+def finishers(tasks: Sequence[Task]) -> list[Departure]:
+    """Returns the departures of the workers that trained and then exited with 0 on their own."""
+    return [
+        task.departure
+        for task in tasks
+        if task.returncode == 0 and not task.signalled and task.departure and task.departure.step
+    ]
+
+
+def _was_survived(task: Task, departures: Sequence[Departure]) -> bool:
+    if not departures:
+        return False
+    if task.departure is not None:
+        return task.departure.step < max(departure.step for departure in departures)
+    return not any(task.address in departure.final_members for departure in departures)
+
+
+def lost_only_service(failed: Task, tasks: Sequence[Task]) -> bool:
+    """Returns whether worker 0 was killed in mid-training with no other service to fail over to."""
+    if failed.name != "worker 0" or failed.departure is not None:
+        return False
+    has_standby = any(task.task_type == "ps" or task.host != failed.host for task in tasks)
+    was_training = any(task.failed and task.departure and task.departure.step for task in tasks)
+    return was_training and not has_standby
+
+
+def survival_summary(failed: Sequence[Task], tasks: Sequence[Task]) -> str:
+    """Returns the last line of a job that finished without the tasks in `failed`."""
+    workers = [task for task in tasks if task.task_type == "worker" and task.returncode is not None]
+    finished = sum(task.returncode == 0 for task in workers)
+    causes = "; ".join(task.describe_end() for task in failed)
+    return (
+        f"job finished with {finished} of {len(workers)} workers, which completed training after "
+        f"these failures: {causes}"
+    )

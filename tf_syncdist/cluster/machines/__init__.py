@@ -1,1 +1,0 @@
-"""Runs the tasks of a job on several machines, over the system's own ssh."""

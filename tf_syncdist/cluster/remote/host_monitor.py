@@ -1,0 +1,73 @@
+"""Watches the heartbeats of a running job's hosts, and gives up hosts that stay unresponsive."""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+
+from tf_syncdist.cluster.agent.protocol import HEARTBEAT_SECONDS
+from tf_syncdist.cluster.launcher.task import Task
+from tf_syncdist.cluster.remote.remote_host import RemoteHost
+
+_WARNING_SECONDS = 8.0
+
+# The launcher waits this much longer than an agent, so that a lost host has killed its tasks
+# before the launcher restarts them or exits.
+_MARGIN_SECONDS = 5.0
+
+
+def consequence(lost: Collection[int], remaining: Collection[int]) -> str:
+    """Says whether the `remaining` workers continue; docs/guarantees.md has the majority rule."""
+    if not remaining:
+        return "no other worker is left"
+    is_tie_won = len(remaining) == len(lost) and min(remaining) < min(lost)
+    if len(remaining) > len(lost) or is_tie_won:
+        return "the other workers continue"
+    return "the other workers wait, because they are not a majority"
+
+
+def _worker_indices(tasks: Iterable[Task]) -> list[int]:
+    return [task.index for task in tasks if task.task_type == "worker"]
+
+
+class HostMonitor:
+    """Turns missed heartbeats into log lines and, after `timeout_seconds`, into lost hosts."""
+
+    def __init__(self, hosts: Sequence[RemoteHost], timeout_seconds: float) -> None:
+        self._hosts = hosts
+        self._timeout_seconds = timeout_seconds
+        self._warning_seconds = min(_WARNING_SECONDS, 0.8 * timeout_seconds)
+        self._reported: set[RemoteHost] = set()
+
+    def poll(self) -> Iterator[str]:
+        """Yields a log line for each change since the previous call."""
+        busy = [host for host in self._hosts if host.running_tasks]
+        self._reported &= set(busy)
+        for host in busy:
+            silence = host.channel.silent_seconds
+            if silence > self._timeout_seconds + _MARGIN_SECONDS:
+                host.channel.drop(f"no heartbeat for {silence:.0f} s")
+            elif silence > self._warning_seconds and host not in self._reported:
+                yield self._report_silence(host, busy)
+            elif 0 < silence < HEARTBEAT_SECONDS and host in self._reported:
+                self._reported.remove(host)
+                yield f"{host.name} responds again"
+
+    def _report_silence(self, host: RemoteHost, busy: Sequence[RemoteHost]) -> str:
+        # Hosts that were cut off together sent their last heartbeats at slightly different times.
+        threshold = self._warning_seconds - 2 * HEARTBEAT_SECONDS
+        silent = [other for other in busy if other.channel.silent_seconds > threshold]
+        self._reported.update(silent)
+        seconds = host.channel.silent_seconds
+        remaining_seconds = self._timeout_seconds - seconds
+        if len(silent) == len(busy):
+            return (
+                f"no host has responded for {seconds:.0f} s, so the launcher may have lost its "
+                f"network; the job ends in {remaining_seconds:.0f} s unless the connections "
+                "recover (--host_timeout_seconds)"
+            )
+        lost = [task for other in silent for task in other.running_tasks]
+        remaining = [task for other in busy if other not in silent for task in other.running_tasks]
+        return (
+            f"no heartbeat from {', '.join(other.name for other in silent)} for {seconds:.0f} s "
+            f"({', '.join(task.name for task in lost)}); "
+            f"{consequence(_worker_indices(lost), _worker_indices(remaining))}. The unreachable "
+            f"tasks end in {remaining_seconds:.0f} s unless the connection recovers"
+        )

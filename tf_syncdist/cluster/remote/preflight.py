@@ -1,0 +1,253 @@
+"""Connects to hosts and checks them all before any task starts."""
+
+import contextlib
+import os
+import shutil
+import sys
+import termios
+from collections.abc import Callable, Sequence
+from concurrent import futures
+from pathlib import Path
+
+from absl import flags
+
+from tf_syncdist.cluster.agent import boot, protocol
+from tf_syncdist.cluster.launcher.arguments import LaunchError
+from tf_syncdist.cluster.launcher.environment import shared_environment
+from tf_syncdist.cluster.remote import addresses, failed_checks, variables
+from tf_syncdist.cluster.remote.failed_checks import FailedCheck
+from tf_syncdist.cluster.remote.files.project import Project
+from tf_syncdist.cluster.remote.host_list import HostSpec
+from tf_syncdist.cluster.remote.project_sync import sync_project
+from tf_syncdist.cluster.remote.remote_host import PROMPT_SECONDS, RemoteHost, is_local
+from tf_syncdist.cluster.remote.ssh.channel import AgentError
+from tf_syncdist.cluster.remote.ssh.ssh_command import LoginOptions
+
+_PACKAGE = Path(boot.__file__).parents[2]
+
+# Longer than `machine_gpus` waits for two calls of nvidia-smi.
+_PREPARE_SECONDS = 70.0
+
+
+class PreflightError(Exception):
+    """Some hosts cannot run the job. The message lists the failed checks."""
+
+
+class Preflight:
+    """Admits hosts to a job, and closes their connections at its end.
+
+    Args:
+        project: What the hosts will run.
+        options: The flags of `launch`.
+        log: Prints a line of the launcher; may be called on any thread.
+    """
+
+    def __init__(
+        self, project: Project, options: flags.FlagValues, log: Callable[[str], None]
+    ) -> None:
+        self._project = project
+        self._options = options
+        self._log = log
+        self._connected: list[RemoteHost] = []
+        # This adds the package's parent folder to PYTHONPATH if the package is not installed.
+        forwarded, warning = shared_environment(variables.forwarded(os.environ, options.env))
+        if warning:
+            log(warning)
+        self._login_options = LoginOptions(
+            python=options.python or sys.executable,
+            setup=options.setup,
+            library_path=forwarded.pop("LD_LIBRARY_PATH", ""),
+            start_timeout_seconds=options.start_timeout_seconds,
+            host_timeout_seconds=options.host_timeout_seconds,
+        )
+        self._local_request = boot.BootRequest(
+            variables=forwarded,
+            directory=os.getcwd(),
+            creates_directory=False,
+            package_hashes={
+                str(path.relative_to(_PACKAGE)): boot.hash_file(str(path))
+                for path in sorted(_PACKAGE.rglob("*.py"))
+                if ".ipynb_checkpoints" not in path.parts
+            },
+            host_timeout_seconds=options.host_timeout_seconds,
+        )
+        self._request = self._local_request | {
+            "variables": variables.relocated(forwarded, project.remote_path),
+            "directory": project.remote_directory,
+            "creates_directory": options.copy,
+        }
+
+    def admit(
+        self, specs: Sequence[HostSpec], running: Sequence[RemoteHost] = ()
+    ) -> list[RemoteHost]:
+        """Returns prepared hosts; entries that name the same host are merged.
+
+        Args:
+            specs: The hosts to connect to.
+            running: The hosts that are already in the job.
+
+        Raises:
+            PreflightError: If any check fails.
+            HostLostError: If a host stops responding during the checks.
+            LaunchError: If something is missing on the launcher's own host.
+        """
+        if shutil.which("ssh") is None and not all(map(is_local, specs)):
+            raise LaunchError(
+                "Starting tasks on other hosts needs the program `ssh`, but there is none on PATH. "
+                "Install OpenSSH 7.6 or newer, for example with `sudo apt install openssh-client`."
+            )
+        first = len(self._connected)
+        for spec in specs:
+            host = RemoteHost(spec, self._login_options, self._request, self._local_request)
+            self._connected.append(host)
+        hosts = self._connected[first:]
+        try:
+            return self._check(hosts, running)
+        except BaseException:
+            _close_all(hosts)
+            raise
+
+    def close(self) -> None:
+        """Ends all agents, and with them all tasks."""
+        _close_all(self._connected)
+
+    def _check(self, hosts: list[RemoteHost], running: Sequence[RemoteHost]) -> list[RemoteHost]:
+        order = [host.name for host in hosts]
+        checks = self._check_logins(hosts)
+        hosts = self._merge_duplicates(_passed(hosts, checks), running)
+        checks += self._check_installations(hosts, running)
+        over_ssh = [host for host in _passed(hosts, checks) if not host.is_local]
+        checks += sync_project(over_ssh, self._project, self._options.copy, self._log)
+        checks += self._prepare(_passed(hosts, checks), running)
+        callers = [host for host in running if host.running_tasks]
+        interfaces = self._options.network_interface
+        checks += addresses.choose_addresses(_passed(hosts, checks), callers, interfaces)
+        if checks:
+            checks.sort(key=lambda check: order.index(check.host))
+            raise PreflightError(failed_checks.format_checks(checks))
+        return hosts
+
+    def _check_logins(self, hosts: Sequence[RemoteHost]) -> list[FailedCheck]:
+        # Each login has its own deadline; this one only covers the case that they run in sequence.
+        seconds = (len(hosts) + 1) * self._login_options.start_timeout_seconds
+        futures.wait([host.channel.facts for host in hosts], seconds)
+        checks = []
+        for host in hosts:
+            login = host.channel.login
+            if not host.is_logged_in and login and failed_checks.needs_prompt(login):
+                # One host at a time, so that the prompts do not mix.
+                self._log_in_on_terminal(host)
+                login = host.channel.login
+            if host.is_logged_in:
+                continue
+            if login is None:
+                problem = host.channel.lost or "the login did not start in time"
+                checks.append(FailedCheck(host.name, problem, "check `ulimit -a` on this host"))
+            else:
+                checks.append(failed_checks.login_failed(host.spec, login, self._login_options))
+        return checks
+
+    def _log_in_on_terminal(self, host: RemoteHost) -> None:
+        """Logs in again with prompts, unless the launcher has no terminal in the foreground."""
+        with contextlib.suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+            if os.tcgetpgrp(terminal.fileno()) != os.getpgrp():
+                return
+            settings = termios.tcgetattr(terminal)
+            host.connect(interactive=True)
+            try:
+                seconds = PROMPT_SECONDS + 2 * self._login_options.start_timeout_seconds
+                futures.wait([host.channel.facts], seconds)
+            finally:
+                if not host.is_logged_in:
+                    # An ssh that is killed at its password prompt leaves the echo off.
+                    host.channel.close()
+                    termios.tcsetattr(terminal, termios.TCSANOW, settings)
+
+    def _merge_duplicates(
+        self, hosts: Sequence[RemoteHost], running: Sequence[RemoteHost]
+    ) -> list[RemoteHost]:
+        """Keeps one agent per host, because two would assign the same GPUs."""
+        in_job = {host.facts["identity"]: host for host in running if host.is_logged_in}
+        unique: dict[str, RemoteHost] = {}
+        duplicates = []
+        for host in hosts:
+            identity = host.facts["identity"]
+            if identity in in_job:
+                self._log(f"{host.name} is already in the job as {in_job[identity].name}")
+            elif (first := unique.setdefault(identity, host)) is host:
+                continue
+            else:
+                first.spec = first.spec._replace(workers=first.spec.workers + host.spec.workers)
+                self._log(f"{host.name} is the same host as {first.name}; merging their workers")
+            duplicates.append(host)
+        _close_all(duplicates)
+        return list(unique.values())
+
+    def _check_installations(
+        self, hosts: Sequence[RemoteHost], running: Sequence[RemoteHost]
+    ) -> list[FailedCheck]:
+        expected = self._expected_versions([*(h for h in running if h.is_logged_in), *hosts])
+        checks: list[FailedCheck] = []
+        for host in hosts:
+            facts = host.facts
+            checks += failed_checks.requirements_differ(host.spec, facts, expected)
+            if facts["differing_modules"]:
+                checks.append(failed_checks.package_differs(host.spec, facts, str(_PACKAGE)))
+            if error_number := facts["directory_errno"]:
+                directory = self._project.remote_directory
+                checks.append(failed_checks.directory_unusable(host.spec, directory, error_number))
+        return checks
+
+    def _expected_versions(self, hosts: Sequence[RemoteHost]) -> dict[str, tuple[str, str]]:
+        """Returns each requirement's version and where it is installed.
+
+        The hosts must agree with each other. The launcher's version only decides which are wrong.
+        """
+        own = boot.installed_versions()
+        expected = {name: (version, "the launcher") for name, version in own.items()}
+        for name in dict.fromkeys(name for host in hosts for name in host.facts["versions"]):
+            found = [
+                (host.facts["versions"][name], host.name)
+                for host in hosts
+                if name in host.facts["versions"]
+            ]
+            expected[name] = next((pair for pair in found if pair[0] == own.get(name)), found[0])
+        return expected
+
+    def _prepare(
+        self, hosts: Sequence[RemoteHost], running: Sequence[RemoteHost]
+    ) -> list[FailedCheck]:
+        num_ps = 0 if running else self._options.num_ps
+        first_worker = sum(host.spec.workers for host in running)
+        replies = {}
+        for number, host in enumerate(hosts):
+            own_ps = len(range(number, num_ps, len(hosts)))
+            request = protocol.Prepare(
+                first_worker=first_worker,
+                num_workers=host.spec.workers,
+                # The last port is that of the status page.
+                num_ports=host.spec.workers + own_ps + 1,
+                gpus_per_worker=self._options.gpus_per_worker,
+                probe_token=host.probe_token,
+            )
+            replies[host] = host.channel.call(request)
+            first_worker += host.spec.workers
+        checks = []
+        for host, reply in replies.items():
+            try:
+                host.prepared = host.wait_for(reply, _PREPARE_SECONDS)
+            except AgentError as error:
+                checks.append(FailedCheck(host.name, str(error), "run fewer workers on this host"))
+        return checks
+
+
+def _passed(hosts: Sequence[RemoteHost], checks: Sequence[FailedCheck]) -> list[RemoteHost]:
+    failed = {check.host for check in checks}
+    return [host for host in hosts if host.name not in failed]
+
+
+def _close_all(hosts: Sequence[RemoteHost]) -> None:
+    for host in hosts:
+        host.channel.begin_close()
+    for host in hosts:
+        host.channel.close()

@@ -1,0 +1,172 @@
+"""One host of a job as the launcher sees it: its connection, its resources and its tasks."""
+
+import contextlib
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent import futures
+
+from tf_syncdist.cluster.agent import boot, protocol
+from tf_syncdist.cluster.launcher.task import Task
+from tf_syncdist.cluster.ports import is_own
+from tf_syncdist.cluster.remote.host_list import HostSpec
+from tf_syncdist.cluster.remote.remote_process import RemoteProcess
+from tf_syncdist.cluster.remote.ssh import ssh_command
+from tf_syncdist.cluster.remote.ssh.channel import Channel, HostLostError
+
+PROMPT_SECONDS = 120.0
+"""How long the user has to answer ssh's prompts; sshd's default LoginGraceTime."""
+
+
+def is_local(spec: HostSpec) -> bool:
+    """Returns whether a host is the launcher's own, which needs no ssh."""
+    return spec.destination == spec.hostname and is_own(spec.hostname)
+
+
+class RemoteHost:
+    """Implements `task.Place`. Connects when it is created, and reconnects to restart a task.
+
+    Args:
+        spec: The user's entry for the host.
+        options: How to log in.
+        request: The request for `boot.py`, if the host is reached through ssh.
+        local_request: The request if it is the launcher's own host.
+
+    Attributes:
+        is_local: Whether this is the launcher's own host.
+        prepared: The host's resources; the preflight checks set it.
+        address: The IP address by which the tasks reach the host; the preflight checks set it.
+        notes: Log lines from the preflight checks.
+        probe_token: Identifies this host to the probes of the others.
+    """
+
+    prepared: protocol.Prepared
+
+    def __init__(
+        self,
+        spec: HostSpec,
+        options: ssh_command.LoginOptions,
+        request: boot.BootRequest,
+        local_request: boot.BootRequest,
+    ) -> None:
+        self.spec = spec
+        self.name = spec.name
+        self.is_local = is_local(spec)
+        self.address = ""
+        self.notes: list[str] = []
+        self.probe_token = secrets.token_hex(8)
+        self._options = options
+        self._request = local_request if self.is_local else request
+        self._job_hosts: Sequence[RemoteHost] = [self]
+        # The commands that a new agent needs before it can start tasks.
+        self._job_state: list[protocol.Command] = []
+        self._processes: dict[str, RemoteProcess] = {}
+        self._agent_pid = 0
+        self.connect()
+
+    @property
+    def is_logged_in(self) -> bool:
+        """Whether the latest login has succeeded."""
+        return self.channel.facts.done() and self.channel.facts.exception() is None
+
+    @property
+    def facts(self) -> boot.HostFacts:
+        """What `boot.py` reported. Available once the login has succeeded."""
+        return self.channel.facts.result(0)
+
+    @property
+    def status_port(self) -> int:
+        """The port that is reserved for the status page of the host's aggregation service."""
+        return self.prepared.ports[-1]
+
+    @property
+    def running_tasks(self) -> list[Task]:
+        """The tasks that are running, as far as the launcher knows."""
+        return [process.task for process in self._processes.values() if process.poll() is None]
+
+    def connect(self, interactive: bool = False) -> None:
+        """Starts a login in the background; `channel.facts` resolves when it is over."""
+        if self.is_local:
+            command = ssh_command.local_command()
+        else:
+            command = ssh_command.remote_command(self.spec.destination, self._options, interactive)
+        seconds = self._options.start_timeout_seconds + (PROMPT_SECONDS if interactive else 0.0)
+        self.channel = Channel(command, self._request, seconds, self._handle, interactive)
+
+    @contextlib.contextmanager
+    def naming_errors(self) -> Iterator[None]:
+        """Turns a lost connection or an overdue reply into a `HostLostError` with the host."""
+        try:
+            yield
+        except (HostLostError, futures.TimeoutError) as error:
+            raise HostLostError(
+                f"{self.name}: the agent stopped responding ({str(error) or 'no answer'})\n"
+                "    fix: check the host and its network, then start the job again"
+            ) from None
+
+    def wait_for(self, reply: futures.Future[protocol.ReplyT], seconds: float) -> protocol.ReplyT:
+        """Returns the value of a reply from this host, or raises as `naming_errors` does."""
+        with self.naming_errors():
+            return reply.result(seconds)
+
+    def join_job(
+        self,
+        hosts: "Sequence[RemoteHost]",
+        files: Mapping[str, bytes],
+        variables: Mapping[str, str],
+    ) -> None:
+        """Sends what all tasks of the job share. Tasks can start afterwards.
+
+        Args:
+            hosts: All hosts of the job. The caller may add to the list later.
+            files: Contents of files, by the environment variable that will hold each one's path.
+            variables: Other environment variables.
+        """
+        self._job_hosts = hosts
+        for variable, data in files.items():
+            for start in range(0, len(data), protocol.CHUNK_BYTES):
+                chunk = data[start : start + protocol.CHUNK_BYTES]
+                self._send_job_state(protocol.AppendToSharedFile(variable, chunk))
+        self._send_job_state(protocol.SetVariables(dict(variables)))
+
+    def start(
+        self, task: Task, environment: Mapping[str, str], workers: int, stdout: int, stderr: int
+    ) -> RemoteProcess:
+        if self.channel.lost:
+            self._reconnect()
+        process = RemoteProcess(self.channel, self.name, task, stdout, stderr)
+        self._processes[task.name] = process
+        self.channel.send(
+            protocol.StartTask(
+                task=task.name,
+                address=task.address,
+                command=list(task.command),
+                variables=dict(environment),
+                workers=workers,
+            )
+        )
+        return process
+
+    def announce_failure(self, task: Task) -> None:
+        announcement = protocol.AnnounceFailure(
+            address=task.address,
+            description=task.describe_end(),
+            has_joined=self._processes[task.name].has_joined,
+        )
+        for host in self._job_hosts:
+            host._send_job_state(announcement)
+
+    def _send_job_state(self, command: protocol.Command) -> None:
+        self._job_state.append(command)
+        self.channel.send(command)
+
+    def _reconnect(self) -> None:
+        if self.is_logged_in:
+            self._agent_pid = self.facts["pid"]
+        self.channel.close()
+        self.connect()
+        self.channel.send(protocol.ReplaceAgent(self._agent_pid, self.prepared.ports))
+        for command in self._job_state:
+            self.channel.send(command)
+
+    def _handle(self, event: protocol.TaskEvent) -> None:
+        self._processes[event.task].handle(event)

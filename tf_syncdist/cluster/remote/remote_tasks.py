@@ -1,0 +1,64 @@
+"""Builds the tasks of a job on prepared hosts. No I/O."""
+
+from collections.abc import Sequence
+
+from tf_syncdist.cluster.launcher.environment import tf_config
+from tf_syncdist.cluster.launcher.task import Task
+from tf_syncdist.cluster.ports import ANY_HOST, STATUS_PORT_VARIABLE
+from tf_syncdist.cluster.remote.files.project import Project
+from tf_syncdist.cluster.remote.remote_host import RemoteHost
+from tf_syncdist.cluster.roles import JOIN_VARIABLE
+
+
+def initial_tasks(
+    hosts: Sequence[RemoteHost], project: Project, num_ps: int, has_status_page: bool
+) -> list[Task]:
+    """Returns the workers in the order of the hosts, then the `ps` tasks, assigned round-robin."""
+    workers: list[Task] = []
+    for host in hosts:
+        workers += _workers_of(host, project, first_index=len(workers))
+    services = [_ps_task(index, hosts) for index in range(num_ps)]
+    cluster = [task.address for task in workers], [task.address for task in services]
+    for task in (*workers, *services):
+        config = tf_config(task.task_type, task.index, *cluster)
+        task.env = {**task.env, "TF_CONFIG": config, STATUS_PORT_VARIABLE: "0"}
+    if has_status_page:
+        # Every host serves a page, because any of them may become the coordinator.
+        for host in hosts:
+            owner = next(task for task in (*services, *workers) if task.place is host)
+            owner.env = {**owner.env, STATUS_PORT_VARIABLE: str(host.status_port)}
+    return [*workers, *services]
+
+
+def joining_workers(
+    host: RemoteHost, project: Project, first_index: int, initial: Sequence[Task]
+) -> list[Task]:
+    """Returns the workers of a host that joins an elastic job through its `initial` tasks."""
+    workers = _workers_of(host, project, first_index)
+    for task in workers:
+        task.env = {**task.env, JOIN_VARIABLE: ",".join(other.address for other in initial)}
+    return workers
+
+
+def _workers_of(host: RemoteHost, project: Project, first_index: int) -> list[Task]:
+    prepared = host.prepared
+    command = [prepared.python, *(project.command if host.is_local else project.remote_command)]
+    return [
+        _task(host, "worker", first_index + slot, command, variables, prepared.ports[slot])
+        for slot, variables in enumerate(prepared.worker_variables)
+    ]
+
+
+def _ps_task(index: int, hosts: Sequence[RemoteHost]) -> Task:
+    slot, number = divmod(index, len(hosts))
+    host = hosts[number]
+    port = host.prepared.ports[host.spec.workers + slot]
+    command = [*host.prepared.service_command, f"--port={port}", f"--host={ANY_HOST}"]
+    return _task(host, "ps", index, command, {}, port)
+
+
+def _task(
+    host: RemoteHost, task_type: str, index: int, command: list[str], env: dict[str, str], port: int
+) -> Task:
+    address = f"[{host.address}]" if ":" in host.address else host.address
+    return Task(task_type, index, command, env, port, host=address, place=host)
