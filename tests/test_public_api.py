@@ -40,11 +40,12 @@ def test_the_public_names_are_documented() -> None:
     assert not missing
 
 
-def test_nothing_is_ever_unpickled() -> None:
+def test_nothing_but_run_unpickles() -> None:
     """Whatever comes over the network or out of a file must not be able to run code."""
     code = Path(tf_syncdist.__file__).parent
     forbidden = re.compile(
-        r"\b(pickle|marshal|shelve|dill|joblib)\b|\b(eval|exec)\(|np\.load\((?!.*allow_pickle=False)"
+        r"\b(pickle|marshal|shelve|dill|joblib)\b|import cloudpickle|\b(eval|exec)\("
+        r"|np\.load\((?!.*allow_pickle=False)"
     )
     found = [
         f"{path.name}: {line.strip()}"
@@ -54,4 +55,7 @@ def test_nothing_is_ever_unpickled() -> None:
     ]
     # The launcher runs its own source on machines that the user's ssh reaches.
     found = [line for line in found if not line.startswith("boot.py: AGENT_SIGNATURE = ")]
-    assert not found
+    # `run` exchanges functions and results with the user's own workers, through files and ssh.
+    assert found == ["serialization.py: import cloudpickle"]
+    users = [p for p in code.rglob("*.py") if re.search(r"import .*serialization", p.read_text())]
+    assert {path.parent.name for path in users} == {"functions"}

@@ -11,6 +11,7 @@ from tf_syncdist.cluster import common_seed as _common_seed
 
 if TYPE_CHECKING:
     from tf_syncdist import callbacks, cutoff, errors, propagation
+    from tf_syncdist.functions.caller import run
     from tf_syncdist.strategies.async_parameter_server import AsyncStrategy
     from tf_syncdist.strategies.elastic_averaging import ElasticAveragingStrategy
     from tf_syncdist.strategies.gossip import GossipStrategy
@@ -32,6 +33,7 @@ __all__ = [
     "errors",
     "gather_batch",
     "propagation",
+    "run",
     "variables_sha256",
 ]
 
@@ -42,6 +44,7 @@ _HOMES = {
     "ModelAveragingStrategy": "tf_syncdist.strategies.model_averaging",
     "SyncReplicasStrategy": "tf_syncdist.strategies.sync_replicas",
     "gather_batch": "tf_syncdist.training.losses.whole_batch",
+    "run": "tf_syncdist.functions.caller",
     "variables_sha256": "tf_syncdist.training.tf_internals.variables",
 }
 

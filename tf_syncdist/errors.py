@@ -36,6 +36,13 @@ class BackupError(SyncDistError, ValueError):
     """
 
 
+class JobFailedError(SyncDistError, RuntimeError):
+    """A job of `tf_syncdist.run` could not start, or failed without an exception from its function.
+
+    See docs/errors.md#jobfailederror.
+    """
+
+
 class ModelMismatchError(SyncDistError, ValueError):
     """Workers are about to train different variables, or with different settings.
 
@@ -51,7 +58,7 @@ class NonFiniteGradientError(SyncDistError, FloatingPointError):
 
 
 class RemoteError(SyncDistError):
-    """An exception has left `fit` on another worker, and this process does not have its class.
+    """Stands for an exception on another worker, whose class or traceback this process lacks.
 
     See docs/errors.md#remoteerror.
     """

@@ -344,3 +344,23 @@ def test_the_status_page_follows_a_failover(hosts: SshHosts, tmp_path: Path) -> 
     assert process.wait(_SECONDS) == 0
     output = job.log.read_text()
     assert "which has taken over from the service" in output and "started again" not in output
+
+
+RUN = """
+import os, sys, tf_syncdist
+data = os.urandom(3_000_000)
+results = tf_syncdist.run(lambda: (os.getenv("SSH_CONNECTION"), data), hosts=sys.argv[1:])
+assert [result[1] == data for result in results] == [True, True]
+assert results[0][0] is None and results[1][0].split()[2] == sys.argv[2]
+try:
+    tf_syncdist.run(lambda: 1 / 0, hosts=sys.argv[2])
+except ZeroDivisionError as error:
+    assert "in <lambda>" in str(error.__cause__)
+else:
+    sys.exit("no exception")
+"""
+
+
+def test_a_function_runs_on_other_hosts(hosts: SshHosts) -> None:
+    variables = (f"PATH={hosts.client_path}", f"PYTHONPATH={ROOT}")
+    hosts.run(0, "env", *variables, sys.executable, "-c", RUN, *hosts.addresses[:2])

@@ -245,6 +245,15 @@ class TaskOutput:
 
 
 @dataclass(frozen=True)
+class TaskResult:
+    """The part of a task's result file that starts at `offset`; see `call_files.py`."""
+
+    task: str
+    offset: int
+    data: bytes
+
+
+@dataclass(frozen=True)
 class TaskExited:
     """Follows the last output of a task."""
 
@@ -254,7 +263,7 @@ class TaskExited:
     departure: Departure | None
 
 
-TaskEvent = TaskOutput | TaskExited
+TaskEvent = TaskOutput | TaskResult | TaskExited
 
 ToAgent = KeepAlive | AgentCall | Command
 ToLauncher = KeepAlive | AgentReply | AgentRefusal | TaskEvent

@@ -4,10 +4,11 @@ import os
 import selectors
 import subprocess
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
-from tf_syncdist.cluster import failed_tasks
+from tf_syncdist.cluster import failed_tasks, unnamed_files
 from tf_syncdist.cluster.agent import protocol
+from tf_syncdist.cluster.launcher.call_files import RESULT_VARIABLE
 from tf_syncdist.cluster.launcher.environment import with_threads
 from tf_syncdist.cluster.launcher.relay import STDERR, STDOUT
 from tf_syncdist.cluster.launcher.task import LocalProcess
@@ -22,6 +23,7 @@ _CANNOT_EXECUTE = 126
 class _RunningTask(NamedTuple):
     process: LocalProcess
     address: str
+    result: IO[bytes] | None
 
 
 class TaskRunner:
@@ -61,9 +63,14 @@ class TaskRunner:
                 os.set_blocking(reader, False)
                 self._selector.register(reader, selectors.EVENT_READ, (name, stream))
             env = with_threads({**self._environment, **command.variables}, command.workers)
+            result = None
+            if RESULT_VARIABLE in env:
+                # The launcher's path is of no use on this host.
+                result = unnamed_files.create()
+                env[RESULT_VARIABLE] = unnamed_files.path_of(result)
             stdout, stderr = writers
             process = LocalProcess(name, command.command, env, stdout, stderr, self._watchdog)
-            self._tasks[name] = _RunningTask(process, command.address)
+            self._tasks[name] = _RunningTask(process, command.address, result)
         except OSError as error:
             self._send(protocol.TaskOutput(name, STDERR, f"cannot start: {error}\n".encode()))
             self._send(protocol.TaskExited(name, _CANNOT_EXECUTE, False, None))
@@ -90,6 +97,8 @@ class TaskRunner:
                 if key.data[0] == name:
                     self._read(key, is_last=True)
             del self._tasks[name]
+            if task.result is not None:
+                self._send_result(name, task.result)
             has_joined = failed_tasks.has_joined(self._environment, task.address)
             self._send(protocol.TaskExited(name, status, has_joined, task.process.departure))
 
@@ -97,6 +106,13 @@ class TaskRunner:
         """Kills all tasks."""
         for task in self._tasks.values():
             task.process.close()
+
+    def _send_result(self, name: str, result: IO[bytes]) -> None:
+        with result:
+            offset = 0
+            while data := result.read(protocol.CHUNK_BYTES):
+                self._send(protocol.TaskResult(name, offset, data))
+                offset += len(data)
 
     def _read(self, key: selectors.SelectorKey, is_last: bool = False) -> None:
         try:

@@ -17,7 +17,7 @@ from absl import flags
 from tf_syncdist.cluster import failed_tasks
 from tf_syncdist.cluster.child_process import guard
 from tf_syncdist.cluster.common_seed import SEED_VARIABLE
-from tf_syncdist.cluster.launcher import verdict
+from tf_syncdist.cluster.launcher import call_files, verdict
 from tf_syncdist.cluster.launcher.arguments import LaunchError, check_arguments, workers
 from tf_syncdist.cluster.launcher.environment import assign, shared_environment, tf_config
 from tf_syncdist.cluster.launcher.relay import Relay
@@ -96,7 +96,7 @@ def _make_tasks(
             page_port = status_port if (task_type, index) == with_page else 0
             own_env = {**env, "TF_CONFIG": config, STATUS_PORT_VARIABLE: str(page_port)}
             if task_type == "worker":
-                own_env |= worker_variables[index]
+                own_env |= worker_variables[index] | call_files.worker_variables(index)
                 full_command = [sys.executable, *command]
             else:
                 full_command = [*program("tf_syncdist.aggregator"), f"--port={port}"]

@@ -11,6 +11,7 @@ from absl import flags
 
 from tf_syncdist.cluster.child_process import guard
 from tf_syncdist.cluster.common_seed import SEED_VARIABLE
+from tf_syncdist.cluster.launcher import call_files
 from tf_syncdist.cluster.launcher.arguments import LaunchError, check_arguments, workers
 from tf_syncdist.cluster.launcher.launcher import LaunchedJob, free_page_port
 from tf_syncdist.cluster.launcher.relay import Relay
@@ -69,7 +70,7 @@ def launch(command: Sequence[str], options: flags.FlagValues, serve_page: ServeP
         except (PreflightError, HostLostError) as error:
             relay.say(f"the job was not started:\n{error}")
             return NOT_STARTED_STATUS
-        files = certificates.make(host.address for host in hosts)
+        files = certificates.make(host.address for host in hosts) | call_files.shared_files()
         shared = {
             "TF_SYNCDIST_TOKEN": certificates.token(),
             SEED_VARIABLE: os.environ.get(SEED_VARIABLE) or secrets.token_hex(8),

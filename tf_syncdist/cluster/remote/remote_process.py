@@ -9,6 +9,7 @@ import time
 
 from tf_syncdist.cluster.agent import protocol
 from tf_syncdist.cluster.departures import Departure
+from tf_syncdist.cluster.launcher.call_files import RESULT_VARIABLE
 from tf_syncdist.cluster.launcher.relay import STDERR, STDOUT
 from tf_syncdist.cluster.launcher.task import Task
 from tf_syncdist.cluster.remote.ssh.channel import Channel
@@ -70,6 +71,10 @@ class RemoteProcess:
         """Handles an event of this task, on the channel's thread."""
         if isinstance(event, protocol.TaskOutput):
             self._write(event.stream, event.data)
+        elif isinstance(event, protocol.TaskResult):
+            # The first part replaces the result of an earlier start.
+            with open(self.task.env[RESULT_VARIABLE], "ab" if event.offset else "wb") as file:
+                file.write(event.data)
         else:
             self.has_joined, self.departure = event.has_joined, event.departure
             self._end(event.status)

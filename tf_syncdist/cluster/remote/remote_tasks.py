@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from tf_syncdist.cluster.launcher import call_files
 from tf_syncdist.cluster.launcher.environment import tf_config
 from tf_syncdist.cluster.launcher.task import Task
 from tf_syncdist.cluster.ports import ANY_HOST, STATUS_PORT_VARIABLE
@@ -17,6 +18,8 @@ def initial_tasks(
     workers: list[Task] = []
     for host in hosts:
         workers += _workers_of(host, project, first_index=len(workers))
+    for task in workers:
+        task.env = {**task.env, **call_files.worker_variables(task.index)}
     services = [_ps_task(index, hosts) for index in range(num_ps)]
     cluster = [task.address for task in workers], [task.address for task in services]
     for task in (*workers, *services):

@@ -1,0 +1,1 @@
+"""`tf_syncdist.run`: runs a Python function on all workers of a job."""
