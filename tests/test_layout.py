@@ -17,7 +17,7 @@ WRITTEN = [path for path in PACKAGE.rglob("*.py") if path.parent.name != "proto"
 
 # From the top to the bottom; a room uses only those that stand further down.
 FLOORS = [
-    {"launch", "simulate", "aggregator", "train_cutoff", "callbacks"},
+    {"cli", "launch", "simulate", "aggregator", "train_cutoff", "callbacks"},
     {"status", "functions"},
     {"strategies"},
     {"simulation", "training"},

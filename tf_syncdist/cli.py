@@ -1,0 +1,45 @@
+"""usage: tf-syncdist COMMAND [options]
+
+  launch        run a training script as several workers, on one or more hosts
+  simulate      predict the speed of a job with slow workers or slow links
+  aggregator    run the aggregation service as a process of its own
+  train-cutoff  train a model of the workers' step times for LearnedCutoff
+
+  --version     print the version
+
+`tf-syncdist COMMAND --help` lists the options of a command.
+"""
+
+import runpy
+import sys
+
+import tf_syncdist
+
+_MODULES = {
+    "launch": "tf_syncdist.launch",
+    "simulate": "tf_syncdist.simulate",
+    "aggregator": "tf_syncdist.aggregator",
+    "train-cutoff": "tf_syncdist.train_cutoff",
+    "train_cutoff": "tf_syncdist.train_cutoff",
+}
+
+_USAGE_STATUS = 2
+
+
+def main() -> int:
+    """Runs the command that the first argument names, as `python -m` would."""
+    command = sys.argv[1] if len(sys.argv) > 1 else ""
+    if command == "--version":
+        print(f"tf-syncdist {tf_syncdist.__version__}")
+        return 0
+    if command in ("--help", "-h"):
+        print(__doc__, end="")
+        return 0
+    if command not in _MODULES:
+        problem = f"unknown command {command!r}" if command else "a command is required"
+        print(f"tf-syncdist: error: {problem}\n\n{__doc__}", end="", file=sys.stderr)
+        return _USAGE_STATUS
+    del sys.argv[1]
+    # Each command defines its own global flags, so only one of them can be imported.
+    runpy.run_module(_MODULES[command], run_name="__main__", alter_sys=True)
+    return 0
