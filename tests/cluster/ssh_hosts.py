@@ -41,6 +41,7 @@ PASSWORD = "of the guest"
 
 _CLIENT = """
 Host *
+  User custom
   IdentityFile {directory}/user_key
   IdentitiesOnly yes
   UserKnownHostsFile {directory}/known_hosts
@@ -80,7 +81,8 @@ class SshHosts:
         hosts: The hosts, with links that can be cut.
         addresses: The IP address of each.
         client_path: A PATH whose `ssh` uses the test's configuration.
-        home: The home directory of the user `custom`, whose shell is bash.
+        home: The home directory of the default user, `custom`, whose shell is bash. Root's own
+            startup files could take seconds.
     """
 
     def __init__(self, count: int, directory: Path) -> None:

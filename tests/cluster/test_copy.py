@@ -51,6 +51,13 @@ def test_ignored_files_environments_and_secrets_are_left_out(
     assert {reason: sorted(paths) for reason, paths in selection.left_out.items()} == left_out
 
 
+def test_nothing_is_sent_through_a_linked_folder(tmp_path: Path) -> None:
+    write(tmp_path, {"shared/model.py": "", "project/train.py": ""})
+    (tmp_path / "project" / "library").symlink_to("../shared")
+    selection = select_files(tmp_path / "project", required=["train.py", "library/model.py"])
+    assert sorted(file.path for file in selection.files) == ["library", "train.py"]
+
+
 def test_a_gitignore_without_git_is_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

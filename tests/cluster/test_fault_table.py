@@ -218,7 +218,24 @@ def test_under_a_launcher(
     else:
         assert status == 0 and "job finished with 2 of 3 workers" in summary, output
         assert fault.description in summary
+        assert "which was started again" not in output
     job.wait_until(lambda: not local_leftovers(tmp_path))
+
+
+@pytest.mark.slow
+def test_a_minority_does_not_wait_for_workers_that_will_not_restart(
+    tmp_path: Path, hosts: SshHosts
+) -> None:
+    job = Job(tmp_path, hosts, PROGRAM)
+    process = job.launch()
+    job.inject(FAULTS["killed"])
+    job.allow(5)
+    job.wait_until(lambda: job.has_caught_up(0, 1))
+    (tmp_path / "kill-0").touch()
+    job.wait_until(lambda: "worker 0 was killed" in job.log.read_text())
+    job.allow(5)
+    assert process.wait(_SECONDS) == 137
+    assert "went away: worker 0 was killed by SIGKILL" in job.log.read_text()
 
 
 @pytest.mark.parametrize(("launcher", "fault", "restarts"), rows("tf_config"))

@@ -343,7 +343,7 @@ def test_the_status_page_follows_a_failover(hosts: SshHosts, tmp_path: Path) -> 
     job.finish_with([1, 2])
     assert process.wait(_SECONDS) == 0
     output = job.log.read_text()
-    assert "which has taken over from the service" in output and "started again" not in output
+    assert re.findall(r"page is at (\S+)", output) == ["http://127.0.0.1:8080/"]
 
 
 RUN = """

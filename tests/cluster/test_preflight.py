@@ -227,11 +227,21 @@ def test_a_firewall_is_found_before_the_job_starts(hosts: SshHosts, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_24_logins_through_one_jump_host(hosts: SshHosts, tmp_path: Path) -> None:
-    _, jump, target, _ = hosts.addresses
-    hosts.configure(f"Host node*\n  HostName {target}\n  ProxyJump {jump}\n")
-    job = SshLaunch(hosts, tmp_path, "print('done')", "--hosts=node[01-24]", "script.py")
-    assert job.wait() == 0 and job.text.count("done") == 24, job.text
+@pytest.mark.timeout(560)
+@pytest.mark.usefixtures("hosts")  # Skips the test where there can be no hosts.
+def test_24_hosts_behind_one_jump_host(tmp_path: Path) -> None:
+    (settings := tmp_path / "ssh").mkdir()
+    (folder := tmp_path / "job").mkdir()
+    with SshHosts(26, settings) as cluster:
+        _, jump, *targets = cluster.addresses
+        cluster.configure(f"Host {' '.join(targets)}\n  ProxyJump {jump}\n")
+        for _ in range(3):
+            job = SshLaunch(
+                cluster, folder, "print('done')", "--hosts=198.18.0.[3-26]", "script.py"
+            )
+            assert job.wait() == 0 and job.text.count("done") == 24, job.text
+        assert "MaxStartups" not in (settings / "sshd1.log").read_text()
+        assert not cluster.leftovers()
 
 
 def test_a_dropped_handshake_is_retried(hosts: SshHosts, tmp_path: Path) -> None:

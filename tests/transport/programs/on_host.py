@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from tf_syncdist import cutoff
+from tf_syncdist.cluster.ports import port_of_page
 from tf_syncdist.cluster.roles import role_in
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
@@ -92,7 +93,8 @@ def main(directory: str, options: str) -> None:
         workers=role.workers,
         served_by=role.served_by,
     )
-    membership = Membership(role, session_config, print_report=False)
+    status_port = port_of_page(None)
+    membership = Membership(role, session_config, print_report=False, status_port=status_port)
     program, session = Program(elements), membership.session
     specs = [TensorSpec("float32", (elements,))] * _SLICES
     cut = cutter(FifoPropagation(), 4 * elements, session.spread, workers)

@@ -57,7 +57,9 @@ class HostMonitor:
         self._reported.update(silent)
         seconds = host.channel.silent_seconds
         remaining_seconds = self._timeout_seconds - seconds
-        if len(silent) == len(busy):
+        # Hosts without tasks keep sending heartbeats, which prove that the launcher is connected.
+        connected = [other for other in self._hosts if not other.channel.lost]
+        if all(other.channel.silent_seconds > threshold for other in connected):
             return (
                 f"no host has responded for {seconds:.0f} s, so the launcher may have lost its "
                 f"network; the job ends in {remaining_seconds:.0f} s unless the connections "

@@ -53,7 +53,9 @@ def _code_differs(
     if changed:
         problems.append(f"another version of {abbreviate(changed)}")
     fix = "add --copy"
-    if copy:
+    if copy and missing:
+        fix = "--copy sends symbolic links, but not their targets; put those on the host as well"
+    elif copy:
         fix = (
             "--copy does not overwrite newer files; merge the host's changes into the local "
             "files, or copy to a new directory with --workdir=DIR"

@@ -66,7 +66,9 @@ def select_files(root: Path, required: Collection[str] = ()) -> FileSelection:
             elif relative not in required:
                 _add(selection, root, relative)
     for relative in required:
-        _add(selection, root, relative)
+        # A linked folder is sent as a link. Writing through it would change files elsewhere.
+        if not any((root / parent).is_symlink() for parent in Path(relative).parents[:-1]):
+            _add(selection, root, relative)
     return selection
 
 
