@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tf_syncdist.cluster.agent import framing, protocol
+from tf_syncdist.cluster.agent import boot, framing, protocol
 from tf_syncdist.cluster.departures import Departure
 from tf_syncdist.cluster.launcher.arguments import LaunchError
 from tf_syncdist.cluster.remote.failed_checks import firewall_fix
@@ -50,6 +50,13 @@ def test_messages_survive_framing() -> None:
 )
 def test_the_majority_rule(lost: list[int], remaining: list[int], words: str) -> None:
     assert words in consequence(lost, remaining)
+
+
+def test_an_empty_directory_does_not_count_as_an_installed_package(tmp_path: Path) -> None:
+    (tmp_path / "keras").mkdir()
+    code = f"import runpy; print(list(runpy.run_path({boot.__file__!r})['installed_versions']()))"
+    command = [sys.executable, "-E", "-S", "-c", code]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True, timeout=50) == "['Python']\n"
 
 
 def test_a_firewall_is_opened_by_its_own_program() -> None:

@@ -153,10 +153,12 @@ def requirements_differ(
             )
 
 
-def directory_unusable(host: HostSpec, directory: str, error_number: int) -> FailedCheck:
+def directory_unusable(
+    host: HostSpec, directory: str, error_number: int, copy: bool
+) -> FailedCheck:
     """Explains that a host cannot enter or create the working directory."""
     problem = f"cannot use the working directory {directory} ({os.strerror(error_number)})"
-    if error_number == errno.ENOENT:
+    if error_number == errno.ENOENT and not copy:
         fix = "add --copy to create it, or name an existing directory with --workdir=DIR"
         return FailedCheck(host.name, problem, fix)
     return FailedCheck(host.name, problem, _storage_fix(error_number))

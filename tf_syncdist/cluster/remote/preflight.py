@@ -194,8 +194,9 @@ class Preflight:
             if facts["differing_modules"]:
                 checks.append(failed_checks.package_differs(host.spec, facts, str(_PACKAGE)))
             if error_number := facts["directory_errno"]:
-                directory = self._project.remote_directory
-                checks.append(failed_checks.directory_unusable(host.spec, directory, error_number))
+                directory, copy = self._project.remote_directory, self._options.copy
+                check = failed_checks.directory_unusable(host.spec, directory, error_number, copy)
+                checks.append(check)
         return checks
 
     def _expected_versions(self, hosts: Sequence[RemoteHost]) -> dict[str, tuple[str, str]]:
