@@ -47,7 +47,6 @@ DEFAULT_ROWS = {
     "local-killed-0",
     "local-error_after_training-0",
     "hosts-first_killed-0",
-    "hosts-exception-1",
     "hosts-first_host_lost-1",
     "hosts-syntax_error-0",
 }
