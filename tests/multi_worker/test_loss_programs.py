@@ -14,6 +14,8 @@ EXACT = (
     "sharpness_aware",
     "gradient_penalty",
     "layer_with_batch_mean",
+    "state_in_loss",
+    "moving_sum",
     "python_counter",
     "functions_eagerly",
 )

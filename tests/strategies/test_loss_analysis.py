@@ -11,6 +11,7 @@ from tf_syncdist.training.loss_analysis.plan import Treatment
 from tf_syncdist.training.losses import planning
 
 X, Y = tf.TensorSpec((6, 4)), tf.TensorSpec((6, 3))
+SEEDS = keras.random.SeedGenerator(1)
 
 
 @pytest.fixture(scope="module")
@@ -219,11 +220,17 @@ def noisy(gradients):
     return [g + tf.random.normal(g.shape) for g in gradients]
 
 
-@pytest.mark.parametrize("change", [lambda gs: tf.clip_by_global_norm(gs, 1.0)[0], noisy])
+def noisy_by_keras(gradients):
+    return [g + keras.random.normal(g.shape, seed=SEEDS) for g in gradients]
+
+
+@pytest.mark.parametrize(
+    "change", [lambda gradients: tf.clip_by_global_norm(gradients, 1.0)[0], noisy, noisy_by_keras]
+)
 def test_changed_gradients_are_reduced_once_at_the_tape(analyze, change):
     plan, warnings = analyze(own_step(mse, change))
     assert len(plan.reduced_gradients) == len(plan.reduced_updates) == 1 and not warnings
-    assert treatments(plan) == (["REDRAW"] * 2 if change is noisy else [])
+    assert treatments(plan) == (["REDRAW"] * 2 if change in (noisy, noisy_by_keras) else [])
 
 
 def test_a_linear_change_of_gradients_changes_nothing(analyze):

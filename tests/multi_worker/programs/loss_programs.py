@@ -82,6 +82,21 @@ class Centers(layers.Layer):
         return x - 0.5 * ops.mean(x, axis=0)
 
 
+class MovingSum(layers.Layer):
+    """Keeps a moving average of a sum over the batch, as the codebook of a VQ-VAE does."""
+
+    def __init__(self, is_read):
+        super().__init__()
+        self.is_read = is_read
+        self.average = self.add_weight(shape=(3,), initializer="zeros", trainable=False)
+
+    def call(self, x, training=False):
+        result = x - 0.1 * self.average if self.is_read else x
+        if training:
+            self.average.assign(0.5 * self.average + 0.5 * ops.sum(x, axis=0))
+        return result
+
+
 class ReadsValues(CustomStep):
     def train_step(self, data):
         assert np.isfinite(data[0].numpy()).all()
@@ -113,6 +128,8 @@ CASES = {
     "sharpness_aware": (lambda: network(kind=SharpnessAware), "mse", (X, Y), False),
     "gradient_penalty": (lambda: network(kind=GradientPenalty), None, (X, Y), False),
     "layer_with_batch_mean": (lambda: network(Centers()), "mse", (X, Y), False),
+    "state_in_loss": (lambda: network(MovingSum(True)), "mse", (X, Y), False),
+    "moving_sum": (lambda: network(MovingSum(False)), "mse", (X[:7], Y[:7]), False),
     "untraceable": (lambda: network(kind=ReadsValues), root, (X, Y), True),
     "python_counter": (lambda: network(kind=CountsInPython), None, (X, Y), True),
     "functions_eagerly": (network, root, (X, Y), False),

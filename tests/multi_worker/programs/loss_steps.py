@@ -110,6 +110,9 @@ def train(form):
     kind = {"train_step": CustomStep, "compute_loss": CustomLoss, "compile": keras.Sequential}
     options = {form.layer_regularizer: "l2"} if form.layer_regularizer else {}
     dtype = "mixed_float16" if FLOAT16 else None
+    if FLOAT16:
+        # Keras cannot add a float16 activity loss to the others.
+        options.pop("activity_regularizer", None)
     layers = [keras.Input((4,)), dense(5, activation="tanh", dtype=dtype, **options)]
     if (added := grammar.ADDED_LOSSES[form.added]) is not None:
         layers.append(AddsLoss(added))

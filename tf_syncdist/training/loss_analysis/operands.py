@@ -26,6 +26,7 @@ class AnalysisState:
     Attributes:
         may_exchange: Whether the step can communicate within what it differentiates.
         knows_positions: See `StepTrace`.
+        states_in_loss: The `id`s of the non-trainable variables that a loss depends on.
         outer_tensors: In a function or a branch, the `id`s of the tensors that the step has
             computed outside of it, where they can be all-reduced. Otherwise `None`.
         missed_exchanges: How often an all-reduce was needed where it is not possible.
@@ -36,6 +37,7 @@ class AnalysisState:
 
     may_exchange: bool
     knows_positions: bool = False
+    states_in_loss: frozenset[int] = frozenset()
     outer_tensors: set[int] | None = None
     missed_exchanges: int = 0
     needed_gradients: set[StepPosition] = dataclasses.field(default_factory=set)

@@ -27,7 +27,7 @@ from tf_syncdist.training.loss_analysis.values import (
     merged,
 )
 from tf_syncdist.training.loss_analysis.varying_constants import VaryingConstants
-from tf_syncdist.training.tf_internals import subgraphs, variables
+from tf_syncdist.training.tf_internals import adapter, subgraphs, variables
 
 
 @dataclasses.dataclass(frozen=True)
@@ -69,27 +69,34 @@ class PlannedStep(NamedTuple):
 def plan_step(
     trace: StepTrace, constants: VaryingConstants, conditions: StepConditions
 ) -> PlannedStep:
-    """Analyzes a trace, repeatedly if it turns out that gradients must be reduced early."""
+    """Analyzes a trace, and again if gradients or state turn out to need an all-reduce."""
     captured = _captured_histories(trace.graph, conditions.common_variables)
     reduced: frozenset[StepPosition] = frozenset()
+    states: frozenset[int] = frozenset()
     while True:
-        state = AnalysisState(conditions.may_exchange, trace.knows_positions)
+        state = AnalysisState(conditions.may_exchange, trace.knows_positions, states)
         values = ValuePropagation(trace, constants, captured, state, reduced, conditions.is_eager)
-        needed = _needed_gradients(trace, values, state)
-        if needed <= reduced or not conditions.may_reduce_gradients:
+        needed = _needed_gradients(trace, values, state) if conditions.may_reduce_gradients else ()
+        losses = [values.value_of(target) for target, _ in trace.targets.values()]
+        read = merged(value.history for value in (*losses, *values.loss_states)).states
+        if reduced.issuperset(needed) and (read <= states or not values.assigned):
             return _collect(trace, values, state, reduced)
-        reduced |= needed
+        reduced, states = reduced.union(needed), states | read
 
 
 def _captured_histories(graph: tf.Graph, common: Collection[int]) -> dict[int, History]:
-    by_handle = {id(variable.handle): variable for variable in graph.variables}
+    by_handle = {id(variable.handle): variable for variable in adapter.variables_used_in(graph)}
     histories = {}
     for outer, inner in graph.captures:
         variable = by_handle.get(id(outer))
         if variable is not None and variables.is_random_state(variable):
             histories[id(inner)] = History(is_random_key=True)
         elif variable is not None and not (variable.trainable or id(variable) in common):
-            histories[id(inner)] = History(is_local=True)
+            # With another aggregation, the program has chosen how workers combine the variable.
+            is_state = variable.aggregation is tf.VariableAggregation.NONE
+            is_state &= variable.dtype.is_floating and not variables.is_local(variable)
+            states = frozenset({id(inner)} if is_state else ())
+            histories[id(inner)] = History(states=states, is_local=True)
     return histories
 
 
@@ -125,10 +132,11 @@ def _collect(
     applied = [v for v in (*_updates(trace, values), *values.assigned) if v.history.gradients]
     of_losses, of_gradients, of_logs = histories = [
         merged(value.history for value in group)
-        for group in (losses.values(), applied, logs.values())
+        for group in ((*losses.values(), *values.loss_states), applied, logs.values())
     ]
     dropped = (history.doubt.edits for history in histories if history.doubt is not None)
     edits = merged(histories).edits.difference(*dropped)
+    edits = edits.union(*(v.history.edits for v in values.other_states if not v.history.doubt))
     if reduced:
         edits |= of_gradients.redraws
     factors = {position: state.factor_to_remove(v) for position, v in (losses | logs).items()}

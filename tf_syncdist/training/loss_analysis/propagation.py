@@ -7,7 +7,7 @@ import tensorflow as tf
 from tf_syncdist.training.loss_analysis import operations
 from tf_syncdist.training.loss_analysis.declared import DeclarationRules
 from tf_syncdist.training.loss_analysis.operands import AnalysisState, Operands
-from tf_syncdist.training.loss_analysis.plan import UNSCALED, StepPosition
+from tf_syncdist.training.loss_analysis.plan import UNSCALED, StepPosition, Treatment
 from tf_syncdist.training.loss_analysis.step_trace import StepTrace
 from tf_syncdist.training.loss_analysis.values import (
     REPLICATED,
@@ -24,6 +24,7 @@ from tf_syncdist.training.tf_internals import subgraphs
 
 # A loop variable can change its form once, from replicated to partial, and pass that on once.
 _MAX_LOOP_PASSES = 3
+_ASSIGNMENTS = ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
 
 
 class ValuePropagation:
@@ -39,6 +40,8 @@ class ValuePropagation:
 
     Attributes:
         assigned: The values that are written to variables.
+        loss_states: Those that are written to non-trainable variables that a loss reads.
+        other_states: The sums over examples that are written to other ones, except counters.
     """
 
     def __init__(
@@ -51,6 +54,8 @@ class ValuePropagation:
         is_eager: bool,
     ) -> None:
         self.assigned: list[TensorValue] = []
+        self.loss_states: list[TensorValue] = []
+        self.other_states: list[TensorValue] = []
         self._trace, self._constants, self._state = trace, constants, state
         self._is_eager = is_eager
         # The `id`s of the inputs of branches that are all-reduced before any use.
@@ -98,13 +103,27 @@ class ValuePropagation:
         except NoRuleApplies as error:
             return operations.guess(operands, error.obstacle, self._constants.varying_axes)
         if op.inputs and op.inputs[0].dtype == tf.resource and not op.outputs:
-            operands.note_draws()
-            self.assigned += operands.values[1:]
+            self._assign(operands)
             return []
         for index in operands.indices(Form.PARTIAL):
             if id(op.inputs[index]) in self._reduced_early:
                 operands.replicate(index)
         return operations.classify(operands, self._constants.varying_axes)
+
+    def _assign(self, operands: Operands) -> None:
+        """Handles an operation that writes a variable."""
+        operands.note_draws()
+        op, states = operands.op, operands.values[0].history.states
+        if states and op.type in _ASSIGNMENTS and not operands.history.gradients:
+            if states & self._state.states_in_loss:
+                # The next step's loss reads it, as with a codebook that is a moving average.
+                operands.replicate(1)
+                self.loss_states.append(operands.values[1])
+            elif _has_sums(operands.values[1]) and not _is_counter(op):
+                # Workers average other state after the epoch, which would divide a sum.
+                operands.replicate(1)
+                self.other_states.append(operands.values[1])
+        self.assigned += operands.values[1:]
 
     def _call(
         self, graph: tf.Graph, arguments: Sequence[TensorValue], given: Sequence[tf.Tensor] = ()
@@ -183,6 +202,18 @@ class ValuePropagation:
             if is_stable and is_proven and continues.form is Form.REPLICATED:
                 return current
         raise NoRuleApplies
+
+
+def _has_sums(value: TensorValue) -> bool:
+    is_rescaled = any(edit.treatment is Treatment.RESCALE for edit in value.history.edits)
+    return is_rescaled or value.factor != UNSCALED
+
+
+def _is_counter(assignment: tf.Operation) -> bool:
+    """Returns whether an assignment adds to its variable's old value."""
+    added = assignment.inputs[1].op
+    reads = (tensor.op.type == "ReadVariableOp" for tensor in added.inputs)
+    return assignment.type == "AssignAddVariableOp" or (added.type == "AddV2" and any(reads))
 
 
 def _fits(value: TensorValue, general: TensorValue) -> bool:

@@ -72,6 +72,7 @@ class History:
         edits: The edits that they need.
         redraws: The edits that would make their random numbers the same on all replicas.
         gradients: The calls of `tape.gradient` whose results are among them.
+        states: The `id`s of the non-trainable variables of layers that are among them.
         is_local: Whether one of them may differ between workers in another way, as metrics do.
         is_random_key: Whether one of them is the state of a random generator.
     """
@@ -80,6 +81,7 @@ class History:
     edits: frozenset[InputEdit] = frozenset()
     redraws: frozenset[InputEdit] = frozenset()
     gradients: frozenset[StepPosition] = frozenset()
+    states: frozenset[int] = frozenset()
     is_local: bool = False
     is_random_key: bool = False
 
@@ -98,6 +100,7 @@ def merged(histories: Iterable[History]) -> History:
         frozenset().union(*(history.edits for history in given)),
         frozenset().union(*(history.redraws for history in given)),
         frozenset().union(*(history.gradients for history in given)),
+        frozenset().union(*(history.states for history in given)),
         any(history.is_local for history in given),
         any(history.is_random_key for history in given),
     )

@@ -19,6 +19,10 @@ NOT_COMPILED = (
     "only a loss that is passed to `compile` can be given the global batch automatically. Pass "
     "its inputs through tf_syncdist.gather_batch"
 )
+_NESTED = (
+    "workers cannot communicate inside a tf.cond or a loop. Compute the reduction before it, or "
+    "use tf_syncdist.gather_batch"
+)
 TOO_LARGE = (
     "its inputs are ragged, strings, or larger than 1 MiB per example, so they are not sent to all "
     "workers"
@@ -47,7 +51,7 @@ TOO_LARGE_TO_GATHER = f"each worker computes the loss from its own examples, bec
 _OBSTACLES = {
     Obstacle.UNKNOWN_OPERATION: "is not known to treat each example separately",
     Obstacle.MIXES_EXAMPLES: "combines different examples",
-    Obstacle.NEEDS_EXCHANGE: "needs a reduction over the global batch that is not possible there",
+    Obstacle.NEEDS_EXCHANGE: "needs an all-reduce over the global batch",
 }
 _FRAMEWORKS = tuple(
     os.path.dirname(package.__file__ or "") + os.sep for package in (tf, tf_syncdist)
@@ -56,6 +60,8 @@ _KERAS = os.path.dirname(keras.__file__) + os.sep
 
 
 def inexact_loss(doubt: Doubt, why_not_gathered: str) -> str:
+    if doubt.obstacle is Obstacle.NEEDS_EXCHANGE and why_not_gathered != NO_EXCHANGE:
+        why_not_gathered = _NESTED
     return (
         f"the loss may differ from that of one process: {_describe(doubt)}. Each worker computes "
         f"that operation on its own examples, because {why_not_gathered}. {_SEE}"

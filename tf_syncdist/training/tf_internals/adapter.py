@@ -262,6 +262,11 @@ MENTIONED = {
 }
 
 
+def variables_used_in(graph: tf.Graph) -> list[tf.Variable]:
+    """Returns the variables that a graph uses; `graph.variables` is set only for a function."""
+    return [copy for used in _private(graph, "_watched_variables") for copy in components(used)]
+
+
 def attachments(tensor: Any) -> dict[str, Any]:
     """Returns the mask and the logits that Keras has attached to a tensor, as far as it has."""
     found = {name: _get_attached(tensor, name) for name in (MASK, LOGITS)}
