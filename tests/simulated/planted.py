@@ -116,8 +116,14 @@ BUGS = (
     Bug(
         "after an error the service goes on with what is changed by half",
         "aggregation/job.py",
-        "            if not self.tenure.is_frozen:\n                self.tenure.leave(",
-        "            if False:\n                self.tenure.leave(",
+        "        if not self.tenure.is_frozen:\n            self.tenure.leave(",
+        "        if False:\n            self.tenure.leave(",
+    ),
+    Bug(
+        "other threads run between an error and the step-down",
+        "aggregation/workers/job_lock.py",
+        "self.on_error(error)",
+        "pass",
     ),
     Bug(
         "a contribution counts twice",

@@ -83,7 +83,20 @@ def fail_service(job: FaultyJob, host: Host) -> None:
             if callable(method) and name[:4] not in ("__in", "_on_", "leav", "fail")
         ]
     )
-    method, is_late = getattr(part, name), dice.random() < 0.5
+    fail_once(job, part, name, is_late=dice.random() < 0.5)
+
+
+def fail_sum(job: FaultyJob, host: Host) -> None:
+    """A service runs out of memory for a sum, after it has counted the contribution."""
+    for shard in host.server.shards if host.server and host.service.is_alive else ():
+        fail_once(job, shard.all_reduce.delivery, "claim", is_late=False)
+
+
+def fail_once(job: FaultyJob, part: object, name: str, is_late: bool) -> None:
+    """Makes the next call of a method raise an error, after its work if `is_late`."""
+    if name in vars(part):
+        return
+    method = getattr(part, name)
 
     def fail(*args: Any, **kwargs: Any) -> None:
         delattr(part, name)
@@ -234,6 +247,6 @@ STRANGE_KINDS: dict[str, Callable[[Any, Host], None]] = {
     fault.__name__: fault
     for fault in (
         *(start_twice, leave_over, fill_disk, fail_service, replace_host, cut_one_way),
-        *(slow_down, thin_link),
+        *(slow_down, thin_link, fail_sum),
     )
 }

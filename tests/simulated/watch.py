@@ -18,6 +18,8 @@ from .network import Network
 # What the error says that a fault raises in a service.
 PLANNED = "of the test"
 
+_MAX_PREEMPTION_SECONDS = 1.0
+
 _STRANGERS = (grpc.StatusCode.ABORTED, grpc.StatusCode.ALREADY_EXISTS)
 
 
@@ -84,6 +86,9 @@ class WatchedJob(Job):
             self._expect(not goes_on, f"worker {worker} is struck off, and has not ended")
 
     def fail(self, error: Exception) -> None:
+        # Other threads can run between an error and its handler.
+        world = self._network.world
+        world.preempt(world.random.uniform(0.0, _MAX_PREEMPTION_SECONDS))
         super().fail(error)
         self._expect(self.tenure.is_frozen, "it goes on with what an error has left")
 

@@ -208,6 +208,11 @@ class World:
         self.at(max(0.0, seconds), greenlet.getcurrent().switch, self.process)
         self.switch()
 
+    def preempt(self, seconds: float) -> None:
+        """Gives other threads a turn, as an operating system may do at any time."""
+        if greenlet.getcurrent() is not self._hub:
+            self.sleep(seconds)
+
     def switch(self) -> None:
         """Gives the turn to others, until something switches back to the present thread."""
         if self._is_closed and greenlet.getcurrent() is not self._hub:

@@ -2,7 +2,9 @@
 
 import contextlib
 import functools
+import logging
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -21,6 +23,7 @@ from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.transport.wire import message_socket
 
 from .conftest import Service, Worker, hosts
+from .steps import all_reduce, start
 
 Serve = Callable[..., Service]
 
@@ -192,3 +195,28 @@ def test_a_stream_is_opened_anew_where_a_message_stands_still(
     monkeypatch.setattr(message_socket.MessageSocket, "receive", stall)
     service.together(*(lambda w=w: w.do_runs(w.site(), RUNS) for w in workers))
     assert stalled and len({worker.bytes for worker in workers}) == 1
+
+
+def test_a_failed_allocation_does_not_drop_a_gradient(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second gradient arrives while the service is still logging the error."""
+    first, second = sessions = serve(2, transport="tcp").sessions()
+    start(sessions)
+    allocate, has_failed = DenseSlice.__init__, threading.Event()
+
+    def fail_once(*args: object) -> None:
+        if not has_failed.is_set():
+            has_failed.set()
+            raise MemoryError("injected")
+        allocate(*args)
+
+    def send_second() -> float:
+        assert has_failed.wait(10)
+        time.sleep(0.2)
+        return all_reduce(second, 1, 10.0)
+
+    monkeypatch.setattr(DenseSlice, "__init__", fail_once)
+    logger = logging.getLogger("tf_syncdist")
+    monkeypatch.setattr(logger, "handle", lambda _: time.sleep(1.0))
+    assert Service.together(lambda: all_reduce(first, 1, 1.0), send_second) == [11.0, 11.0]

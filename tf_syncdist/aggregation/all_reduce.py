@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import threading
 from collections.abc import Callable, Iterator
 
 from tf_syncdist import cutoff
@@ -47,7 +46,7 @@ class AllReduce(JobPart):
         super().__init__(shard)
         self._after, self._fail = after, fail
         # Where sums are made in order, whose turn it is may have changed.
-        self._turned = threading.Condition(self._lock)
+        self._turned = self._lock.condition()
         self._in_order = self._hello.deterministic
         self._memory = ResultMemory(shard)
         self.local_sums = LocalSums(shard)

@@ -1,7 +1,6 @@
 """What all parts of a job on one shard stand on."""
 
 import random
-import threading
 import time
 from collections.abc import Callable
 
@@ -10,6 +9,7 @@ from tf_syncdist.aggregation.rounds.quorum import Quorum
 from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.aggregation.workers import admission
+from tf_syncdist.aggregation.workers.job_lock import JobLock
 from tf_syncdist.aggregation.workers.member import Member
 from tf_syncdist.aggregation.workers.outbox import Streams
 from tf_syncdist.mixing import center_policies
@@ -50,7 +50,7 @@ class Shard:
         self.worker_bytes, self.record_trace = worker_bytes, record_trace
         dice = random.SystemRandom()
         self.service = dice.getrandbits(63)
-        self.lock = threading.Lock()
+        self.lock = JobLock()
         self.streams = Streams()
         self.members: dict[int, Member] = {}
         self.handlers: dict[str, Callable[..., tuple[Closed, ...] | None]] = {}
