@@ -62,6 +62,15 @@ class Server(AggregatorServer):
         request.ClearField("padding")
         return self._beat(request.SerializeToString(), None)
 
+    def crowd(self, seconds: float) -> None:
+        """Leaves no room for streams that have yet to send `Hello`, for some time."""
+
+        def allow(count: int) -> None:
+            self.limits = self.limits._replace(waiting_streams=count)
+
+        allow(0)
+        self._network.world.at(seconds, lambda: allow(DEFAULT_LIMITS.waiting_streams))
+
     def visit(self, hello: pb.Hello, seconds: float) -> None:
         """Lets a process of another job come, which ends after some time."""
         try:

@@ -152,6 +152,12 @@ def thin_link(job: FaultyJob, host: Host) -> None:
             job.world.start(functools.partial(find, thin), one.worker)
 
 
+def crowd_service(job: FaultyJob, host: Host) -> None:
+    """So many streams wait at a service that it rejects new ones for a while."""
+    if host.server is not None:
+        host.server.crowd(job.world.random.uniform(0.5, 5.0))
+
+
 def cut_and_kill(job: FaultyJob, host: Host) -> None:
     """A link is cut for long. Meanwhile the service at one end is killed, and a third worker."""
     dice = job.world.random
@@ -247,6 +253,6 @@ STRANGE_KINDS: dict[str, Callable[[Any, Host], None]] = {
     fault.__name__: fault
     for fault in (
         *(start_twice, leave_over, fill_disk, fail_service, replace_host, cut_one_way),
-        *(slow_down, thin_link, fail_sum),
+        *(slow_down, thin_link, fail_sum, crowd_service),
     )
 }

@@ -1,7 +1,11 @@
 """Scripted jobs for faults of the control plane that once split or ended a healthy job."""
 
+from collections.abc import Callable
+
 import pytest
 
+from . import faults
+from .job import Job
 from .strange_faults import fail_sum
 from .test_scenarios import run
 
@@ -10,4 +14,30 @@ from .test_scenarios import run
 def test_no_sum_is_published_between_an_error_and_its_handler(host: int) -> None:
     result = run(host, 3, 0, (4.0, lambda job: fail_sum(job, job.hosts[host])))
     assert any("Delivery.claim fails" in text for *_, text in result.log)
+    assert not result.wrong
+
+
+def lose_first_host(job: Job) -> None:
+    faults.lose_host(job, job.hosts[0])
+
+
+def first_shard_is_on(standby: int) -> Callable[[Job], None]:
+    def check(job: Job) -> None:
+        found = {host.session.first.terms.standby for host in job.hosts if not host.is_lost}
+        assert found == {standby}
+
+    return check
+
+
+def test_a_crowded_standby_takes_over_when_it_has_room() -> None:
+    steps = (4.0, lambda job: job.hosts[1].server.crowd(3.0)), (0.0, lose_first_host)
+    assert not run(0, 4, 0, *steps, (6.0, first_shard_is_on(1))).wrong
+
+
+def test_a_recovery_outlasts_workers_that_return_one_by_one() -> None:
+    def stagger(job: Job) -> None:
+        for position, host in enumerate(job.hosts[1:]):
+            host.worker.suspended_until = job.world.now + 1.2 * position
+
+    result = run(0, 7, 0, (4.0, stagger), (0.0, lose_first_host), (10.0, first_shard_is_on(1)))
     assert not result.wrong
