@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 import grpc
 
 from tf_syncdist.aggregation.job import Job
-from tf_syncdist.aggregation.server import AggregatorServer, Shards
+from tf_syncdist.aggregation.server import AggregatorServer, Shards, max_calls
 from tf_syncdist.aggregation.workers.admission import DEFAULT_LIMITS
 from tf_syncdist.aggregation.workers.outbox import Refused
 from tf_syncdist.aggregation.workers.part import Shard
@@ -43,6 +43,7 @@ class Server(AggregatorServer):
 
         self.shards = Shards(new_job)
         self.limits = DEFAULT_LIMITS._replace(worker_bytes=_WORKER_BYTES)
+        self._max_calls = max_calls(self.limits._replace(waiting_streams=0))
         self.refusals = Refusals(say)
         self.streams = set()
         self.sockets = Port()
@@ -102,6 +103,8 @@ class Server(AggregatorServer):
 
     def _serve(self, call: "Call") -> None:
         try:
+            if len(self.streams) >= self._max_calls:
+                call.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "Concurrent RPC limit exceeded!")
             for message in self._train(call.requests(), call):
                 call.down.send(message)
             call.down.send(Ended(grpc.StatusCode.OK))

@@ -4,6 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
+from tf_syncdist.aggregation import server
+
 from . import faults
 from .job import Job
 from .strange_faults import fail_sum
@@ -41,3 +43,11 @@ def test_a_recovery_outlasts_workers_that_return_one_by_one() -> None:
 
     result = run(0, 7, 0, (4.0, stagger), (0.0, lose_first_host), (10.0, first_shard_is_on(1)))
     assert not result.wrong
+
+
+def test_a_service_has_room_for_a_second_shard_of_the_largest_job(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(server, "MAX_WORKERS", 5)
+    monkeypatch.setattr(server, "_SPARE_THREADS", 1)
+    assert not run(0, 5, 0, (4.0, lose_first_host), (5.0, first_shard_is_on(1))).wrong

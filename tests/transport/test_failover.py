@@ -5,11 +5,15 @@ import threading
 from collections.abc import Callable, Iterator
 
 import grpc
+import pytest
 
+from tf_syncdist.aggregation import server
+from tf_syncdist.aggregation.workers.admission import DEFAULT_LIMITS
+from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.transport.wire import messages
 
 from .conftest import Service, hosts
-from .steps import start, step_all, stop_first_machine
+from .steps import start, step_all, stop_first_machine, train
 
 Serve = Callable[..., Service]
 
@@ -44,3 +48,27 @@ def test_a_busy_standby_is_tried_again(serve: Serve) -> None:
         service.until(lambda: standby.refusals.counts().get("stream too many", 0) >= 4)
     step_all(survivors, 1)
     assert [s.first.terms.standby for s in survivors] == [1, 1]
+
+
+def test_a_job_of_the_largest_size_survives_a_failover(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Eight workers stand for 1,000. After the failover, one service hosts two shards."""
+    monkeypatch.setattr(server, "MAX_WORKERS", 8)
+    monkeypatch.setattr(server, "_SPARE_THREADS", 4)
+    limits = DEFAULT_LIMITS._replace(waiting_streams=0)
+    service = serve(8, shards=3, limits=limits, transport="tcp", detection_seconds=20.0)
+    for one in service.servers:
+        # The pools have their size now. Streams must not be rejected for another reason.
+        one.limits = one.limits._replace(waiting_streams=DEFAULT_LIMITS.waiting_streams)
+    addresses = service.config.addresses
+    standbys = tuple(map(Standby, addresses, [(0,), (1, 2, 3), (4, 5, 6, 7)]))
+    service.config = service.config._replace(addresses=addresses[:1], standbys=standbys)
+    lost, *survivors = workers = service.workers()
+    train(workers)
+    assert all(len(worker.session.shards) == 3 for worker in workers)
+
+    stop_first_machine(service, lost.session)
+    service.be_impatient(timeout_seconds=30.0)
+    train(survivors)
+    assert [worker.counts[0] for worker in survivors] == [2] * 7

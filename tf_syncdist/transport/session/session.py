@@ -21,11 +21,9 @@ from tf_syncdist.transport.session.reconnection import Reconnecting
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.session.shares import SharesClient
 from tf_syncdist.transport.session.state_transfer import GivenVariables, StateTransfer
+from tf_syncdist.transport.wire.messages import MAX_SHARDS
 
 __all__ = ["Gathered", "GivenVariables", "Mixed", "Session", "SessionConfig"]
-
-# A worker has a connection and some threads for each. So a job of more machines does not use all.
-_MOST_SHARDS = 16
 
 
 class Session(Reconnecting):
@@ -130,7 +128,7 @@ class Session(Reconnecting):
             return len(self.shards)
         if self.config.has_ps:
             self._is_spread = True
-            for standby in self.config.standbys[len(self.shards) : _MOST_SHARDS]:
+            for standby in self.config.standbys[len(self.shards) : MAX_SHARDS]:
                 self._watch(standby.address)
             self.shares.tell_places()
             return len(self.shards)
@@ -142,7 +140,7 @@ class Session(Reconnecting):
         idle, behind = [], [0] * bool(thin[0] >= 0.5)
         for standby in range(1, len(seconds)):
             shard = len(self.shards)
-            if reached[standby] == 1 and shard < _MOST_SHARDS:
+            if reached[standby] == 1 and shard < MAX_SHARDS:
                 with self.changed:
                     terms = self.job_state.message.terms
                     added = self._add_shard(terms[shard] if shard < len(terms) else standby)
@@ -150,7 +148,7 @@ class Session(Reconnecting):
                 if thin[standby] >= 0.5:
                     idle.append(shard)
                     behind.append(standby)
-            elif shard < _MOST_SHARDS:
+            elif shard < MAX_SHARDS:
                 self._watch(self.config.standbys[standby].address)
         self.unreached = tuple(
             standby.address
