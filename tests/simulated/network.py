@@ -91,6 +91,12 @@ class Network:
             if connection.process is process:
                 connection.abandon()
 
+    def close_connections_to(self, host: int) -> None:
+        """Closes the connections from other machines to a service, without an error."""
+        for connection in list(self._connections):
+            if connection.host.index == host != connection.process.host:
+                connection.close_both_ends()
+
     @property
     def is_whole(self) -> bool:
         """Whether no link is cut."""
@@ -236,6 +242,10 @@ class Pipe:
             self._arrives - world.now, functools.partial(self._arrive, message), self._receiver
         )
 
+    def interrupt(self, message: Ended) -> None:
+        """Delivers the end of the connection at once, also while the network is cut."""
+        self._network.world.at(0.0, functools.partial(self._deliver, message), self._receiver)
+
     def _arrive(self, message: Any) -> None:
         if self._held:
             self._held.append(message)
@@ -274,9 +284,9 @@ class Connection:
         ___: object,
         on_message: Callable[[pb.ToWorker, memoryview], None],
         on_lost: Callable[..., None],
-        *others: Any,
+        *others: object,
     ) -> None:
-        self.address, self._keep_life = address, others[-1]
+        self.address, self.host = address, host
         self._network, self._world = network, network.world
         self.process = network.world.process
         self._on_message, self._on_lost = on_message, on_lost
@@ -285,15 +295,13 @@ class Connection:
         self._background: list[Outgoing] = []
         here, there = self.process.host, host.index
         down = Pipe(network, (there, here), self.process, self._receive)
-        self._up, self._life = host.server.open(here, down)
+        self._up = host.server.open(here, down)
         self.process.on_end.append(self._end)
         broken = Ended(grpc.StatusCode.UNAVAILABLE, "the service's process has ended")
         host.service.on_end.append(lambda: down.send(broken))
 
     def start(self, first: bytes) -> None:
-        """Goes to the service's port as soon as that is named, with what shows that it lives."""
-        self._keep_life(Life(self._life))
-        self.process.on_end.append(lambda: self._life.send(None))
+        """Goes to the service's port as soon as that is named."""
         self._up.send(KEY)
         self.send(first)
 
@@ -336,6 +344,13 @@ class Connection:
             self._end()
             self._receive(Ended(grpc.StatusCode.CANCELLED, "abandoned"))
 
+    def close_both_ends(self) -> None:
+        """Closes the connection as a proxy does: each end sees the other one close it."""
+        self._network.forget(self)
+        self._up.interrupt(Ended(grpc.StatusCode.OK))
+        closed = Ended(grpc.StatusCode.UNAVAILABLE, "Socket closed")
+        self._world.at(0.0, functools.partial(self._receive, closed), self.process)
+
     def stall(self) -> None:
         """Lets nothing arrive any more but its end, as where the sender's queue is long."""
         self._on_message = lambda *_: None
@@ -362,15 +377,3 @@ class Connection:
             self._world.start(lost, self.process)
         elif message != LET_IN:
             self._on_message(*messages.decode(pb.ToWorker, messages.joined(message)))
-
-
-class Life(NamedTuple):
-    """The worker's end of the socket that shows that it lives."""
-
-    pipe: Pipe
-
-    def send(self, message: bytes) -> None:
-        self.pipe.send(message)
-
-    def close(self) -> None:
-        self.pipe.send(None)

@@ -66,10 +66,10 @@ BUGS = (
         "if True or",
     ),
     Bug(
-        "who turns to another service does not tell the one before",
-        "transport/session/shard_link.py",
-        "life.send(messages.encode(pb.ToAggregator()))",
-        "pass",
+        "a closed connection proves that its process has ended",
+        "aggregation/job.py",
+        "if worker in self._roster.done:",
+        "if True:",
     ),
     Bug(
         "a job begins although some that were there have gone elsewhere",

@@ -82,24 +82,11 @@ class Server(AggregatorServer):
         self._network.world.sleep(seconds)
         job.lost(hello.worker, "it was ended", outbox)
 
-    def open(self, host: int, down: Pipe) -> tuple[Pipe, Pipe]:
-        """Opens a stream.
-
-        Args:
-            host: The worker's machine.
-            down: By which the worker receives.
-
-        Returns:
-            By which it sends, and by which it shows that it lives.
-        """
-        ends = (host, self._process.host)
-        life = Life(self._network)
-        call = Call(self._network, down, f"host {host}", self.sockets, life)
+    def open(self, host: int, down: Pipe) -> Pipe:
+        """Opens a stream from a worker's machine; returns the pipe on which the worker sends."""
+        call = Call(self._network, down, f"host {host}", self.sockets)
         self._network.world.start(functools.partial(self._serve, call), self._process)
-        return (
-            Pipe(self._network, ends, self._process, call.receive),
-            Pipe(self._network, ends, self._process, life.end),
-        )
+        return Pipe(self._network, (host, self._process.host), self._process, call.receive)
 
     def _serve(self, call: "Call") -> None:
         try:
@@ -115,9 +102,9 @@ class Server(AggregatorServer):
 class Call:
     """A stream on gRPC's side, and the two sockets on which it goes on."""
 
-    def __init__(self, network: Network, down: Pipe, peer: str, port: "Port", life: "Life") -> None:
+    def __init__(self, network: Network, down: Pipe, peer: str, port: "Port") -> None:
         self.down = down
-        self._port, self._life = port, life
+        self._port = port
         self._peer = peer
         self._arrived = network.world.queue.SimpleQueue()
         self._callbacks: list[Callable[[], None]] = []
@@ -147,7 +134,7 @@ class Call:
     def send_initial_metadata(self, metadata: object) -> None:
         """Lets the worker come to the port at once."""
         socket = Socket(self)
-        self._port.on_sockets(socket, socket, self._life)
+        self._port.on_sockets(socket, socket)
 
     def add_callback(self, callback: Callable[[], None]) -> bool:
         self._callbacks.append(callback)
@@ -184,28 +171,6 @@ class Socket:
 
     def share_link(self, connections: int) -> None:
         pass
-
-    def close(self) -> None:
-        pass
-
-
-class Life:
-    """The service's end of the socket that shows that a worker lives."""
-
-    def __init__(self, network: Network) -> None:
-        self._ended = network.world.threading.Event()
-        self._said: bytes | None = None
-
-    def end(self, message: object) -> None:
-        """Takes the end of the worker's process, or of the connection, or what is said before."""
-        if isinstance(message, bytes):
-            self._said = message
-        self._ended.set()
-
-    def receive(self) -> bytes | None:
-        """Returns what is said, or `None` at its end."""
-        self._ended.wait()
-        return self._said
 
     def close(self) -> None:
         pass

@@ -158,6 +158,13 @@ def crowd_service(job: FaultyJob, host: Host) -> None:
         host.server.crowd(job.world.random.uniform(0.5, 5.0))
 
 
+def stop_proxy(job: FaultyJob, host: Host) -> None:
+    """A proxy in front of a machine closes its connections, and accepts none for a while."""
+    others = [one.index for one in (*job.hosts, *job.tasks) if one is not host]
+    job.network.close_connections_to(host.index)
+    job.world.at(job.world.random.uniform(2.0, 8.0), job.network.cut([host.index], others))
+
+
 def cut_and_kill(job: FaultyJob, host: Host) -> None:
     """A link is cut for long. Meanwhile the service at one end is killed, and a third worker."""
     dice = job.world.random
@@ -253,6 +260,6 @@ STRANGE_KINDS: dict[str, Callable[[Any, Host], None]] = {
     fault.__name__: fault
     for fault in (
         *(start_twice, leave_over, fill_disk, fail_service, replace_host, cut_one_way),
-        *(slow_down, thin_link, fail_sum, crowd_service),
+        *(slow_down, thin_link, fail_sum, crowd_service, stop_proxy),
     )
 }

@@ -8,7 +8,7 @@ from tf_syncdist.aggregation import server
 
 from . import faults
 from .job import Job
-from .strange_faults import fail_sum
+from .strange_faults import fail_sum, stop_proxy
 from .test_scenarios import run
 
 
@@ -51,3 +51,16 @@ def test_a_service_has_room_for_a_second_shard_of_the_largest_job(
     monkeypatch.setattr(server, "MAX_WORKERS", 5)
     monkeypatch.setattr(server, "_SPARE_THREADS", 1)
     assert not run(0, 5, 0, (4.0, lose_first_host), (5.0, first_shard_is_on(1))).wrong
+
+
+@pytest.mark.parametrize("workers", [2, 3, 5])
+def test_a_proxy_that_stops_does_not_split_the_job(workers: int) -> None:
+    assert not run(0, workers, 0, (4.0, lambda job: stop_proxy(job, job.hosts[0]))).wrong
+
+
+def test_a_majority_that_is_killed_at_once_is_waited_for() -> None:
+    def kill(job: Job) -> None:
+        for host in job.hosts[1:]:
+            host.kill_worker()
+
+    assert not run(0, 3, 0, (4.0, kill)).wrong

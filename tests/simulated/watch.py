@@ -77,13 +77,11 @@ class WatchedJob(Job):
             text = f"it goes on with {state.members}, of which {hold} of {asked} know"
             self._expect(2 * len(hold) > len(asked) or is_half, text)
 
-    def ended(self, worker: int, incarnation: int) -> None:
-        had_left = worker in self._quorum.left
-        super().ended(worker, incarnation)
-        if not had_left and worker in self._quorum.left and incarnation in self._network.sessions:
-            process, session = self._network.sessions[incarnation]
-            goes_on = process.is_alive and not session.has_failed
-            self._expect(not goes_on, f"worker {worker} is struck off, and has not ended")
+    def lost(self, worker: int, why: str, outbox: Outbox | None = None) -> None:
+        may_leave = worker in self._quorum.left or worker in self._roster.done
+        super().lost(worker, why, outbox)
+        is_right = may_leave or worker not in self._quorum.left
+        self._expect(is_right, f"worker {worker} is removed without a vote or a goodbye")
 
     def fail(self, error: Exception) -> None:
         # Other threads can run between an error and its handler.

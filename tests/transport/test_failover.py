@@ -1,6 +1,7 @@
 """Failover and recovery with real threads and sockets, under conditions that once broke them."""
 
 import contextlib
+import socket
 import threading
 from collections.abc import Callable, Iterator
 
@@ -72,3 +73,47 @@ def test_a_job_of_the_largest_size_survives_a_failover(
     service.be_impatient(timeout_seconds=30.0)
     train(survivors)
     assert [worker.counts[0] for worker in survivors] == [2] * 7
+
+
+class Proxy:
+    """Forwards some ports from 127.0.0.2 to 127.0.0.1, like a sidecar."""
+
+    def __init__(self, *ports: int) -> None:
+        self._is_stopped = False
+        self._sockets = [socket.create_server(("127.0.0.2", port)) for port in ports]
+        for listener, port in zip(self._sockets[:], ports, strict=True):
+            threading.Thread(target=self._accept, args=(listener, port), daemon=True).start()
+
+    def stop(self) -> None:
+        """Closes every connection with a FIN, and refuses new ones."""
+        self._is_stopped = True
+        for one in self._sockets:
+            with contextlib.suppress(OSError):
+                one.shutdown(socket.SHUT_RDWR)
+
+    def _accept(self, listener: socket.socket, port: int) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                pair = listener.accept()[0], socket.create_connection(("127.0.0.1", port))
+                self._sockets += pair
+                for ends in (pair, pair[::-1]):
+                    threading.Thread(target=self._copy, args=ends, daemon=True).start()
+
+    def _copy(self, source: socket.socket, target: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while (data := source.recv(65536)) and not self._is_stopped:
+                target.sendall(data)
+            target.shutdown(socket.SHUT_WR)
+
+
+def test_a_proxy_that_stops_does_not_split_the_job(serve: Serve) -> None:
+    service = hosts(serve, 3)
+    first, (own, *others) = service.servers[0], service.config.standbys
+    proxy, address = Proxy(first.port, first.sockets.port), f"127.0.0.2:{first.port}"
+    through = {"addresses": (address,), "standbys": (own._replace(address=address), *others)}
+    workers = [service.worker(0), service.worker(1, **through), service.worker(2, **through)]
+    train(workers)
+    proxy.stop()
+    outcomes = train(workers)
+    members = [sorted(outcome.members) for outcome in outcomes]
+    assert len({o.weights for o in outcomes}) == 1, f"step 2 was completed by each of {members}"

@@ -10,6 +10,7 @@ import pytest
 from tf_syncdist.aggregation.rounds.recorded_rounds import RecordedRounds
 from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.aggregation.watched_job import view_of
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.link_speeds import LinkSpeeds, recovered
 
 from . import conftest
@@ -167,13 +168,15 @@ def test_shares_change_while_workers_are_late_and_services_restart(serve: Serve,
 
 
 @pytest.mark.parametrize("ps", [0, 1])
-def test_workers_that_have_ended_are_not_needed(serve: Serve, ps: int) -> None:
+def test_workers_that_have_left_are_not_needed(serve: Serve, ps: int) -> None:
     service = hosts(serve, 4, ps=ps)
     workers = service.workers()
     sites = [w.site() for w in workers]
     service.together(
         *(functools.partial(w.do_runs, s, 3) for w, s in zip(workers, sites, strict=True))
     )
+    for worker in workers[1:]:
+        worker.session.goodbye(pb.PREEMPTED, 3)
     # Their machines are still there, with a part of the service without `ps` tasks.
     service.together(*(w.session.close for w in workers[1:]))
     workers[0].do_runs(sites[0], 3)

@@ -142,7 +142,7 @@ def test_a_moment_in_which_no_file_can_be_opened_does_not_close_the_port() -> No
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     port = SocketPort("127.0.0.1", None, Refusals(print))
     come: queue.SimpleQueue[tuple[MessageSocket, ...]] = queue.SimpleQueue()
-    key = port.expect(lambda *all_three: come.put(all_three))
+    key = port.expect(lambda *both: come.put(both))
     with contextlib.ExitStack() as opened:
         first, *others = (opened.enter_context(socket.socket()) for _ in DIRECTIONS)
         try:
@@ -215,7 +215,7 @@ def test_nothing_overtakes_the_rest_of_a_message(
         one._plain.setsockopt(socket.SOL_SOCKET, option, 2**14)
     config = SessionConfig(("127.0.0.1:1",), 0, 1, "", credit_bytes=2**20)
     limiters = (Limiter(0), Limiter(0))
-    link = connection.Connection("", None, config, threading.Condition(), limiters, *[None] * 5)
+    link = connection.Connection("", None, config, threading.Condition(), limiters, *[None] * 4)
     link._sockets = (ours, ours)
     link._has_chosen.set()
     header = pb.ToAggregator(gather=pb.Gather())

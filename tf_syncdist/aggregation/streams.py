@@ -23,9 +23,6 @@ if TYPE_CHECKING:
 _SAID_NOTHING = "stream without a message"
 NOT_OURS = "worker that is not of this job"
 
-# When the system closes all sockets of a worker, this is how long it may take to notice each.
-_END_SECONDS = 5.0
-
 _log = logging.getLogger("tf_syncdist")
 
 
@@ -52,11 +49,10 @@ class TrainStream:
         self._outbox: Outbox | None = None
         self._leaving_since: float | None = None
         self._key = b""
-        # Once the worker has come to the port: what it sends and receives by, and what shows that
-        # it lives. They take the place of gRPC if it says so before anything else.
+        # The sockets from and to the worker, once it has connected them. They replace gRPC if the
+        # worker's first message is their key.
         self._sockets: Sequence[MessageSocket] = ()
         self._is_on_sockets = False
-        self._is_lost = threading.Event()
         self._lock = threading.Lock()
         self._counted = False
         # Told to the others if the stream ends; gRPC may tell of that before the reason is known.
@@ -162,7 +158,6 @@ class TrainStream:
             self._outbox.close(refusal)
         if worker is not None:
             self._job.lost(worker, self._why, self._outbox)
-        self._is_lost.set()
 
     def _fail(self, error: Exception) -> Refused:
         """Returns with what the stream ends after an error that nobody expected."""
@@ -209,34 +204,14 @@ class TrainStream:
         if not self._context.add_callback(lost):
             lost()
         if self._is_on_sockets:
-            *self._sockets, life = self._sockets
             self._sockets[1].share_link(header.hello.num_workers - 1)
             outbox.send_now = self._send_now
-            if header.hello.standbys > 1:
-                threading.Thread(
-                    target=self._await_end,
-                    args=(worker, header.hello.incarnation, life),
-                    name="tf_syncdist_life",
-                    daemon=True,
-                ).start()
-            else:
-                life.close()
         self._admitted.put(outbox)
         return worker
 
     def _on_sockets(self, *sockets: MessageSocket) -> None:
         self._sockets = sockets
         sockets[1].send(LET_IN)
-
-    def _await_end(self, worker: int, incarnation: int, life: MessageSocket) -> None:
-        """Waits until a worker has ended, which it does not where only the network is cut."""
-        try:
-            has_ended = life.receive() is None
-        except (OSError, messages.WireError):
-            has_ended = False
-        life.close()
-        if has_ended and self._is_lost.wait(_END_SECONDS):
-            self._job.ended(worker, incarnation)
 
     def _close_sockets(self) -> None:
         self._server.sockets.forget(self._key)

@@ -73,7 +73,6 @@ class Connection:
             gRPC.
         destination: Returns where a payload of so many bytes belongs, if that is known; it is not
             copied then, and handed over as a list of those buffers.
-        keep_life: Called with a socket that is to stay open until this worker ends.
     """
 
     _accept_seconds = _ACCEPT_SECONDS
@@ -89,10 +88,9 @@ class Connection:
         on_lost: Callable[["Connection", ServiceError, grpc.StatusCode | None], None],
         on_no_socket: Callable[[str], None],
         destination: Callable[[pb.ToWorker, int], Buffers | None],
-        keep_life: Callable[[MessageSocket], None],
     ) -> None:
         self.address, self._channel, self._config = address, channel, config
-        self._guard, self._keep_life = guard, keep_life
+        self._guard = guard
         self._on_message, self._on_lost = on_message, on_lost
         self._on_no_socket, self._destination = on_no_socket, destination
         self._sends, self._receives = limiters
@@ -337,9 +335,8 @@ class Connection:
                 Connection._accept_seconds = _ACCEPT_AGAIN_SECONDS
             self._on_no_socket(f"port {port} of {host} cannot be reached: {e}")
             return
-        up, down, life = made
+        up, down = made
         up.share_link(self._config.num_workers - 1)
-        self._keep_life(life)
         self._key, self._sockets = offer.key, (up, down)
         if self._closed or not self._call.is_active():
             self._close_sockets()

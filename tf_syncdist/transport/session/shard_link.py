@@ -1,6 +1,5 @@
 """All that a worker knows of one shard. The session's lock guards it."""
 
-import contextlib
 import math
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -9,7 +8,6 @@ from tf_syncdist.transport.connection.standby import Terms, WaitingTime
 from tf_syncdist.transport.session.results import LastRuns
 from tf_syncdist.transport.session.shared_memory import SharedMemory
 from tf_syncdist.transport.wire import messages
-from tf_syncdist.transport.wire.message_socket import MessageSocket
 
 
 class ShardLink:
@@ -22,8 +20,6 @@ class ShardLink:
         open_since: When that stream was opened or let in; infinite once it has broken.
         welcome: The last one.
         down: For how long the shard has been looked for since.
-        life: Shows the service that this worker has not ended. Nothing is said there while it is
-            open. If the process is killed the system closes it, unlike a network that is cut.
         memory: What is shared with the shard, if it is on this machine.
         has_neighbours: Whether other workers of this machine offer their values for it.
         coming: Since when a large result is coming from there, and its size.
@@ -37,7 +33,6 @@ class ShardLink:
         self.welcome: pb.Welcome | None = None
         self.open_since = math.inf
         self.down: WaitingTime | None = None
-        self.life: MessageSocket | None = None
         self.memory: SharedMemory | None = None
         self.coming: tuple[float, int] | None = None
         self.last = LastRuns()
@@ -53,20 +48,8 @@ class ShardLink:
         if self.is_ready:
             self.connection.send_ahead(messages.encode(message))
 
-    def turn_away(self) -> None:
-        """Tells the service where the shard was that this worker has not ended when `life` does.
-
-        It is told before the next one is told anything. Else it could do without this worker, which
-        may agree on something else there.
-        """
-        life, self.life = self.life, None
-        if life is not None:
-            with contextlib.suppress(OSError):
-                life.send(messages.encode(pb.ToAggregator()))
-            life.close()
-
     def close(self) -> None:
         """Ends the stream and gives the memory back. May be called twice."""
-        for one in (self.connection if self.is_opened else None, self.life, self.memory):
+        for one in (self.connection if self.is_opened else None, self.memory):
             if one is not None:
                 one.close()

@@ -27,9 +27,9 @@ _IDLE_SECONDS, _PROBE_SECONDS, _PROBES = 20, 5, 4
 _UNCONFIRMED_SECONDS = 120
 
 # What a worker says first on a socket: the key of its stream, and whether it sends there ("up") or
-# receives. Nothing follows on the last one, which stays open as long as the worker takes part.
+# receives.
 KEY_BYTES = 32
-DIRECTIONS = (b"u", b"d", b"l")
+DIRECTIONS = (b"u", b"d")
 
 # What the service says first, by which a worker knows that it has not come to something else: an
 # empty frame.

@@ -14,7 +14,7 @@ from google.protobuf.message import Message as AnyMessage
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-PROTOCOL = 33
+PROTOCOL = 34
 
 # A worker has a connection and some threads for each shard, so a larger job leaves machines out.
 MAX_SHARDS = 16
