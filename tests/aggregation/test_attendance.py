@@ -241,7 +241,7 @@ def test_a_process_of_an_older_job_does_not_keep_a_job_from_going_on() -> None:
         shards.join(shard.hello_of(worker, pb.WorkerSnapshot(run=4, state=state), life))
 
     join(1, seed=5, life=10)
-    with pytest.raises(Refused, match="those of an older one"):
+    with pytest.raises(Refused, match="belong to an older job"):
         join(0, seed=6, life=1)
     with pytest.raises(Refused, match="of another job"):
         join(1, seed=5, life=10)

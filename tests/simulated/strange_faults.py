@@ -33,12 +33,19 @@ def start_twice(job: FaultyJob, host: Host) -> None:
 
 
 def leave_over(job: FaultyJob, host: Host) -> None:
-    """A process of the last job still looks for its service, and is ended later."""
+    """A worker of an older job, perhaps with other options, connects and is ended later."""
+    dice = job.world.random
+    if host.server is not None and host.service.is_alive and host.number is not None:
+        hello = leftover_hello(job, host, more_workers=dice.randrange(2))
+        visit = functools.partial(host.server.visit, hello, dice.uniform(0.1, 6.0))
+        job.world.start(visit, host.service)
+
+
+def leftover_hello(job: FaultyJob, host: Host, more_workers: int) -> pb.Hello:
+    """Returns the `Hello` of a worker of an older job, which had so many workers more."""
     dice, config = job.world.random, job.config(host)
-    if host.server is None or not host.service.is_alive or config.worker is None:
-        return
-    members = range(config.num_workers)
-    hello = config.hello(0, dice.getrandbits(63))
+    members = range(config.num_workers + more_workers)
+    hello = config._replace(num_workers=len(members)).hello(0, dice.getrandbits(63))
     hello.term = dice.randrange(6)
     hello.snapshot.run, hello.snapshot.service = dice.randrange(99), 7
     hello.snapshot.state.MergeFrom(
@@ -51,8 +58,7 @@ def leave_over(job: FaultyJob, host: Host) -> None:
             has_begun=True,
         )
     )
-    visit = functools.partial(host.server.visit, hello, dice.uniform(0.1, 6.0))
-    job.world.start(visit, host.service)
+    return hello
 
 
 def fill_disk(job: FaultyJob, host: Host) -> None:

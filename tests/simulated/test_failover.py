@@ -7,8 +7,9 @@ import pytest
 from tf_syncdist.aggregation import server
 
 from . import faults
+from .hosts import Host
 from .job import Job
-from .strange_faults import fail_sum, stop_proxy
+from .strange_faults import fail_sum, leftover_hello, stop_proxy
 from .test_scenarios import run
 
 
@@ -64,3 +65,23 @@ def test_a_majority_that_is_killed_at_once_is_waited_for() -> None:
             host.kill_worker()
 
     assert not run(0, 3, 0, (4.0, kill)).wrong
+
+
+@pytest.mark.parametrize("has_snapshot", [True, False])
+@pytest.mark.parametrize("kill", [Host.kill_service, Host.kill_worker])
+def test_a_leftover_worker_with_other_options_reaches_a_restarted_service_first(
+    kill: Callable[[Host], None], has_snapshot: bool
+) -> None:
+    def restart(job: Job) -> None:
+        host = job.hosts[0]
+        hello, former = leftover_hello(job, host, more_workers=1), host.server
+        if not has_snapshot:
+            hello.ClearField("snapshot")
+        kill(host)
+        while host.server is former:
+            job.world.sleep(0.0001)
+        job.world.start(lambda: host.server.visit(hello, 60.0), host.service)
+
+    for seed in range(3):
+        result = run(seed, 3, 0, (4.0, restart))
+        assert not result.wrong and result.waited < 5.0, seed

@@ -11,10 +11,11 @@ import pytest
 from tf_syncdist.aggregation import server
 from tf_syncdist.aggregation.workers.admission import DEFAULT_LIMITS
 from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.errors import SyncDistError
 from tf_syncdist.transport.wire import messages
 
 from .conftest import Service, hosts
-from .steps import start, step_all, stop_first_machine, train
+from .steps import hold_back, start, step_all, stop_first_machine, train
 
 Serve = Callable[..., Service]
 
@@ -117,3 +118,27 @@ def test_a_proxy_that_stops_does_not_split_the_job(serve: Serve) -> None:
     outcomes = train(workers)
     members = [sorted(outcome.members) for outcome in outcomes]
     assert len({o.weights for o in outcomes}) == 1, f"step 2 was completed by each of {members}"
+
+
+@pytest.mark.parametrize("old_size", [3, 4])
+def test_a_leftover_worker_does_not_end_a_newer_job(serve: Serve, old_size: int) -> None:
+    service = hosts(serve, 3)
+    leftover, *killed = old = [service.session(w, num_workers=old_size) for w in range(old_size)]
+    start(old)
+    leftover_gate, *gates = map(hold_back, old)
+    service.restart(0)
+    for session, gate in zip(killed, gates, strict=True):
+        session.cancel(SyncDistError("killed"))
+        gate.set()
+        session.close()
+    service.restart(0)
+
+    sessions = service.sessions()
+    start(sessions)
+    gates = [hold_back(session) for session in sessions]
+    service.restart(0)
+    leftover_gate.set()
+    service.until(lambda: service.servers[0].job is not None)
+    for gate in gates:
+        gate.set()
+    assert step_all(sessions, 1) == [111.0] * 3

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import grpc
 
 from tf_syncdist.aggregation.job import Job
-from tf_syncdist.aggregation.workers.admission import invalid
+from tf_syncdist.aggregation.workers.admission import NOT_OURS, invalid
 from tf_syncdist.aggregation.workers.outbox import Outbox, Refused
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
 # Not counted: gRPC does not tell a client that has gone away from one that has sent nothing.
 _SAID_NOTHING = "stream without a message"
-NOT_OURS = "worker that is not of this job"
 
 _log = logging.getLogger("tf_syncdist")
 

@@ -234,7 +234,7 @@ class ToWorker(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., run_over: _Optional[_Union[RunOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., gather_result: _Optional[_Union[GatherResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ..., next_term: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "runs_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "standby", "elastic", "cluster_workers", "cluster_ps")
+    __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "runs_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "standby", "elastic", "cluster_workers", "cluster_ps", "has_found_job")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -264,6 +264,7 @@ class Hello(_message.Message):
     ELASTIC_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_WORKERS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_PS_FIELD_NUMBER: _ClassVar[int]
+    HAS_FOUND_JOB_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     worker: int
     incarnation: int
@@ -293,7 +294,8 @@ class Hello(_message.Message):
     elastic: bool
     cluster_workers: _containers.RepeatedScalarFieldContainer[str]
     cluster_ps: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., runs_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ...) -> None: ...
+    has_found_job: bool
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., runs_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ..., has_found_job: bool = ...) -> None: ...
 
 class JobState(_message.Message):
     __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "choices", "entered_pass", "offered", "processes", "processes_before", "began_at")
@@ -548,20 +550,22 @@ class StateManifest(_message.Message):
     def __init__(self, request: _Optional[int] = ..., run: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., lineage: _Optional[int] = ..., is_void: bool = ..., keep: bool = ...) -> None: ...
 
 class BeatRequest(_message.Message):
-    __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_seat")
+    __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_seat", "job_seed")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     PADDING_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     IS_OVER_FIELD_NUMBER: _ClassVar[int]
     WANTS_SEAT_FIELD_NUMBER: _ClassVar[int]
+    JOB_SEED_FIELD_NUMBER: _ClassVar[int]
     worker: int
     incarnation: int
     padding: bytes
     lost: _containers.RepeatedScalarFieldContainer[int]
     is_over: bool
     wants_seat: bool
-    def __init__(self, worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., padding: _Optional[bytes] = ..., lost: _Optional[_Iterable[int]] = ..., is_over: bool = ..., wants_seat: bool = ...) -> None: ...
+    job_seed: int
+    def __init__(self, worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., padding: _Optional[bytes] = ..., lost: _Optional[_Iterable[int]] = ..., is_over: bool = ..., wants_seat: bool = ..., job_seed: _Optional[int] = ...) -> None: ...
 
 class BeatReply(_message.Message):
     __slots__ = ("next_seconds", "known", "served", "expected", "cluster", "refusal")

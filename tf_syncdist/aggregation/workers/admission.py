@@ -27,7 +27,8 @@ MOST_TERMS = 2**24
 
 # What a worker says of itself. All else that it believes is the same for all.
 _OWN = (
-    "worker incarnation address host serves standby snapshot term lost cluster_workers cluster_ps"
+    "worker incarnation address host serves standby snapshot term lost cluster_workers cluster_ps "
+    "has_found_job"
 ).split()
 _SAME_FOR_ALL = ("strategy", *(n for n in pb.Hello.DESCRIPTOR.fields_by_name if n not in _OWN))
 
@@ -53,6 +54,7 @@ _OWN_FILES, _WORKER_FILES = 64, 4
 _ITEM_BYTES = {number: ITEM_BYTES.get(name.lower(), 8) for name, number in pb.DataType.items()}
 
 TOO_FEW_FILES = "worker of a job for which too few files may be open"
+NOT_OURS = "worker that is not of this job"
 TOO_MUCH = "worker that takes too much"
 
 
@@ -61,8 +63,8 @@ def invalid(details: str) -> Refused:
     return Refused(grpc.StatusCode.INVALID_ARGUMENT, details)
 
 
-def check(hello: pb.Hello, first: pb.Hello | None = None) -> None:
-    """Checks what a worker believes about the job, also by what the first one has said."""
+def check(hello: pb.Hello) -> None:
+    """Checks the protocol version and the ranges of a worker's options."""
     if hello.protocol != messages.PROTOCOL:
         raise invalid(
             f"Expected version {messages.PROTOCOL} of the contract. Received: protocol="
@@ -86,15 +88,19 @@ def check(hello: pb.Hello, first: pb.Hello | None = None) -> None:
                 f"Expected {name} from {least} to {most}. Received: {name}={value} from worker "
                 f"{hello.worker}."
             )
-    first = first or hello
+
+
+def option_mismatch(hello: pb.Hello, first: pb.Hello) -> str:
+    """Describes an option in which a worker differs from the first one; empty if there is none."""
     for name in _SAME_FOR_ALL:
         expected, received = getattr(first, name), getattr(hello, name)
         if expected != received:
-            raise invalid(
+            return (
                 f"Expected every worker to be given the same `{name}`: {expected!r}, as worker "
                 f"{first.worker} said. Received: {name}={received!r} from worker "
                 f"{hello.worker}. Start every task with the same arguments and cluster."
             )
+    return ""
 
 
 def check_state(state: pb.JobState, hello: pb.Hello) -> None:

@@ -34,10 +34,14 @@ class Scout:
 
     Attributes:
         addresses: "host:port" of every service that stands by.
+        job_seed: Identifies the job once it has begun, so that shards of other jobs are ignored.
+        has_found_job: Whether any service was serving a shard when this worker started.
     """
 
     def __init__(self, config: SessionConfig) -> None:
         self.addresses = [standby.address for standby in config.standbys]
+        self.job_seed = 0
+        self.has_found_job = False
         self._credentials, self._worker = config.credentials, config.worker
         # Why no new process of this worker may join, by the last look; empty if one may.
         self._refusal = ""
@@ -70,6 +74,7 @@ class Scout:
         while True:
             served, expected = self.look(self.addresses)
             if not self._refusal or waited.counted > seconds:
+                self.has_found_job = bool(served)
                 return expected | served, self._refusal
             time.sleep(_PAUSE_SECONDS)
             waited.seconds(time.monotonic())
@@ -103,7 +108,7 @@ class Scout:
 
     def _ask(self, address: str, is_over: bool) -> pb.BeatReply | None:
         # It has no incarnation, so it is no sign of life of any process.
-        request = pb.BeatRequest(worker=self._worker, is_over=is_over)
+        request = pb.BeatRequest(worker=self._worker, is_over=is_over, job_seed=self.job_seed)
         self._refusing.discard(address)
         try:
             with self._credentials.channel(address) as channel:
