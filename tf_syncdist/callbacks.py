@@ -135,7 +135,7 @@ class BackupAndRestore(keras.callbacks.Callback):
         # Versions of Keras differ in which of several steps at once they call the batch.
         self._unsaved += self.model.steps_per_execution
         if self._steps is not None and self._unsaved >= self._steps:
-            self._save(self._epoch)
+            self._save(self._epoch, is_epoch_end=False)
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
         """Saves after an epoch; is called by Keras."""
@@ -143,7 +143,7 @@ class BackupAndRestore(keras.callbacks.Callback):
         # A backup after the last epoch would be deleted in a moment, and a job that is started
         # again in that moment would train nothing, so that only worker 0 had the variables.
         if not (is_last and self._delete):
-            self._save(epoch + 1)
+            self._save(epoch + 1, is_epoch_end=True)
 
     def on_train_end(self, logs: dict | None = None) -> None:
         """Deletes the backups; is called by Keras."""
@@ -169,9 +169,10 @@ class BackupAndRestore(keras.callbacks.Callback):
         say(f"goes on with epoch {epoch + 1} from {self._backups.place(file)}")
         return epoch
 
-    def _save(self, epoch: int) -> None:
+    def _save(self, epoch: int, is_epoch_end: bool) -> None:
         self._unsaved = 0
-        if self._is_chief:
+        hooks = hooks_of(self.model.distribute_strategy)
+        if self._is_chief and (hooks is None or hooks.may_save(is_epoch_end)):
             self._backups.save(epoch, self._variables())
 
 

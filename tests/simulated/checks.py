@@ -59,6 +59,10 @@ class Checks:
                 f"{program.result}"
             )
 
+    def after_checkpoint(self, worker: int, program: Program) -> None:
+        """Requires that the job continues with the variables that a worker has saved."""
+        self._look(worker, program.controller.run, program.weights.tobytes())
+
     def after_validation(self, worker: int, run: int, members: tuple[int, ...]) -> None:
         """Takes note of who a worker thinks has had a part of a validation."""
         self._shared[worker] = run, members

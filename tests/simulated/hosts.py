@@ -33,6 +33,7 @@ class Director(Protocol):
     last_run: int | None
     settings: Any
     has_common_input: bool
+    checkpoint_runs: int
 
     def open_session(self, host: "Host", say: Callable[[str], None]) -> Session:
         """Connects a worker to the job."""
@@ -52,6 +53,10 @@ class Director(Protocol):
 
     def ran(self, host: "Host", program: Program) -> None:
         """Takes note that a worker has done a run."""
+        ...
+
+    def saved(self, host: "Host", program: Program) -> None:
+        """Records that a worker has written a checkpoint."""
         ...
 
     def validated(self, host: "Host", members: tuple[int, ...]) -> None:
@@ -228,6 +233,9 @@ class Host:
             program.do_run(job.compute)
             self.run = controller.run
             job.ran(self, program)
+            is_due = controller.run % job.checkpoint_runs == 0 and not controller.is_ahead
+            if is_due and session.chief == self.number and session.commits.wait_committed(True):
+                job.saved(self, program)
             if controller.run % _EPOCH_RUNS == 0 and not controller.is_ahead:
                 if members := program.validate(job.compute):
                     job.validated(self, members)

@@ -130,6 +130,7 @@ class Job:
         tasks: Those of `ps` tasks.
         last_run: The run after which all workers end, once that is known.
         faults: What fails in it.
+        checkpoint_runs: After how many steps the chief writes a checkpoint.
         has_common_input: Whether all workers read the same input.
     """
 
@@ -140,6 +141,7 @@ class Job:
         self.world = World(seed)
         self.network = Network(self.world)
         self.last_run: int | None = None
+        self.checkpoint_runs = 5
         named = [Host(self, index) for index in range(settings.workers)]
         numbers = range(settings.workers, settings.workers + settings.ps)
         self.tasks = [Task(self, number) for number in numbers]
@@ -279,6 +281,10 @@ class Job:
     def ran(self, host: Host, program: Program) -> None:
         """Takes note that a worker has done a run."""
         self._checks.after_run(host.index, program)
+
+    def saved(self, host: Host, program: Program) -> None:
+        """Records that a worker has written a checkpoint."""
+        self._checks.after_checkpoint(host.index, program)
 
     def validated(self, host: Host, members: tuple[int, ...]) -> None:
         """Takes note of who a worker thinks has had a part of a validation."""

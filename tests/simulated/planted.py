@@ -126,6 +126,12 @@ BUGS = (
         "pass",
     ),
     Bug(
+        "a checkpoint holds a step that only its worker has completed",
+        "transport/session/commits.py",
+        "if not self.config.can_move or step is None:",
+        "if True:",
+    ),
+    Bug(
         "a contribution counts twice",
         "aggregation/rounds/rounds.py",
         "if worker in state.contributors:",

@@ -8,9 +8,9 @@ from tf_syncdist.aggregation import server
 
 from . import faults
 from .hosts import Host
-from .job import Job
+from .job import Job, Settings
 from .strange_faults import fail_sum, leftover_hello, stop_proxy
-from .test_scenarios import run
+from .test_scenarios import Script, cut, run
 
 
 @pytest.mark.parametrize("host", range(3))
@@ -85,3 +85,22 @@ def test_a_leftover_worker_with_other_options_reaches_a_restarted_service_first(
     for seed in range(3):
         result = run(seed, 3, 0, (4.0, restart))
         assert not result.wrong and result.waited < 5.0, seed
+
+
+@pytest.mark.parametrize("seed", [0, 2])
+def test_a_step_that_the_chief_completes_alone_reaches_no_checkpoint(seed: int) -> None:
+    def isolate_chief(job: Job) -> None:
+        chief, before = job.hosts[0], 3
+        while any(host.run < before for host in job.hosts):
+            job.world.sleep(0.0005)
+        for host in job.hosts[1:]:
+            host.session.first.connection.stall()
+        while chief.run == before:
+            job.world.sleep(0.001)
+        cut([0], 3.0)(job)
+
+    job = Job(seed, Settings((), workers=5))
+    job.checkpoint_runs, job.faults = 1, Script(job, [(0.0, isolate_chief)])
+    result = job.run()
+    assert any("worker 0 was too far behind" in text for *_, text in result.log)
+    assert not result.wrong

@@ -33,7 +33,7 @@ from tf_syncdist.training.keras_hooks import (
     training_settings,
 )
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.keras_hooks.shared_files import SharedFiles
+from tf_syncdist.training.keras_hooks.shared_files import SharedFiles, guarding_checkpoints
 from tf_syncdist.training.metrics import combining, own_logs
 from tf_syncdist.training.metrics.validation import Validation
 from tf_syncdist.training.step.step_tracing import StepTracer
@@ -265,7 +265,19 @@ class FitHooks:
         """Keeps callbacks from writing worker 0's files; called before they are given the model."""
         if self.worker.member is not None:
             fit, callbacks = self.worker.stopping.fit, call.arguments.get("callbacks")
+            call.cleanup.enter_context(guarding_checkpoints(callbacks, self.may_save))
             call.cleanup.enter_context(self._files.fitting(fit, callbacks, self._is_past()))
+
+    def may_save(self, is_epoch_end: bool) -> bool:
+        """Returns whether a checkpoint may be written: the job will not recompute the last step."""
+        worker = self.worker
+        if not (worker.has_rounds and worker.is_open):
+            return True
+        worker.controller.settle()
+        if worker.session.commits.wait_committed(compares_history=not is_epoch_end):
+            return True
+        say(f"worker {self._index} skips a checkpoint: the other workers recomputed its last step")
+        return False
 
     def epoch_of_chief(self, epoch: int | None) -> int | None:
         """Returns the epoch that worker 0 has restored from a backup; `None` if that failed."""

@@ -13,7 +13,7 @@ import re
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -182,6 +182,24 @@ def _files_of(callbacks: Any) -> list[tuple[keras.callbacks.Callback, int]]:
         for kind, attribute in _PATHS.items()
         if isinstance(callback, kind) and getattr(callback, attribute, None)
     ]
+
+
+@contextlib.contextmanager
+def guarding_checkpoints(callbacks: Any, may_save: Callable[[bool], bool]) -> Iterator[None]:
+    """Makes Keras' callbacks call `may_save(is_epoch_end)` before they write a checkpoint."""
+
+    def guarded(save: Callable[..., None], is_epoch_end: bool, *args: Any, **kwargs: Any) -> None:
+        if may_save(is_epoch_end):
+            save(*args, **kwargs)
+
+    savers = (keras.callbacks.ModelCheckpoint, keras.callbacks.BackupAndRestore)
+    with contextlib.ExitStack() as stack:
+        for callback in _each(callbacks):
+            save = getattr(callback, adapter.SAVE_CHECKPOINT, None)
+            if isinstance(callback, savers) and save is not None:
+                instead = functools.partial(guarded, save, callback.save_freq == "epoch")
+                stack.enter_context(adapter.changed(callback, {adapter.SAVE_CHECKPOINT: instead}))
+        yield
 
 
 @contextlib.contextmanager

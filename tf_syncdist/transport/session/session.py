@@ -14,6 +14,7 @@ from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
 from tf_syncdist.transport.session.agreements import EndsClient, Gathered, GathersClient
 from tf_syncdist.transport.session.center import CenterClient, Mixed
+from tf_syncdist.transport.session.commits import CommitsClient
 from tf_syncdist.transport.session.exchanges import ExchangesClient
 from tf_syncdist.transport.session.link import Started
 from tf_syncdist.transport.session.local_sums import LocalSumsClient
@@ -54,6 +55,7 @@ class Session(Reconnecting):
         self.center = center = CenterClient(self)
         self.states = states = StateTransfer(self)
         self.gathers, self.ends = gathers, ends = GathersClient(self), EndsClient(self)
+        self.commits = CommitsClient(self)
         # What this worker has read last.
         self._batches: collections.deque[pb.FirstBatch] = collections.deque(maxlen=8)
         self._round_choice: pb.RoundChoice | None = None
