@@ -22,6 +22,7 @@ class Job:
     def __init__(self, num_workers: int, policy: CutoffPolicy) -> None:
         self.at = [0] * num_workers
         self.there = set(range(num_workers))
+        self.settled = frozenset(self.there)
         rounds = Rounds(num_workers, policy)
         rounds.begun, rounds.roster = lambda worker: self.at[worker], self
         shard = shard_with(rounds)

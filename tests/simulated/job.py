@@ -134,6 +134,8 @@ class Job:
         has_common_input: Whether all workers read the same input.
     """
 
+    host_type = Host
+
     def __init__(self, seed: int, settings: Settings) -> None:
         self.settings = settings
         self._seed = seed
@@ -142,7 +144,7 @@ class Job:
         self.network = Network(self.world)
         self.last_run: int | None = None
         self.checkpoint_runs = 5
-        named = [Host(self, index) for index in range(settings.workers)]
+        named = [self.host_type(self, index) for index in range(settings.workers)]
         numbers = range(settings.workers, settings.workers + settings.ps)
         self.tasks = [Task(self, number) for number in numbers]
         self.network.hosts = {host.address: host for host in (*self.tasks, *named)}

@@ -64,11 +64,14 @@ class Program:
         self._has_found_end = False
         nbytes = self.weights.itemsize * _SLICE_ELEMENTS
         cut = cutter(FifoPropagation(), nbytes, session.spread, self._workers)
-        self.controller = self.make_controller(session, self, cut, lambda: None, say, clock)
+        self.controller = self.make_controller(session, self, cut, self.before_step, say, clock)
         config = session.config
         self._input = BatchChooser(
             session, self.controller, True, has_common_input, not config.waits_for_all
         )
+
+    def before_step(self) -> None:
+        """Called by the controller at the start of every step."""
 
     def read_batch(self, length: Callable[[int], int], later: Callable[..., None]) -> None:
         """Reads a batch of input that ends where nobody knows; begins anew where it has for all.

@@ -110,6 +110,8 @@ class World:
             Condition=lambda lock=None: Condition(self),
             Event=lambda: Event(self),
             Thread=lambda **kwargs: Thread(self, **kwargs),
+            Timer=lambda seconds, target, args: Timer(self, seconds, target, args),
+            main_thread=lambda: types.SimpleNamespace(is_alive=lambda: True),
             current_thread=lambda: getattr(greenlet.getcurrent(), "owner", None),
         )
         self.queue = types.SimpleNamespace(SimpleQueue=lambda: Queue(self), Empty=queue.Empty)
@@ -335,6 +337,15 @@ class Thread:
 
     def join(self, timeout: float | None = None) -> None:
         self._ended.wait(timeout)
+
+
+class Timer(Thread):
+    """A thread that calls a function after some seconds, unless it is cancelled."""
+
+    def __init__(self, world: World, seconds: float, target: Callable, args: tuple) -> None:
+        cancelled = Event(world)
+        self.cancel = cancelled.set
+        super().__init__(world, lambda: cancelled.wait(seconds) or target(*args))
 
 
 class Pool:

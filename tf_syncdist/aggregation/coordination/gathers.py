@@ -26,6 +26,9 @@ _LEAST_PATIENCE_SECONDS = 5.0
 # For the kinds whose latest results a restarted worker needs: how many the job's state keeps.
 _RETAINED = {pb.CHIEF: 6, pb.ORDER_OF_CHIEF: 3, pb.ORDER_OF_FIRST: 3}
 
+# How far the step after a failed `fit` can lie beyond the furthest one that the service knows of.
+_MAX_SKIPPED_STEPS = 2
+
 
 class GatherKey(NamedTuple):
     kind: int
@@ -118,6 +121,9 @@ class Gathers(JobPart):
         if self._quorum.state.choice(message.kind, message.serial) is not None:
             return
         begun = self._rounds.begun(worker)
+        if worker not in self._roster.settled:
+            # After a failed `fit`, a restarted worker skips ahead before it has a training state.
+            begun = max(begun, self._rounds.furthest + self._hello.runs_ahead + _MAX_SKIPPED_STEPS)
         if payload.nbytes % 8 or not message.kind or message.run > begun:
             raise RoundError(
                 "Expected float64 values, what they are gathered for, and at most "

@@ -12,12 +12,13 @@ from tf_syncdist.propagation import Propagation
 from tf_syncdist.propagation.policies import cutter
 from tf_syncdist.training.data.order.agreement import OrderAgreement
 from tf_syncdist.training.data.training_input import JobInputs
-from tf_syncdist.training.job.agreements import CommonRates, Stopping
+from tf_syncdist.training.job.agreements import CommonRates
 from tf_syncdist.training.job.failures import FitFailures
 from tf_syncdist.training.job.joining import join_or_serve
 from tf_syncdist.training.job.membership import Membership, say
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.job.seeds import Seeds
+from tf_syncdist.training.job.stopping import Stopping
 from tf_syncdist.training.metrics.epoch_exchange import EpochExchange
 from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.training.step.common_variables import CommonState

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import keras
 import tensorflow as tf
 
-from tf_syncdist.training.job.agreements import Stopping
+from tf_syncdist.training.job.stopping import Stopping
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators
 

@@ -1,0 +1,35 @@
+"""A scripted job in which a diverged worker is one step ahead of the only other worker."""
+
+import pytest
+
+from tf_syncdist.transport.connection.config import SessionConfig
+
+from .fits import DeferringProgram, FitHost, FitJob
+from .job import Settings
+
+
+class SlowChiefJob(FitJob):
+    """Two workers with deferred updates. Worker 0 spends much longer between two steps."""
+
+    program_type = DeferringProgram
+
+    def config(self, host: FitHost) -> SessionConfig:
+        return super().config(host)._replace(runs_ahead=1)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_diverged_worker_waits_for_a_source_that_is_one_step_behind(seed: int) -> None:
+    def on_batch_end(host: FitHost, fit: int, step: int) -> None:
+        if host.index == 0:
+            host.job.world.sleep(0.5)
+        elif (fit, step) == (1, 3):
+            # As if it had applied a result of another service.
+            host.program.weights = host.program.weights + 1
+            host.session.exchanges.lineage ^= 1
+
+    result = SlowChiefJob(seed, Settings((), workers=2, compute_seconds=0.01), on_batch_end).run()
+    assert not result.wrong
+    log = "\n".join(text for *_, text in result.log)
+    assert "worker 0 gives its state to worker 1" in log
+    # The comparison at the end of the epoch has nothing left to repair.
+    assert "keeps its variables" not in log and "differs from" not in log

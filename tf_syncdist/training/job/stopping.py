@@ -1,0 +1,73 @@
+"""Stops a `fit` after the same step on all workers. It does not import TensorFlow."""
+
+from collections.abc import Sequence
+
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.transport.session.session import Gathered, Session
+
+
+class Stopping:
+    """Turns one worker's `stop_training` into a stop of all workers, after the same step.
+
+    The service decides where a request within an epoch takes effect. After an epoch, workers ask
+    each other, so they stop at once.
+
+    Attributes:
+        fit: The number of the current `fit`, which is the same on all workers.
+    """
+
+    def __init__(self, session: Session, controller: RunController) -> None:
+        self._session = session
+        self._controller = controller
+        self._asked_at = 0
+        self.fit = -1
+        self.begin_fit()
+
+    def begin_fit(self) -> None:
+        self.fit += 1
+        self._is_requested = self._is_sent = self._is_agreed = False
+
+    @property
+    def stopped(self) -> bool:
+        """Whether all workers stop now."""
+        self._session.check()
+        step = self._session.job_state.run_of(pb.FIT_STOPS, self.fit)
+        return self._is_agreed or (step is not None and self._controller.run >= step)
+
+    def request(self, stops: bool) -> None:
+        """Records an assignment to `model.stop_training`, on any thread."""
+        self._is_requested = bool(stops)
+
+    def before_step(self) -> None:
+        """Sends a request that was made too late for `after_batch`."""
+        self._send(waits=False)
+
+    def after_batch(self) -> None:
+        """Sends a request and waits for the decision, so that a common one adds no update."""
+        self._send(waits=True)
+
+    def after_epoch(self, hashes: Sequence[int] = ()) -> Gathered | None:
+        """Asks whether any worker wants to stop here; `hashes` are passed to the gather."""
+        step = self._controller.run
+        if step == self._asked_at:
+            # Nothing was trained, so workers need not agree.
+            self._is_agreed = self._is_requested
+            return None
+        self._asked_at = step
+        # With backup workers, the others may have answered and continued without this one.
+        self._send(waits=False)
+        is_decided = self._session.job_state.run_of(pb.FIT_STOPS, self.fit) is not None
+        stops = self._is_requested or is_decided
+        found = self._session.gather(pb.STOP, step, step, stop=stops, hashes=hashes)
+        self._is_agreed = found.stop
+        return found
+
+    def forget_steps(self) -> None:
+        """Treats all steps so far as concluded, after a failed `fit`."""
+        self._asked_at, self._is_requested = self._controller.run, False
+
+    def _send(self, waits: bool) -> None:
+        if self._is_requested and not self._is_sent:
+            self._is_sent = True
+            self._session.wish_stop(self.fit, self._controller.run, waits)
