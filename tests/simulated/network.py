@@ -204,7 +204,10 @@ class Channel:
             raise RpcError(grpc.StatusCode.UNAVAILABLE)
         world.process = host.service
         try:
-            return host.server.beat(request)
+            reply = host.server.beat(request)
+            if world.trace is not None:
+                world.record(host.index, request.SerializeToString(), reply.SerializeToString())
+            return reply
         except MemoryError as e:
             # As gRPC does with an error in a handler.
             raise RpcError(grpc.StatusCode.UNKNOWN) from e
@@ -237,6 +240,8 @@ class Pipe:
     def send(self, message: Any) -> None:
         """Sends a message."""
         world = self._network.world
+        if world.trace is not None:
+            world.record(self._ends, message if isinstance(message, Ended) else _bytes_of(message))
         self._arrives = max(self._arrives, world.now + self._network.delay(*self._ends))
         world.at(
             self._arrives - world.now, functools.partial(self._arrive, message), self._receiver
@@ -267,6 +272,10 @@ class Pipe:
                 self._retry_in(2 * seconds)
 
         self._network.world.at(seconds, retry, self._receiver)
+
+
+def _bytes_of(message: bytes | Parts) -> bytes:
+    return bytes(messages.joined(message))
 
 
 class Connection:

@@ -6,9 +6,11 @@ from collections.abc import Iterator, Sequence
 from unittest import mock
 
 from tf_syncdist.aggregation import attendance, job, server, streams
+from tf_syncdist.aggregation.reduce import slice_sums
 from tf_syncdist.aggregation.workers import job_lock, outbox, part
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.job import failures
+from tf_syncdist.training.runtime import input_passes
 from tf_syncdist.transport.connection import heartbeat, scout, seat_request
 from tf_syncdist.transport.session import exchanges, link, reconnection, session, state_transfer
 from tf_syncdist.transport.session import shares as session_shares
@@ -18,7 +20,7 @@ from .world import Pool, World
 
 _WITH_TIME = (
     *(exchanges, link, reconnection, session, session_shares, state_transfer, heartbeat, scout),
-    *(seat_request, outbox, server, attendance),
+    *(seat_request, outbox, server, attendance, slice_sums, input_passes),
 )
 _WITH_THREADS = (failures, job, job_lock, link, reconnection, session_shares, heartbeat, streams)
 _WITH_QUEUES = (outbox, streams)

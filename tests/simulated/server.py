@@ -22,6 +22,16 @@ _WORKER_BYTES = 2**30
 _LOOK_SECONDS = 0.2
 
 
+class OrderedSet(dict):
+    """A set that iterates in the order of insertion, not in that of memory addresses."""
+
+    def add(self, item: object) -> None:
+        self[item] = None
+
+    def discard(self, item: object) -> None:
+        self.pop(item, None)
+
+
 class Server(AggregatorServer):
     """What serves on a host.
 
@@ -45,7 +55,7 @@ class Server(AggregatorServer):
         self.limits = DEFAULT_LIMITS._replace(worker_bytes=_WORKER_BYTES)
         self._max_calls = max_calls(self.limits._replace(waiting_streams=0))
         self.refusals = Refusals(say)
-        self.streams = set()
+        self.streams = OrderedSet()
         self.sockets = Port()
         world.start(self._tick, process)
         world.start(functools.partial(self._main, on_end), process)

@@ -79,14 +79,15 @@ def fail_service(job: FaultyJob, host: Host) -> None:
     if not jobs or not host.service.is_alive:
         return
     one = dice.choice(jobs)
-    parts = [*vars(one).values(), one.shard.rounds, one.shard.quorum, one.shard.rounds.roster]
+    rounds, all_reduce = one.shard.rounds, one.all_reduce
+    parts = [rounds, rounds.quorum, rounds.roster, all_reduce, all_reduce.delivery]
+    parts += [one.ends, one._gathers, one._fit_ends, one._relay, one._commits]
     part, name = dice.choice(
         [
             (part, name)
             for part in parts
-            if type(part).__module__.startswith("tf_syncdist.aggregation.")
-            for name, method in vars(type(part)).items()
-            if callable(method) and name[:4] not in ("__in", "_on_", "leav", "fail")
+            for name, method in sorted(vars(type(part)).items())
+            if callable(method) and not name.startswith(("__", "_on_", "leave", "fail"))
         ]
     )
     fail_once(job, part, name, is_late=dice.random() < 0.5)

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 import pytest
 
+from .digest import digest_of
 from .drawn import DRAWS, at_home, drawn
 from .job import Job
 
@@ -34,3 +35,8 @@ def test_jobs_end_well(kind: int) -> None:
 def test_jobs_on_one_machine_end_well(seeds: Iterable[int]) -> None:
     for seed in seeds:
         assert not Job(seed, at_home(seed)).run().wrong, seed
+
+
+@pytest.mark.parametrize("seed", [3, 14, 22])
+def test_a_seed_always_gives_the_same_job(seed: int) -> None:
+    assert digest_of(seed, drawn(seed)) == digest_of(seed, drawn(seed))

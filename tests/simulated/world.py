@@ -81,6 +81,7 @@ class World:
     Attributes:
         now: The time, in seconds.
         process: Whose turn it is; `None` for what belongs to no process.
+        trace: If set to a list, receives a line for each message and log line; see `digest.py`.
         errors: What ended threads that were not killed, each with the name of its process.
     """
 
@@ -89,6 +90,7 @@ class World:
         self.now = 0.0
         self.process: Process | None = None
         self.errors: list[tuple[str, BaseException]] = []
+        self.trace: list[str] | None = None
         self.log: list[tuple[float, str, str]] = []
         # Each with when it happens, when it was due, and a number that no other has.
         self._events: list[tuple[float, float, int, Callable[[], object], Process | None]] = []
@@ -119,6 +121,12 @@ class World:
     def say(self, who: str, text: str) -> None:
         """Adds a line to the log."""
         self.log.append((self.now, who, text))
+        self.record(who, text)
+
+    def record(self, *event: object) -> None:
+        """Adds an event to the trace, if one is kept."""
+        if self.trace is not None:
+            self.trace.append(f"{self.now!r} {event!r}")
 
     def printer(self, process: Process) -> Callable[[str], None]:
         """Returns what writes a line for a process, if its output can be written."""
