@@ -23,6 +23,7 @@ FLOORS = [
     {"simulation", "training"},
     {"aggregation"},
     {"transport"},
+    {"control"},
     {"cluster", "propagation", "mixing", "cutoff", "observability"},
     {"errors", "proto"},
 ]
@@ -128,3 +129,13 @@ def test_the_runtime_does_not_import_tensorflow() -> None:
         left = {used for path in left for used in imported(path)} - reached
     heavy = re.compile(r"^(import|from) (tensorflow|keras)\b", re.MULTILINE)
     assert [path.name for path in reached if heavy.search(path.read_text())] == []
+
+
+def test_the_control_plane_has_no_io_clock_lock_or_randomness() -> None:
+    impure = re.compile(
+        r"^\s*(import|from) (grpc|threading|time|socket|queue|random|concurrent|numpy)\b",
+        re.MULTILINE,
+    )
+    assert [
+        p.name for p in (PACKAGE / "control").glob("*.py") if impure.search(p.read_text())
+    ] == []

@@ -11,10 +11,10 @@ from tf_syncdist.aggregation.job import Job
 from tf_syncdist.aggregation.server import Shards
 from tf_syncdist.aggregation.workers import part
 from tf_syncdist.aggregation.workers.outbox import Refused
+from tf_syncdist.control.job_state import JobState
 from tf_syncdist.mixing import center_policies
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
-from tf_syncdist.transport.wire.job_state import JobState
 
 
 class Shard:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tf_syncdist.aggregation.rounds.quorum import Quorum
 from tf_syncdist.aggregation.rounds.rounds import (
     Outcome,
     Receipt,
@@ -11,6 +10,7 @@ from tf_syncdist.aggregation.rounds.rounds import (
     SliceSpec,
     Verdict,
 )
+from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.cutoff import BackupWorkers
 
 from .contributing import SPEC, TWO, send

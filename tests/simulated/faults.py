@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from tf_syncdist.aggregation.rounds.quorum import may_take_over
-from tf_syncdist.transport.wire.job_state import newest as newest_of
+from tf_syncdist.control.job_state import newest as newest_of
+from tf_syncdist.control.quorum import may_take_over
 
 from .hosts import Host
 from .strange_faults import COMBINED_KINDS, STRANGE_KINDS, FaultyJob

@@ -31,31 +31,31 @@ class Bug(NamedTuple):
 BUGS = (
     Bug(
         "half of the members are a majority, whichever half",
-        "aggregation/rounds/quorum.py",
+        "control/quorum.py",
         "return min(members) in present if half is None else half",
         "return True",
     ),
     Bug(
         "a minority goes on",
-        "aggregation/rounds/quorum.py",
+        "control/quorum.py",
         "return 2 * len(present) >= len(members)",
         "return 3 * len(present) >= len(members)",
     ),
     Bug(
         "the members before a change are not asked",
-        "aggregation/rounds/quorum.py",
+        "control/quorum.py",
         "for who, names in both if who]",
         "for who, names in both[:1] if who]",
     ),
     Bug(
         "new processes vote at once",
-        "aggregation/rounds/quorum.py",
+        "control/quorum.py",
         "if processes is not None:",
         "if False:",
     ),
     Bug(
         "votes for an older state are kept",
-        "aggregation/rounds/quorum.py",
+        "control/quorum.py",
         "if self.state.order > order:",
         "if False:",
     ),

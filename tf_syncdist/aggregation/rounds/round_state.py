@@ -5,10 +5,10 @@ import itertools
 import math
 from collections.abc import Collection, Iterable
 
-from tf_syncdist.aggregation.rounds.quorum import Quorum
-from tf_syncdist.aggregation.rounds.roster import Roster
 from tf_syncdist.aggregation.rounds.round_events import SliceKey, SliceSpec, WorkerCounts
 from tf_syncdist.aggregation.rounds.round_timer import RoundTimer
+from tf_syncdist.control.quorum import Quorum
+from tf_syncdist.control.roster import Roster
 from tf_syncdist.cutoff import CutoffPolicy, Decision, FullSync, Plan, SliceView, is_fixed
 from tf_syncdist.propagation.slices import ITEM_BYTES
 

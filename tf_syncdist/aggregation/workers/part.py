@@ -5,13 +5,13 @@ import time
 from collections.abc import Callable
 
 from tf_syncdist import cutoff
-from tf_syncdist.aggregation.rounds.quorum import Quorum
 from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.aggregation.workers import admission
 from tf_syncdist.aggregation.workers.job_lock import JobLock
 from tf_syncdist.aggregation.workers.member import Member
 from tf_syncdist.aggregation.workers.outbox import Streams
+from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.mixing import center_policies
 from tf_syncdist.observability.lines import unfailing
 from tf_syncdist.proto import tf_syncdist_pb2 as pb

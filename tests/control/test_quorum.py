@@ -8,9 +8,9 @@ from itertools import combinations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tf_syncdist.aggregation.rounds.quorum import Quorum, may_go_on, may_take_over
+from tf_syncdist.control.job_state import newest
+from tf_syncdist.control.quorum import Quorum, may_go_on, may_take_over
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.wire.job_state import newest
 
 WORKERS = st.integers(1, 7)
 

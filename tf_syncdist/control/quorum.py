@@ -13,8 +13,8 @@ import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from tf_syncdist.control.job_state import JobState
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.wire.job_state import JobState
 
 # The members of a job, each with its process as `incarnation` names it; 0 stands for any.
 Group = Mapping[int, int]

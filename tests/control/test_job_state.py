@@ -2,8 +2,8 @@
 
 from collections import Counter
 
+from tf_syncdist.control.job_state import JobState
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.wire.job_state import JobState
 
 
 def test_the_newest_state_counts() -> None:

@@ -1,0 +1,1 @@
+"""Decisions about failover, recovery and membership. No I/O, clocks, locks or randomness."""
