@@ -18,7 +18,7 @@ from collections.abc import Callable
 from absl import app, flags
 
 from tf_syncdist.aggregation.server import AggregatorServer
-from tf_syncdist.aggregation.workers.admission import Limits
+from tf_syncdist.aggregation.workers.limits import Limits
 from tf_syncdist.cluster.interrupts import exit_status
 from tf_syncdist.cluster.ports import port_of_page
 from tf_syncdist.cluster.service_process import UNFINISHED_STATUS, restart_in_service_environment

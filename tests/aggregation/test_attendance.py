@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from tf_syncdist import cutoff
-from tf_syncdist.aggregation.attendance import AWAY_SECONDS, RETURN_SECONDS
 from tf_syncdist.aggregation.job import Job
-from tf_syncdist.aggregation.server import Shards
+from tf_syncdist.aggregation.shards import Shards
 from tf_syncdist.aggregation.workers import part
 from tf_syncdist.aggregation.workers.outbox import Refused
+from tf_syncdist.control.failure_detector import AWAY_SECONDS, RETURN_SECONDS
 from tf_syncdist.control.job_state import JobState
 from tf_syncdist.mixing import center_policies
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -171,12 +171,12 @@ def test_who_waits_for_a_majority_is_not_kept_from_the_news_that_the_job_is_over
     shard = Shard(3, cutoff.FullSync(), serves="", standbys=3, has_ps=True)
     shards = Shards(lambda hello: shard.job)
     shards.join(shard.hello_of(2))
-    shards.asked(is_over=True)
+    shards.probed(is_over=True)
     assert not shards.is_over
     for worker in (0, 1):
         shard.job.lost(worker, "it is cut off", shard.outboxes[worker])
     assert shard.job.in_progress
-    shards.asked(is_over=True)
+    shards.probed(is_over=True)
     assert shards.is_over
 
 
@@ -209,7 +209,7 @@ def test_a_process_of_the_last_job_does_not_keep_the_next_one_from_beginning(sta
     with pytest.raises(Refused, match="another process of worker 2"):
         shard.job.join(shard.hello_of(2, pb.WorkerSnapshot(run=40, state=former), life=10))
     shard.join(1)
-    assert shard.job.attendance.has_begun
+    assert shard.job.lifecycle.has_served
 
 
 def test_a_worker_of_another_job_does_not_drive_this_one_away() -> None:
@@ -218,7 +218,7 @@ def test_a_worker_of_another_job_does_not_drive_this_one_away() -> None:
     other = pb.JobState(members=range(3), job_seed=5, term=7, terms=[7], has_begun=True)
     with pytest.raises(Refused, match="of another job"):
         shard.join(1, pb.WorkerSnapshot(run=40, state=other, term=7))
-    assert not shard.job.tenure.has_moved_on
+    assert not shard.job.has_stepped_down
 
 
 def test_a_job_begins_when_a_process_of_the_last_one_has_ended() -> None:
@@ -228,7 +228,7 @@ def test_a_job_begins_when_a_process_of_the_last_one_has_ended() -> None:
     shard.job.lost(2, "it was ended", shard.job.join(hello))
     shard.join(1)
     shard.join(2)
-    assert shard.job.attendance.has_begun
+    assert shard.job.lifecycle.has_served
 
 
 def test_a_process_of_an_older_job_does_not_keep_a_job_from_going_on() -> None:
@@ -247,4 +247,16 @@ def test_a_process_of_an_older_job_does_not_keep_a_job_from_going_on() -> None:
         join(1, seed=5, life=10)
     for worker in range(3):
         join(worker, seed=6, life=1)
-    assert shards.first.tenure.restoring.state.job_seed == 6
+    assert shards.first.lifecycle.recovery.state.job_seed == 6
+
+
+def test_a_worker_is_described_by_its_address_and_when_it_was_seen() -> None:
+    shard = Shard(3, cutoff.FullSync(), has_come=[0], address="host:0")
+    shard.now = 29.4
+    assert shard.job._notices.describe(0) == "worker 0 (host:0, last seen 29 s ago)"
+    assert shard.job._notices.describe(1) == "worker 1 (never seen)"
+
+
+def test_every_message_of_a_worker_has_a_handler() -> None:
+    bodies = {field.name for field in pb.ToAggregator.DESCRIPTOR.oneofs_by_name["body"].fields}
+    assert Shard(2, cutoff.FullSync()).job.shard.handlers.keys() == bodies - {"hello"}

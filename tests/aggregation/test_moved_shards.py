@@ -8,11 +8,12 @@ import pytest
 
 from tf_syncdist import cutoff
 from tf_syncdist.aggregation.job import Job
-from tf_syncdist.aggregation.server import Shards
+from tf_syncdist.aggregation.shards import Shards
 from tf_syncdist.aggregation.workers.outbox import Refused
 from tf_syncdist.aggregation.workers.part import Shard
+from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.config import SessionConfig
-from tf_syncdist.transport.connection.standby import Standby
 
 _MEGABYTE = 2**20
 
@@ -37,15 +38,15 @@ def test_memory_threads_and_jobs_go_with_a_shard() -> None:
     config = SessionConfig(("machine0:1",), 0, 2, policy, standbys=standbys)
     shards = Shards(lambda hello: Job(Shard(hello)))
     before, threads = shared_bytes(), threading.active_count()
-    for tenure in range(4):
+    for life in range(4):
         for worker in range(2):
-            hello = config._replace(worker=worker).hello(0, 100 * tenure + worker + 1)
+            hello = config._replace(worker=worker).hello(0, 100 * life + worker + 1)
             shards.join(hello)
         job = shards.first
         with job.shard.lock:
             assert job.all_reduce._memory.take(8 * _MEGABYTE)
             with pytest.raises(Refused):
-                job.tenure._move_on("the machine is slow")
+                job.leadership.apply(job.lifecycle.on_job_state(pb.JobState(term=1)))
     del job
     gc.collect()
     assert shared_bytes() - before < 10 * _MEGABYTE

@@ -20,7 +20,7 @@ def arrivals_before_step_down(workers: list[int]) -> int:
     for count, worker in enumerate(workers):
         hello = _CONFIG._replace(worker=worker).hello(0, worker + 1)
         hello.snapshot.state.CopyFrom(state)
-        if job.tenure.has_moved_on:
+        if job.has_stepped_down:
             return count
         job.join(hello)
         for _ in range(3):

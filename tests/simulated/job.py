@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from tf_syncdist import cutoff
+from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.job_state import newest
-from tf_syncdist.transport.connection.standby import Standby
 from tf_syncdist.transport.session.session import Session, SessionConfig
 
 from .checks import Checks

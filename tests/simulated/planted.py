@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import tf_syncdist
 
-_PACKAGE = pathlib.Path(tf_syncdist.__file__).parent
+PACKAGE = pathlib.Path(tf_syncdist.__file__).parent
 
 
 class Bug(NamedTuple):
@@ -73,20 +73,20 @@ BUGS = (
     ),
     Bug(
         "a job begins although some that were there have gone elsewhere",
-        "aggregation/attendance.py",
-        "are_all = not to_come and",
-        "are_all = not to_come or",
+        "control/membership.py",
+        "(has_all and not self.never_connected)",
+        "(has_all or not self.never_connected)",
     ),
     Bug(
         "a first service behind a thin link goes on after it has handed over",
-        "aggregation/tenure.py",
-        "        self.is_frozen = self.has_moved_on = True\n        self._quorum.write(terms",
-        "        self._quorum.write(terms",
+        "control/lifecycle.py",
+        "        self._transition(ShardEvent.SLOW_LINK)\n",
+        "",
     ),
     Bug(
         "a service stays although a worker was let in elsewhere since",
-        "aggregation/tenure.py",
-        "if snapshot.term > self.term and not is_told:",
+        "control/lifecycle.py",
+        "if snapshot.term > self.term and not was_sent_back:",
         "if False:",
     ),
     Bug(
@@ -110,14 +110,15 @@ BUGS = (
     Bug(
         "strangers are refused after they have changed something",
         "aggregation/job.py",
-        "            self.tenure.check(hello)\n",
-        "            self.tenure.arrive(hello)\n            self.tenure.check(hello)\n",
+        "            self.leadership.check(hello)\n",
+        "            self.leadership.compare_snapshot(hello)\n"
+        "            self.leadership.check(hello)\n",
     ),
     Bug(
         "after an error the service goes on with what is changed by half",
         "aggregation/job.py",
-        "        if not self.tenure.is_frozen:\n            self.tenure.leave(",
-        "        if False:\n            self.tenure.leave(",
+        "if actions := self.lifecycle.on_error(self._failure):",
+        "if actions := []:",
     ),
     Bug(
         "other threads run between an error and the step-down",
@@ -144,9 +145,9 @@ def notices(bug: Bug, options: list[str]) -> str:
     """Returns what simulated jobs say of a bug; empty if they do not notice it."""
     with tempfile.TemporaryDirectory() as folder:
         copy = pathlib.Path(folder)
-        for part in (_PACKAGE, pathlib.Path(__file__).parents[1]):
+        for part in (PACKAGE, pathlib.Path(__file__).parents[1]):
             shutil.copytree(part, copy / part.name, ignore=shutil.ignore_patterns("__pycache__"))
-        path = copy / _PACKAGE.name / bug.file
+        path = copy / PACKAGE.name / bug.file
         source = path.read_text()
         if source.count(bug.right) != 1:
             raise ValueError(f"Expected {bug.right!r} once in {bug.file}. Change `BUGS`.")

@@ -5,7 +5,7 @@ import types
 from collections.abc import Iterator, Sequence
 from unittest import mock
 
-from tf_syncdist.aggregation import attendance, job, server, streams
+from tf_syncdist.aggregation import leadership, server, shards, streams
 from tf_syncdist.aggregation.reduce import slice_sums
 from tf_syncdist.aggregation.workers import job_lock, outbox, part
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -20,9 +20,18 @@ from .world import Pool, World
 
 _WITH_TIME = (
     *(exchanges, link, reconnection, session, session_shares, state_transfer, heartbeat, scout),
-    *(seat_request, outbox, server, attendance, slice_sums, input_passes),
+    *(seat_request, outbox, server, leadership, shards, slice_sums, input_passes),
 )
-_WITH_THREADS = (failures, job, job_lock, link, reconnection, session_shares, heartbeat, streams)
+_WITH_THREADS = (
+    failures,
+    leadership,
+    job_lock,
+    link,
+    reconnection,
+    session_shares,
+    heartbeat,
+    streams,
+)
 _WITH_QUEUES = (outbox, streams)
 _WITH_DICE = (part, link)
 

@@ -7,8 +7,9 @@ from typing import Any, NoReturn
 import grpc
 
 from tf_syncdist.aggregation.job import Job
-from tf_syncdist.aggregation.server import AggregatorServer, Shards, max_calls
-from tf_syncdist.aggregation.workers.admission import DEFAULT_LIMITS
+from tf_syncdist.aggregation.server import AggregatorServer, max_calls
+from tf_syncdist.aggregation.shards import Shards
+from tf_syncdist.aggregation.workers.limits import DEFAULT_LIMITS
 from tf_syncdist.aggregation.workers.outbox import Refused
 from tf_syncdist.aggregation.workers.part import Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb

@@ -188,9 +188,9 @@ def cut_in_turn(job: FaultyJob, host: Host) -> None:
     place = max(hosts, key=lambda one: one.run).session.first.terms.standby
     first, second, third = (hosts[(place + step) % len(hosts)] for step in range(3))
     terms, end = third.session.first.terms, world.now + 5.0
-    before, network.slow[third.index] = terms.let_in, 0.05
+    before, network.slow[third.index] = terms.accepted, 0.05
     heal = network.cut([first.index], [one.index for one in hosts if one is not first])
-    while terms.let_in == before and world.now < end:
+    while terms.accepted == before and world.now < end:
         world.sleep(0.005)
     heal()
     del network.slow[third.index]

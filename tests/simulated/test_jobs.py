@@ -7,6 +7,7 @@ import pytest
 from .digest import digest_of
 from .drawn import DRAWS, at_home, drawn
 from .job import Job
+from .planted import BUGS, PACKAGE
 
 # So many of each kind.
 _JOBS = 13
@@ -40,3 +41,8 @@ def test_jobs_on_one_machine_end_well(seeds: Iterable[int]) -> None:
 @pytest.mark.parametrize("seed", [3, 14, 22])
 def test_a_seed_always_gives_the_same_job(seed: int) -> None:
     assert digest_of(seed, drawn(seed)) == digest_of(seed, drawn(seed))
+
+
+def test_every_planted_bug_still_matches_the_source() -> None:
+    stale = [bug.what for bug in BUGS if (PACKAGE / bug.file).read_text().count(bug.right) != 1]
+    assert not stale

@@ -1,7 +1,7 @@
 """Compares what a service believes with what is so, which only a simulated world knows.
 
 A job splits only if several things go wrong at once, so that is too rare to wait for. These checks
-end it as soon as one of the rules in docs/architecture.md ("Members", "Strangers") is broken.
+end it as soon as a rule in docs/architecture.md ("Members", "Leftover workers") is broken.
 """
 
 from collections.abc import Callable
@@ -43,7 +43,7 @@ class WatchedJob(Job):
         self._is_former = False
 
     def join(self, hello: pb.Hello) -> Outbox:
-        has_begun, before = self.attendance.has_begun, self._traces()
+        has_begun, before = self.lifecycle.has_served, self._traces()
         seeds = {hello.snapshot.state.job_seed, self._quorum.state.message.job_seed} - {0}
         try:
             outbox = super().join(hello)
@@ -53,9 +53,9 @@ class WatchedJob(Job):
             self._expect(is_same, f"worker {hello.worker} was refused, and has left a trace")
             raise
         if has_begun and not hello.shard:
-            is_promised = hello.snapshot.term > self.tenure.term
+            is_promised = hello.snapshot.term > self.lifecycle.term
             self._expect(not is_promised, f"worker {hello.worker} counts for a later service, too")
-        if not has_begun and self.attendance.has_begun and not hello.shard and not hello.elastic:
+        if not has_begun and self.lifecycle.has_served and not hello.shard and not hello.elastic:
             is_whole = len(self._streams) == hello.num_workers or self._quorum.is_alone
             is_first = before[0] is None and not hello.HasField("snapshot")
             self._expect(is_whole or not is_first, f"a job begins with {[*self._streams]} only")
@@ -88,18 +88,24 @@ class WatchedJob(Job):
         world = self._network.world
         world.preempt(world.random.uniform(0.0, _MAX_PREEMPTION_SECONDS))
         super().fail(error)
-        self._expect(self.tenure.is_frozen, "it goes on with what an error has left")
+        self._expect(self.lifecycle.is_frozen, "it goes on with what an error has left")
 
     def tick(self) -> float:
-        is_former = not self._hello.shard and self._quorum.state.term_of(0) > self.tenure.term
-        goes_on = is_former and self._is_former and not self.tenure.is_frozen
+        is_former = not self._hello.shard and self._quorum.state.term_of(0) > self.lifecycle.term
+        goes_on = is_former and self._is_former and not self.lifecycle.is_frozen
         self._expect(not goes_on, "it says that the job is elsewhere, and goes on with it")
         self._is_former = is_former
         return super().tick()
 
     def _traces(self) -> tuple[object, ...]:
-        tenure, quorum = self.tenure, self._quorum
-        return tenure.restoring, tenure.term, tenure.is_frozen, {**quorum.processes}, quorum.state
+        lifecycle, quorum = self.lifecycle, self._quorum
+        return (
+            lifecycle.recovery,
+            lifecycle.term,
+            lifecycle.phase,
+            {**quorum.processes},
+            quorum.state,
+        )
 
     def _expect(self, is_right: bool, text: str) -> None:
         if not is_right:

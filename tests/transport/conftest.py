@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 
 from tf_syncdist import cutoff
-from tf_syncdist.aggregation.attendance import Attendance
 from tf_syncdist.aggregation.server import AggregatorServer
-from tf_syncdist.aggregation.workers.admission import DEFAULT_LIMITS, Limits
+from tf_syncdist.aggregation.workers.limits import DEFAULT_LIMITS, Limits
+from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.control.failure_detector import FailureDetector
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.training.runtime.controller import Mode, RunController
-from tf_syncdist.transport.connection.standby import Standby
 from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials
 
@@ -290,16 +290,14 @@ def _reserve_port() -> socket.socket:
 def serve(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Service]]:
     """Starts services; see `Service`."""
     started: list[Service] = []
-    patience = Attendance.patience_seconds
+    patience = FailureDetector.timeout_seconds
 
-    def be_patient(attendance: Attendance) -> float:
+    def be_patient(detector: FailureDetector) -> float:
         # Where rounds are fast, a worker would be silent after a second already.
-        is_default = (
-            attendance._hello.detection_seconds == SessionConfig._field_defaults[_DETECTION]
-        )
-        return _PATIENCE_SECONDS if is_default else patience(attendance)
+        is_default = detector._config.detection_seconds == SessionConfig._field_defaults[_DETECTION]
+        return _PATIENCE_SECONDS if is_default else patience(detector)
 
-    monkeypatch.setattr(Attendance, "patience_seconds", be_patient)
+    monkeypatch.setattr(FailureDetector, "timeout_seconds", be_patient)
 
     def start(*args: Any, **kwargs: Any) -> Service:
         started.append(Service(*args, **kwargs))

@@ -7,7 +7,8 @@ import time
 import numpy as np
 import pytest
 
-from tf_syncdist.aggregation import centers, recovery
+from tf_syncdist.aggregation import centers
+from tf_syncdist.control import recovery
 from tf_syncdist.mixing.center_policies import AsyncCenter, serialize
 from tf_syncdist.transport.session.session import Session
 

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from tf_syncdist.aggregation import server
-from tf_syncdist.aggregation.workers.admission import DEFAULT_LIMITS
+from tf_syncdist.aggregation.workers.limits import DEFAULT_LIMITS
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.transport.wire import messages

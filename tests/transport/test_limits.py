@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from tf_syncdist.aggregation.rounds.rounds import Outcome
-from tf_syncdist.aggregation.workers.admission import Limits
+from tf_syncdist.aggregation.workers.limits import Limits
 from tf_syncdist.aggregation.workers.outbox import Refused
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -121,7 +121,7 @@ FLOODS: dict[str, tuple[Callable[[int], bytes], int, str]] = {
 def test_a_flood_is_refused_before_it_fills_the_memory(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tf_syncdist.aggregation.workers.admission._EMPTY_RUNS", 2**10)
+    monkeypatch.setattr("tf_syncdist.aggregation.workers.limits._EMPTY_RUNS", 2**10)
     make, most, why = FLOODS[name]
     host = host_id() if name == "segment offers" else ""
     both = (hello(w, 2, 0, host=host) for w in range(2))

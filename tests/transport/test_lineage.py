@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tf_syncdist.aggregation import server
+from tf_syncdist.aggregation import shards
 from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.errors import AggregatorUnreachableError, ServiceError
 from tf_syncdist.training.job.membership import Membership
@@ -51,7 +51,7 @@ def test_all_go_on_with_the_same_variables(serve: Serve, b: int, odd: int) -> No
 def test_a_second_process_of_a_worker_comes_to_no_service(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "_ALIVE_SECONDS", 60.0)
+    monkeypatch.setattr(shards, "_ALIVE_SECONDS", 60.0)
     service = hosts(serve, 2)
     workers = service.workers()
     sites = [worker.site() for worker in workers]

@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import pytest
 
-from tf_syncdist.aggregation import job, recovery
+from tf_syncdist.aggregation import job
 from tf_syncdist.aggregation.reduce import contributions
+from tf_syncdist.control import recovery
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.session import local_sums

@@ -13,12 +13,12 @@ import pytest
 
 from tf_syncdist import cutoff
 from tf_syncdist.aggregation.server import AggregatorServer
+from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection import heartbeat
 from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.scout import Scout
-from tf_syncdist.transport.connection.standby import Standby
 from tf_syncdist.transport.models.model_format import ModelFormat
 from tf_syncdist.transport.models.model_holder import Model
 from tf_syncdist.transport.models.partners import Partners

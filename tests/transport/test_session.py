@@ -193,3 +193,8 @@ def test_sessions_and_servers_can_be_closed_twice(serve: Serve) -> None:
     service.until(lambda: not any(server.job.in_progress for server in service.servers))
     for _ in range(2):
         service.close()
+
+
+def test_every_message_of_a_service_has_a_handler(serve: Serve) -> None:
+    bodies = {field.name for field in pb.ToWorker.DESCRIPTOR.oneofs_by_name["body"].fields}
+    assert serve(1).session(0)._handlers.keys() == bodies - {"notice"}

@@ -9,9 +9,9 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from tf_syncdist.aggregation import recovery
 from tf_syncdist.aggregation.rounds.rounds import Outcome
-from tf_syncdist.aggregation.workers.admission import Limits
+from tf_syncdist.aggregation.workers.limits import Limits
+from tf_syncdist.control import recovery
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session import state_transfer

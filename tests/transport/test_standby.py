@@ -4,9 +4,10 @@ import math
 
 import pytest
 
+from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.control.terms import Terms
 from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
-from tf_syncdist.transport.connection.standby import Standby, Terms
 
 STANDBYS = [Standby("a:1", (0, 1)), Standby("b:1", (2,)), Standby("c:1", (3,))]
 
@@ -35,7 +36,7 @@ def test_the_next_one_takes_over_and_machines_are_given_up() -> None:
 
 
 def test_a_ps_task_has_longer_to_be_started_again_and_takes_no_worker_with_it() -> None:
-    terms = Terms([STANDBYS[0]._replace(is_ps=True), *STANDBYS[1:]], give_up_seconds=20.0)
+    terms = Terms([STANDBYS[0]._replace(is_ps=True), *STANDBYS[1:]], connect_timeout_seconds=20.0)
     terms.fail(0.0)
     terms.fail(9.0)
     assert terms.address == "a:1"

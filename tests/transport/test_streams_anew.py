@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import pytest
 
-from tf_syncdist.aggregation.workers.admission import Limits
+from tf_syncdist.aggregation.workers.limits import Limits
+from tf_syncdist.control import shard_locator
 from tf_syncdist.mixing.center_policies import AsyncCenter, serialize
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -22,7 +23,7 @@ Serve = Callable[..., object]
 def test_the_silence_of_a_service_that_is_gone_breaks_no_stream_to_the_next_one(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reconnection, "_NEW_SECONDS", 60.0)
+    monkeypatch.setattr(shard_locator, "_HEARTBEAT_LAG_SECONDS", 60.0)
     service = serve(1)
     (session,) = service.sessions()
 
@@ -33,10 +34,10 @@ def test_the_silence_of_a_service_that_is_gone_breaks_no_stream_to_the_next_one(
     service.until(times_connected_again)
     (address,) = service.config.addresses
     # A heartbeat that was sent to the former one, and is given up now.
-    session._leave_unknown(address, ())
+    session._handle_heartbeat(address, ())
     assert session.connections[0]._call.is_active()
-    session.first.open_since -= 60.0
-    session._leave_unknown(address, ())
+    session.first.route.changed_at -= 60.0
+    session._handle_heartbeat(address, ())
     service.until(lambda: times_connected_again() == 2)
 
 

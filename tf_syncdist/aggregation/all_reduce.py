@@ -19,9 +19,9 @@ from tf_syncdist.aggregation.rounds.round_events import (
     Verdict,
 )
 from tf_syncdist.aggregation.rounds.rounds import Rounds
-from tf_syncdist.aggregation.workers.admission import invalid
 from tf_syncdist.aggregation.workers.outbox import Outbox, Refused
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.aggregation.workers.rejections import invalid
 from tf_syncdist.propagation.slices import ITEM_BYTES
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -44,6 +44,13 @@ class AllReduce(JobPart):
         fail: Callable[[Exception], object],
     ) -> None:
         super().__init__(shard)
+        shard.route(
+            contribution=self._on_contribution,
+            late=self._on_late,
+            heard=self._on_heard,
+            ack=self._on_ack,
+            segment=self._on_segment,
+        )
         self._after, self._fail = after, fail
         # Where sums are made in order, whose turn it is may have changed.
         self._turned = self._lock.condition()

@@ -15,11 +15,12 @@ from typing import Any
 import numpy as np
 
 from tf_syncdist.aggregation.coordination.variable_specs import Variable, first_difference
-from tf_syncdist.aggregation.recovery import GRACE_SECONDS
-from tf_syncdist.aggregation.workers.admission import MOST_SLICES, SLICE_BYTES, invalid
+from tf_syncdist.aggregation.workers.limits import MOST_SLICES, SLICE_BYTES
 from tf_syncdist.aggregation.workers.member import WorkerMemory
 from tf_syncdist.aggregation.workers.outbox import Outbox
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.aggregation.workers.rejections import invalid
+from tf_syncdist.control.recovery import GRACE_SECONDS
 from tf_syncdist.mixing.center_policies import CenterPolicy
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.models.model_holder import Model, ModelHolder
@@ -148,6 +149,7 @@ class Centers(JobPart):
 
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
+        shard.route(center_open=self._on_center_open, center_request=self._on_center_request)
         self._begun_at = self._clock()
         self._mixers = [_Mixer() for _ in range(self._hello.num_workers)]
         self._centers: dict[Key, Center] = {}

@@ -2,17 +2,17 @@
 
 from collections.abc import Collection, Mapping
 
-from tf_syncdist.aggregation.attendance import Attendance
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.control.failure_detector import FailureDetector
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 _NOTICE_SECONDS = 10.0
 
 
 class Notices(JobPart):
-    def __init__(self, shard: Shard, attendance: Attendance) -> None:
+    def __init__(self, shard: Shard, detector: FailureDetector) -> None:
         super().__init__(shard)
-        self._attendance = attendance
+        self._detector = detector
         # Since when something is waited for, and when that was said last.
         self._waits: dict[str, tuple[float, float]] = {}
 
@@ -20,6 +20,15 @@ class Notices(JobPart):
         """Tells users something that all shards notice; the first one says it."""
         if not self._hello.shard:
             self._streams.tell_all(pb.ToWorker(notice=pb.Notice(text=text)))
+
+    def describe(self, worker: int) -> str:
+        """Returns a worker's address and when it was last heard from, for a log line."""
+        member = self._members.get(worker)
+        if member is None:
+            return f"worker {worker} (never seen)"
+        seconds = max(0.0, self._clock() - self._detector.last_heard.get(worker, self._clock()))
+        address = f"{member.address}, " if member.address else ""
+        return f"worker {worker} ({address}last seen {seconds:.0f} s ago)"
 
     def gone(self, worker: int, why: str) -> None:
         left, total = len(self._roster.present - {worker}), self._hello.num_workers
@@ -50,5 +59,5 @@ class Notices(JobPart):
                 since, said = self._waits[what] = before.get(what, (now, now))
                 if now - said >= _NOTICE_SECONDS:
                     self._waits[what] = (since, now)
-                    names = ", ".join(self._attendance.describe(w) for w in sorted(workers))
+                    names = ", ".join(self.describe(w) for w in sorted(workers))
                     self.tell(f"{what}{detail} after {now - since:.0f} s; waiting for {names}")

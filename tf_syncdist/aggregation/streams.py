@@ -4,25 +4,36 @@ import logging
 import queue
 import threading
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import grpc
 
 from tf_syncdist.aggregation.job import Job
-from tf_syncdist.aggregation.workers.admission import NOT_OURS, invalid
+from tf_syncdist.aggregation.shards import Shards
+from tf_syncdist.aggregation.workers.limits import Limits
 from tf_syncdist.aggregation.workers.outbox import Outbox, Refused
+from tf_syncdist.aggregation.workers.rejections import NOT_OURS, invalid
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
+from tf_syncdist.transport.wire.call_guard import Refusals
 from tf_syncdist.transport.wire.message_socket import LET_IN, MessageSocket
 from tf_syncdist.transport.wire.messages import Sent
-
-if TYPE_CHECKING:
-    from tf_syncdist.aggregation.server import AggregatorServer
+from tf_syncdist.transport.wire.socket_port import SocketPort
 
 # Not counted: gRPC does not tell a client that has gone away from one that has sent nothing.
 _SAID_NOTHING = "stream without a message"
 
 _log = logging.getLogger("tf_syncdist")
+
+
+class StreamHost(Protocol):
+    """What a stream needs of its server."""
+
+    shards: Shards
+    limits: Limits
+    refusals: Refusals
+    sockets: SocketPort
+    streams: set["TrainStream"]
 
 
 class TrainStream:
@@ -34,7 +45,7 @@ class TrainStream:
 
     def __init__(
         self,
-        server: "AggregatorServer",
+        server: StreamHost,
         requests: Iterator[bytes],
         context: grpc.ServicerContext,
     ) -> None:

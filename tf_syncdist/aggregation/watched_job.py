@@ -64,10 +64,10 @@ def view_of(job: Job) -> JobView:
         for w, presence in enumerate(rounds.roster.describe()):
             one = members.get(w)
             address, standby = (one.address, one.standby) if one else ("", None)
-            part = None if standby is None else job.shares.part(standby)
+            part = None if standby is None else job.leadership.placement.share_of(standby)
             pieces = (one.pieces if one and presence == "here" else 0) if hello.elastic else None
             workers.append(WorkerView(address, presence, rounds.position(w), part, pieces))
-        heir = job.tenure.goes_on_at
+        heir = job.lifecycle.next_standby
         run = rounds.runs_over
         return JobView(
             shard.clock(),
@@ -84,6 +84,6 @@ def view_of(job: Job) -> JobView:
             rounds.records(),
             rounds.spans(),
             sum(one.quota.received for one in members.values()),
-            job.tenure.has_moved_on,
+            job.has_stepped_down,
             tuple(w for w in sorted(members) if heir is not None and members[w].standby == heir),
         )

@@ -49,8 +49,8 @@ class JobArbiter:
         newest_start: When the newest job began that has replaced another one on this service.
     """
 
-    def __init__(self) -> None:
-        self.newest_start = 0.0
+    def __init__(self, newest_start: float = 0.0) -> None:
+        self.newest_start = newest_start
         # The job seed of each worker that waits for a forming job to make room.
         self._claims: dict[int, int] = {}
 

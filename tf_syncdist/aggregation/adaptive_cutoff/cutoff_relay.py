@@ -9,8 +9,8 @@ import numpy as np
 
 from tf_syncdist.aggregation.adaptive_cutoff.planner_thread import Planning, TraceFile
 from tf_syncdist.aggregation.rounds.round_events import Closed
-from tf_syncdist.aggregation.workers.admission import invalid
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.aggregation.workers.rejections import invalid
 from tf_syncdist.cutoff import Plan, RoundTimes, is_fixed
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -43,6 +43,7 @@ class CutoffRelay(JobPart):
         on_planner_failed: Callable[[str, Exception], None],
     ) -> None:
         super().__init__(shard)
+        shard.route(round_choice=self._on_round_choice)
         self._tells_choices = self._rounds.chooses and not self._hello.shard
         self._told = pb.RoundChoice()
         # The last rounds that had a time, with their plans, and why the last one was closed.

@@ -17,6 +17,7 @@ class Commits(JobPart):
 
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
+        shard.route(commit_request=self._on_commit_request)
         self._requests: dict[int, pb.CommitRequest] = {}
         self._lineages: dict[int, dict[int, int]] = {}
 

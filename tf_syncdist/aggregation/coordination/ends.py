@@ -25,6 +25,7 @@ class Ends(JobPart):
 
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
+        shard.route(epoch_begun=self._on_epoch_begun, enter_pass=self._on_enter_pass)
         self._is_over = False
         # The newest input pass, and what each worker has said last of its own.
         self._pass = 0

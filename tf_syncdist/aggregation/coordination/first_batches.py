@@ -57,6 +57,7 @@ class FirstBatches(JobPart):
 
     def __init__(self, shard: Shard, tell: Callable[[str], None]) -> None:
         super().__init__(shard)
+        shard.route(first_batch=self._on_first_batch)
         self._tell = tell
         # By input, pass and position, oldest first.
         self._first: dict[tuple[int, int, int], tuple[int, pb.FirstBatch]] = {}

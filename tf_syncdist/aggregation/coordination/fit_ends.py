@@ -3,8 +3,8 @@
 from typing import NamedTuple
 
 from tf_syncdist.aggregation.coordination.gathers import Gathers
-from tf_syncdist.aggregation.workers.admission import invalid
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.aggregation.workers.rejections import invalid
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
 
@@ -30,6 +30,7 @@ class FitEnds(JobPart):
 
     def __init__(self, shard: Shard, gathers: Gathers) -> None:
         super().__init__(shard)
+        shard.route(stop_request=self._on_stop_request)
         self._gathers = gathers
         self._vote: _Vote | None = None
 

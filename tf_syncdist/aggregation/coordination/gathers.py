@@ -109,6 +109,7 @@ class Gathers(JobPart):
 
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
+        shard.route(gather=self._on_gather)
         self._gathers: dict[GatherKey, _Gather] = {}
         self._bytes = 0
         self.open: dict[GatherKey, _Gather] = {}

@@ -9,9 +9,9 @@ import grpc
 
 from tf_syncdist.aggregation.coordination.variable_specs import Variable, first_difference
 from tf_syncdist.aggregation.rounds.round_events import RoundError
-from tf_syncdist.aggregation.workers.admission import invalid
 from tf_syncdist.aggregation.workers.outbox import Refused
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.aggregation.workers.rejections import invalid
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
 
@@ -63,6 +63,12 @@ class StateRelay(JobPart):
 
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
+        shard.route(
+            manifest=self._on_manifest,
+            state_chunk=self._on_state_chunk,
+            state_manifest=self._on_state_manifest,
+            state_request=self._on_state_request,
+        )
         self._starts: dict[int, _Start] = {}
         self._requests: dict[int, Request] = {}
         self._ids = itertools.count(1)

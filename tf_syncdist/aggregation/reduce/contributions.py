@@ -6,8 +6,8 @@ import numpy as np
 
 from tf_syncdist.aggregation.reduce import sums
 from tf_syncdist.aggregation.rounds.round_events import SliceKey, SliceSpec
-from tf_syncdist.aggregation.workers.admission import invalid
 from tf_syncdist.aggregation.workers.member import WorkerMemory
+from tf_syncdist.aggregation.workers.rejections import invalid
 from tf_syncdist.propagation import rows
 from tf_syncdist.propagation.rows import Rows
 from tf_syncdist.proto import tf_syncdist_pb2 as pb

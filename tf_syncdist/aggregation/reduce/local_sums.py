@@ -17,8 +17,8 @@ from tf_syncdist.aggregation.reduce import sums
 from tf_syncdist.aggregation.reduce.contributions import check_seconds, slice_of
 from tf_syncdist.aggregation.reduce.slice_sums import DenseSlice
 from tf_syncdist.aggregation.rounds.round_events import SliceKey, SliceSpec, Verdict
-from tf_syncdist.aggregation.workers.admission import invalid
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.aggregation.workers.rejections import invalid
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 
@@ -57,6 +57,7 @@ class LocalSums(JobPart):
 
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
+        shard.route(offer=self._on_offer, local_result=self._on_local_result)
         # Only where rounds wait for all workers, which then have nothing to lose by waiting for one
         # another, and where the order of adding is free.
         is_ordered = self._hello.deterministic or self._hello.credit_bytes > 0

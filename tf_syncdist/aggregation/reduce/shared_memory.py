@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tf_syncdist.aggregation.workers.admission import invalid
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.aggregation.workers.rejections import invalid
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire.shared_segment import Segment, SegmentError
 
@@ -34,6 +34,7 @@ class ResultMemory(JobPart):
 
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
+        shard.route(segment_answer=self._on_segment_answer)
         # Blocks are kept for exchanges of the same size, so new sizes in every round would take
         # ever more.
         self._most_bytes = shard.worker_bytes

@@ -4,7 +4,7 @@ import dataclasses
 
 import numpy as np
 
-from tf_syncdist.aggregation.workers.admission import Quota
+from tf_syncdist.aggregation.workers.limits import Quota
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire.shared_segment import Segment, SegmentError
 
@@ -43,20 +43,14 @@ class Member:
 
     Attributes:
         quota: How much its stream may still make the service keep.
-        heard: When it was heard of last, in seconds. Whoever hears of it writes that here.
         address: By which people know it.
-        serves: Where it serves its own model, if it does.
         standby: Which of the services that stand by is on its machine, if any is.
         memory: Its segments, from which its values are read, as long as its stream is open.
-        patience: After how long without a sign it expects to be taken for silent.
         pieces: How many pieces of its last batch it has computed, if workers share them out.
     """
 
     quota: Quota
-    heard: float
     address: str
-    serves: str
     standby: int | None
     memory: WorkerMemory | None = dataclasses.field(default_factory=WorkerMemory)
-    patience: float = 0.0
     pieces: int = 0

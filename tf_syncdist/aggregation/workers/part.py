@@ -7,14 +7,17 @@ from collections.abc import Callable
 from tf_syncdist import cutoff
 from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.rounds.rounds import Rounds
-from tf_syncdist.aggregation.workers import admission
 from tf_syncdist.aggregation.workers.job_lock import JobLock
 from tf_syncdist.aggregation.workers.member import Member
 from tf_syncdist.aggregation.workers.outbox import Streams
+from tf_syncdist.aggregation.workers.rejections import invalid, raise_if
+from tf_syncdist.control.admission import check_hello
 from tf_syncdist.control.quorum import Quorum
+from tf_syncdist.control.shard_config import ShardConfig
 from tf_syncdist.mixing import center_policies
 from tf_syncdist.observability.lines import unfailing
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.transport.wire import messages
 
 
 class Shard:
@@ -45,7 +48,8 @@ class Shard:
         new_rounds: Callable[..., Rounds] = Rounds,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        admission.check(hello)
+        raise_if(check_hello(hello, messages.PROTOCOL))
+        self.config = config = ShardConfig.from_hello(hello)
         self.hello, self.clock, self.log = hello, clock, unfailing(log)
         self.worker_bytes, self.record_trace = worker_bytes, record_trace
         dice = random.SystemRandom()
@@ -67,7 +71,7 @@ class Shard:
                 hello.num_workers,
                 # The other half may be where this shard has moved; the first one then decides.
                 half=True if hello.has_ps else False if hello.shard else None,
-                is_alone=hello.standbys <= 1,
+                is_alone=not config.can_fail_over,
                 job_seed=0 if hello.shard else dice.getrandbits(63),
                 tell=lambda state: self.streams.tell_all(pb.ToWorker(state=state)),
             )
@@ -85,14 +89,18 @@ class Shard:
                 elastic=hello.elastic,
             )
         except ValueError as e:
-            raise admission.invalid(str(e)) from e
+            raise invalid(str(e)) from e
+
+    def route(self, **handlers: Callable[..., tuple[Closed, ...] | None]) -> None:
+        """Registers handlers, each under the name of its field in `ToAggregator`."""
+        self.handlers.update(handlers)
 
 
 class JobPart:
     """A part of a job on one shard.
 
-    A message is handed to the method `_on_<body>` of one of the parts, which may return the slices
-    that it has closed.
+    A part registers its message handlers with `Shard.route`. A handler may return the slices that
+    it has closed.
     """
 
     def __init__(self, shard: Shard) -> None:
@@ -101,6 +109,3 @@ class JobPart:
         self._roster, self._streams = shard.rounds.roster, shard.streams
         self._members = shard.members
         self._lock, self._clock, self._log = shard.lock, shard.clock, shard.log
-        for name in dir(type(self)):
-            if name.startswith("_on_"):
-                shard.handlers[name.removeprefix("_on_")] = getattr(self, name)

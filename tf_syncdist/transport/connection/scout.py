@@ -14,7 +14,7 @@ from tf_syncdist.transport.connection import heartbeat
 from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.heartbeat import beat
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
-from tf_syncdist.transport.connection.standby import WaitingTime
+from tf_syncdist.transport.connection.waiting_time import WaitingTime
 
 # A machine that is gone answers nothing, and a new worker asks all of them before it begins.
 _ANSWER_SECONDS = 1.0

@@ -30,6 +30,7 @@ class GathersClient(SessionPart):
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
+        link.route(gather_result=self._on_gather_result)
         self._gathered: dict[tuple[int, int], tuple[pb.GatherResult, memoryview]] = {}
         self._awaited: tuple[int, int] | None = None
 

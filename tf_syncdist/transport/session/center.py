@@ -46,6 +46,7 @@ class CenterClient(SessionPart):
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
+        link.route(center_state=self._on_center_state, center_value=self._on_center_value)
         self._plan: ExchangePlan | None = None
         # What is said of the center, but for how much of it a shard has.
         self._about = pb.CenterOpen()

@@ -10,6 +10,7 @@ class CommitsClient(SessionPart):
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
+        link.route(commit_reply=self._on_commit_reply)
         self._replies: dict[int, bool] = {}
 
     def wait_committed(self, compares_history: bool) -> bool:

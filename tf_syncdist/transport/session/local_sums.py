@@ -57,6 +57,7 @@ class LocalSumsClient(SessionPart):
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
+        link.route(neighbours=self._on_neighbours, local_sum=self._on_local_sum)
         self._at_hand: dict[tuple[_Use, int], _Offered] = {}
         # This worker's segments: those that are used, with who may still read results there.
         self._used: dict[_Use, tuple[Segment, set[int]]] = {}

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 import numpy as np
 
 from tf_syncdist.cluster import failed_tasks
+from tf_syncdist.control.shard_config import MAX_SHARDS
 from tf_syncdist.errors import WaitTimeoutError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.config import SessionConfig
@@ -22,7 +23,6 @@ from tf_syncdist.transport.session.reconnection import Reconnecting
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.session.shares import SharesClient
 from tf_syncdist.transport.session.state_transfer import GivenVariables, StateTransfer
-from tf_syncdist.transport.wire.messages import MAX_SHARDS
 
 __all__ = ["Gathered", "GivenVariables", "Mixed", "Session", "SessionConfig"]
 
@@ -44,8 +44,12 @@ class Session(Reconnecting):
         ServiceError: If the service refuses the worker.
     """
 
+    exchanges: ExchangesClient
+    neighbours: LocalSumsClient
+
     def __init__(self, config: SessionConfig, on_notice: Callable[[str], None]) -> None:
         super().__init__(config, on_notice)
+        self.route(round_choice=self._on_round_choice, all_gone=self._on_all_gone)
         self.chief = 0
         self._all_gone = self._is_spread = False
         # On a new stream, they say again what is needed in this order.

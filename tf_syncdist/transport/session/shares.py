@@ -97,7 +97,7 @@ class SharesClient(SessionPart):
 
     def tell_places(self) -> None:
         """Tells the first shard where this worker finds the others, and which links thin."""
-        terms = [shard.terms.let_in for shard in self._link.shards]
+        terms = [shard.terms.accepted for shard in self._link.shards]
         places = pb.Places(terms=terms, thin=sorted(self._thin))
         self._link.first.tell(pb.ToAggregator(places=places))
 

@@ -108,6 +108,11 @@ class StateTransfer(SessionPart):
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
+        link.route(
+            manifest_verdict=self._on_manifest_verdict,
+            state_manifest=self._on_state_manifest,
+            state_chunk=self._on_state_chunk,
+        )
         self._verdicts: dict[int, pb.ManifestVerdict] = {}
         # Fingerprints of what this worker is about to train.
         self._wanted: Counter[int] = Counter()

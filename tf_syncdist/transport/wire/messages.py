@@ -15,9 +15,6 @@ from google.protobuf.message import Message as AnyMessage
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 PROTOCOL = 34
-
-# A worker has a connection and some threads for each shard, so a larger job leaves machines out.
-MAX_SHARDS = 16
 # The size of a `RaisedError`, which becomes a part of the job's state.
 MAX_ERROR_BYTES = 4096
 

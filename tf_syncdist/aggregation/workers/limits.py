@@ -1,4 +1,4 @@
-"""What the service takes from workers: who may join, and how much each may make it keep."""
+"""Limits on the memory, streams and files that workers may make a service hold."""
 
 import collections
 from typing import Any, NamedTuple
@@ -8,29 +8,9 @@ import grpc
 from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.aggregation.workers.outbox import Refused
 from tf_syncdist.cluster.limits import available_bytes
-from tf_syncdist.propagation.policies import MAX_CREDIT_BYTES
 from tf_syncdist.propagation.slices import ITEM_BYTES
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
-
-# Every worker's stream holds a thread of the server.
-MAX_WORKERS = 1000
-
-# No job has so many; what is counted from it stays within 64 bits.
-_MOST_RUNS = 2**48
-
-# Where models are averaged rarely, workers do so many runs without one another.
-_MOST_RUNS_AHEAD = 2**16
-
-# Nor does one move so often.
-MOST_TERMS = 2**24
-
-# What a worker says of itself. All else that it believes is the same for all.
-_OWN = (
-    "worker incarnation address host serves standby snapshot term lost cluster_workers cluster_ps "
-    "has_found_job"
-).split()
-_SAME_FOR_ALL = ("strategy", *(n for n in pb.Hello.DESCRIPTOR.fields_by_name if n not in _OWN))
 
 # Where the system does not tell how much memory it has.
 _FALLBACK_BYTES = 4 * 2**30
@@ -54,66 +34,7 @@ _OWN_FILES, _WORKER_FILES = 64, 4
 _ITEM_BYTES = {number: ITEM_BYTES.get(name.lower(), 8) for name, number in pb.DataType.items()}
 
 TOO_FEW_FILES = "worker of a job for which too few files may be open"
-NOT_OURS = "worker that is not of this job"
 TOO_MUCH = "worker that takes too much"
-
-
-def invalid(details: str) -> Refused:
-    """Returns the refusal of a message that no correct worker would send."""
-    return Refused(grpc.StatusCode.INVALID_ARGUMENT, details)
-
-
-def check(hello: pb.Hello) -> None:
-    """Checks the protocol version and the ranges of a worker's options."""
-    if hello.protocol != messages.PROTOCOL:
-        raise invalid(
-            f"Expected version {messages.PROTOCOL} of the contract. Received: protocol="
-            f"{hello.protocol} from worker {hello.worker}. Install the same tf_syncdist "
-            "everywhere."
-        )
-    for name, value, least, most in (
-        ("num_workers", hello.num_workers, 1, MAX_WORKERS),
-        ("worker", hello.worker, 0, hello.num_workers - 1),
-        ("min_workers", hello.min_workers, 1, hello.num_workers),
-        ("detection_seconds", hello.detection_seconds, 0.1, 3600.0),
-        ("runs_ahead", hello.runs_ahead, 0, _MOST_RUNS_AHEAD),
-        ("credit_bytes", hello.credit_bytes, 0, MAX_CREDIT_BYTES),
-        ("standbys", hello.standbys, 0, MAX_WORKERS),
-        ("term", hello.term, 0, MOST_TERMS),
-        ("len(lost)", len(hello.lost), 0, MAX_WORKERS),
-        ("run", hello.snapshot.run, 0, _MOST_RUNS),
-    ):
-        if not least <= value <= most:
-            raise invalid(
-                f"Expected {name} from {least} to {most}. Received: {name}={value} from worker "
-                f"{hello.worker}."
-            )
-
-
-def option_mismatch(hello: pb.Hello, first: pb.Hello) -> str:
-    """Describes an option in which a worker differs from the first one; empty if there is none."""
-    for name in _SAME_FOR_ALL:
-        expected, received = getattr(first, name), getattr(hello, name)
-        if expected != received:
-            return (
-                f"Expected every worker to be given the same `{name}`: {expected!r}, as worker "
-                f"{first.worker} said. Received: {name}={received!r} from worker "
-                f"{hello.worker}. Start every task with the same arguments and cluster."
-            )
-    return ""
-
-
-def check_state(state: pb.JobState, hello: pb.Hello) -> None:
-    """Checks that a service can have written a state that a worker holds."""
-    workers = (*state.members, *state.before)
-    last, most = max(workers, default=0), hello.num_workers
-    are_named = len(state.processes) <= len(state.members)
-    are_named &= len(state.processes_before) <= len(state.before)
-    if len(workers) > 2 * most or last >= most or state.term > MOST_TERMS or not are_named:
-        raise invalid(
-            f"Expected a state with members below {most} and a term of at most {MOST_TERMS}. "
-            f"Received: {len(workers)} members up to {last}, term={state.term}."
-        )
 
 
 def default_worker_bytes() -> int:

@@ -1,0 +1,305 @@
+"""Shard failover on a service: the driver of `control/lifecycle.py`.
+
+It connects the pure control plane to the streams and the clock, keeps the payloads that a recovery
+fetches, and applies the actions of the state machine. The job's lock guards it.
+"""
+
+import math
+import threading
+import time
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from tf_syncdist.aggregation.coordination.gathers import Gathers
+from tf_syncdist.aggregation.reduce.contributions import slice_of
+from tf_syncdist.aggregation.reduce.delivery import Delivery
+from tf_syncdist.aggregation.rounds.round_events import Outcome, SliceKey
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.aggregation.workers.rejections import raise_if, refused
+from tf_syncdist.control import admission
+from tf_syncdist.control.actions import (
+    HandOver,
+    Log,
+    Reason,
+    Reject,
+    Rejection,
+    Send,
+    ServiceAction,
+    StepDown,
+)
+from tf_syncdist.control.failure_detector import FailureDetector
+from tf_syncdist.control.job_identity import HostedJob, JobArbiter, JobMatch, is_leftover
+from tf_syncdist.control.lifecycle import Phase, ShardLifecycle
+from tf_syncdist.control.membership import ShardMembership
+from tf_syncdist.control.placement import Placement
+from tf_syncdist.control.recovery import ResultKey
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.transport.wire import messages
+
+
+class ShardHistory(NamedTuple):
+    """What a shard's life cycle inherits from the previous one in the same process.
+
+    Attributes:
+        standby_since: When the process started, in seconds since 1970.
+        awaited: See `ShardLifecycle.awaited`.
+        newest_start: See `JobArbiter.newest_start`.
+    """
+
+    standby_since: float
+    awaited: frozenset[int] = frozenset()
+    newest_start: float = 0.0
+
+
+class Leadership(JobPart):
+    """The control plane of one shard on this service.
+
+    Attributes:
+        finished: Set when the job has ended on this service.
+    """
+
+    def __init__(self, shard: Shard) -> None:
+        super().__init__(shard)
+        shard.route(
+            state=self._on_state,
+            stored_result=self._on_stored_result,
+            stored_gather=self._on_stored_gather,
+        )
+        config, quorum, roster = shard.config, self._quorum, self._roster
+        self.lifecycle = ShardLifecycle(config, quorum, roster, self._hello.term)
+        self.detector = FailureDetector(config, roster)
+        self.membership = ShardMembership(config, quorum, roster)
+        self.placement = Placement(config, quorum, roster)
+        self._admission = admission.Admission(config, self.membership, quorum, roster)
+        self._arbiter = JobArbiter()
+        self.finished = threading.Event()
+        self._standby_since, self._created_at = math.inf, time.time()
+        self._results: dict[ResultKey, tuple[pb.Result, memoryview]] = {}
+        self._gather_results: list[tuple[pb.GatherResult, memoryview]] = []
+
+    def inherit(self, history: ShardHistory) -> None:
+        """Continues from the previous life cycle; call it before the first worker joins."""
+        self._standby_since = history.standby_since
+        self.lifecycle.inherit(history.awaited)
+        self._arbiter = JobArbiter(history.newest_start)
+
+    def apply(self, actions: Iterable[ServiceAction]) -> None:
+        """Carries out the actions of a state machine; raises a `Refused` for `Reject`."""
+        for action in actions:
+            if isinstance(action, Send):
+                self._streams.tell(action.worker, action.message)
+            elif isinstance(action, Log):
+                self._log(action.text)
+            elif isinstance(action, StepDown):
+                for outbox in self._streams.values():
+                    outbox.close(refused(action.rejection))
+            elif isinstance(action, HandOver):
+                self._quorum.write(terms=action.terms)
+                last_message = messages.encode(pb.ToWorker(state=self._quorum.state.message))
+                for outbox in self._streams.values():
+                    outbox.end(last_message)
+            elif isinstance(action, Reject):
+                raise refused(action.rejection)
+            else:
+                self.finished.set()
+
+    # Queries.
+
+    @property
+    def history(self) -> ShardHistory:
+        """What the next life cycle of this shard inherits."""
+        return ShardHistory(self._standby_since, self.lifecycle.awaited, self._arbiter.newest_start)
+
+    @property
+    def introduction(self) -> str:
+        """Describes the job to a process that has connected to it by mistake."""
+        began = time.gmtime(self._quorum.state.message.began_at or self._created_at)
+        return (
+            f"A job of {self._hello.num_workers} workers runs here since "
+            f"{time.strftime('%Y-%m-%d %H:%M:%S', began)} UTC. To run another one beside it, give "
+            "its tasks other ports in TF_CONFIG."
+        )
+
+    @property
+    def _hosted(self) -> HostedJob:
+        lifecycle, is_new = self.lifecycle, not self._hello.HasField("snapshot")
+        return HostedJob(lifecycle.job_state, lifecycle.has_served, bool(self._streams), is_new)
+
+    def advertised_term(self, job_seed: int) -> tuple[int, bool] | None:
+        """Answers a probe with the term, and whether the shard is served or only expected here.
+
+        Returns `None` if a worker should not come here. Takes the lock itself.
+        """
+        with self._lock:
+            lifecycle = self.lifecycle
+            if lifecycle.is_frozen or (job_seed and self._hosted.is_other_than(job_seed)):
+                return None
+            if lifecycle.has_served and self.membership.has_quorum:
+                return lifecycle.term, True
+            # Workers must find each other before the start, and members their new incarnations.
+            is_gathering = self.shard.config.is_coordinator or not lifecycle.has_served
+            return (lifecycle.term, False) if is_gathering and self._streams else None
+
+    # Admission.
+
+    def check(self, hello: pb.Hello) -> None:
+        """Raises a `Refused` unless a worker may join. A rejected worker leaves no trace."""
+        if self.finished.is_set():
+            # The worker would be the only remaining member, and continue alone.
+            raise refused(Rejection(Reason.MOVED, "The job has ended here."))
+        if self.lifecycle.is_frozen:
+            raise refused(Rejection(Reason.RETRY, "The job has just left this service."))
+        rejection = admission.check_hello(hello, messages.PROTOCOL)
+        rejection = rejection or self._check_job(hello) or self._check_slot(hello)
+        if rejection is not None:
+            raise refused(rejection._replace(details=f"{rejection.details} {self.introduction}"))
+
+    def reject_leftover(self, hello: pb.Hello) -> None:
+        """Raises a `Refused` if a worker of an older job asks this process for another shard.
+
+        Takes the lock itself.
+        """
+        with self._lock:
+            is_running = self.lifecycle.has_served and not self.lifecycle.is_frozen
+            if is_running and is_leftover(self._hosted, hello):
+                raise_if(admission.rejection_for(JobMatch.LEFTOVER, hello.worker))
+
+    def _check_job(self, hello: pb.Hello) -> Rejection | None:
+        mismatch = admission.option_mismatch(hello, self._hello)
+        match = self._arbiter.match(self._hosted, hello, has_same_options=not mismatch)
+        if match is JobMatch.REPLACES:
+            self.apply(self.lifecycle.on_other_job())
+        return admission.rejection_for(match, hello.worker, mismatch)
+
+    def _check_slot(self, hello: pb.Hello) -> Rejection | None:
+        # A job that began while this process was a standby cannot be a leftover from before it.
+        is_running = hello.snapshot.state.began_at > self._standby_since
+        has_priority = is_running and self.lifecycle.job_state is None
+        return self._admission.check_slot(hello, self.lifecycle.has_served, has_priority)
+
+    def compare_snapshot(self, hello: pb.Hello) -> bool:
+        """Handles the term and the snapshot of a `Hello`; returns whether its steps are stale."""
+        lifecycle = self.lifecycle
+        if lifecycle.phase is not Phase.SERVING:
+            self.apply(lifecycle.on_early_hello(hello, self._clock()))
+            return False
+        if not hello.HasField("snapshot"):
+            return False
+        actions, is_stale = lifecycle.on_rejoin(hello, self.shard.service, self._rounds.runs_over)
+        self.apply(actions)
+        return is_stale
+
+    # Start and membership.
+
+    def start_if_ready(self) -> bool:
+        """Starts a new job if its workers are connected; returns whether it has just done so."""
+        if self.lifecycle.phase is not Phase.FORMING or not self.membership.may_start(
+            self._clock()
+        ):
+            return False
+        self.lifecycle.on_workers_ready()
+        self.membership.start(time.time())
+        return True
+
+    def update_membership(self) -> None:
+        """Lets the coordinator propose the current members, if they have changed."""
+        if self.shard.config.is_coordinator:
+            self.membership.publish_partners()
+            if self.lifecycle.has_served:
+                self.membership.propose(self.placement.update_terms())
+
+    def _on_state(self, worker: int, state: pb.JobState, *_: object) -> None:
+        """Records the newest job state that a worker holds, which is its vote for that state."""
+        raise_if(admission.check_job_state(state, self._hello.num_workers))
+        lifecycle = self.lifecycle
+        if lifecycle.recovery is not None:
+            lifecycle.recovery.on_job_state(worker, state)
+        elif lifecycle.has_served:
+            self.apply(lifecycle.on_job_state(state))
+        if self._quorum.hold(worker, state) and lifecycle.has_served:
+            self.update_membership()
+
+    # Placement.
+
+    def rebalance(self, step: int) -> None:
+        """Moves gradients away from slow links, before any result of a step is sent.
+
+        The job state then precedes those results in every outbox, so all workers learn of the
+        change before they can start the next step.
+        """
+        # A worker that was cut off during the failover may have started the next step already.
+        last_started = step + (step == self.lifecycle.recovered_at) + self._rounds.runs_ahead
+        if history := self.placement.rebalance(last_started + 1, self._rounds.kept_from):
+            idle = history[-1]
+            self._log(f"shards without gradients from run {idle.run} on: {list(idle.shards)}")
+            self._quorum.write(idle_shards=history)
+
+    def check_placement(self, may_migrate: bool) -> None:
+        """Reminds misplaced workers of the shards' terms, and leaves a slow link."""
+        for worker in self.placement.misplaced_workers(self._clock()):
+            self._streams.tell(worker, pb.ToWorker(state=self._quorum.state.message))
+        term = self.placement.better_coordinator_term(self.lifecycle.term) if may_migrate else None
+        if term is not None:
+            self.apply(self.lifecycle.on_slow_link(term))
+
+    # Recovery.
+
+    def _on_stored_result(self, worker: int, result: pb.Result, payload: memoryview) -> None:
+        key, recovery = (result.run, result.exchange, result.slice), self.lifecycle.recovery
+        if recovery is not None and recovery.on_result(worker, key):
+            self._results[key] = (result, payload)
+
+    def _on_stored_gather(self, worker: int, result: pb.GatherResult, payload: memoryview) -> None:
+        if self.lifecycle.recovery is not None:
+            self._gather_results.append((result, payload))
+
+    def forget_snapshot(self, worker: int) -> bool:
+        """Forgets a worker's snapshot; returns whether that has ended the recovery."""
+        has_ended = self.lifecycle.on_snapshot_lost(worker)
+        if has_ended:
+            self._release_payloads()
+        return has_ended
+
+    def advance_recovery(self) -> bool:
+        """Sends the recovery's next requests; returns whether it is complete."""
+        recovery = self.lifecycle.recovery
+        if recovery is None:
+            return False
+        requests, is_complete = recovery.advance(self.lifecycle.term, self._clock())
+        self.apply(requests)
+        return is_complete
+
+    def take_over(self, delivery: Delivery, gathers: Gathers) -> str:
+        """Restores the job from a complete recovery; returns a summary for the log."""
+        recovery = self.lifecycle.recovery
+        assert recovery is not None
+        plan, closed = recovery.plan(), []
+        for key in plan.results:
+            result, payload = self._results[key]
+            closed.append((SliceKey(*key), slice_of(result)[1], tuple(result.contributors)))
+            delivery.restore(result.run, result, payload)
+        counts = {
+            worker: {outcome: getattr(snapshot, outcome.name.lower()) for outcome in Outcome}
+            for worker, snapshot in recovery.snapshots.items()
+        }
+        self._rounds.restore(plan.positions, counts, plan.exchanges, closed)
+        for worker, snapshot in recovery.snapshots.items():
+            self._rounds.counts[worker].nonfinite = snapshot.nonfinite
+        for gather_result in self._gather_results:
+            gathers.restore(*gather_result)
+        self._release_payloads()
+        self.lifecycle.on_recovered(self._rounds.runs_over)
+        has_all = recovery.relies_on_all_workers()
+        self.membership.restore(recovery.state, self.lifecycle.term, has_all, self._clock())
+        self.placement.restore()
+        return f"workers in rounds {plan.positions}, {len(closed)} result(s) of theirs"
+
+    def close(self) -> None:
+        """Freezes the shard, and frees what an incomplete recovery holds."""
+        self.lifecycle.on_shutdown()
+        self.lifecycle.release_snapshots()
+        self._release_payloads()
+
+    def _release_payloads(self) -> None:
+        self._results.clear()
+        self._gather_results.clear()
