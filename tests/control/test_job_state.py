@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from tf_syncdist.control.job_state import JobState
+from tf_syncdist.control.job_state import JobState, PendingAcks, id_of
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 
@@ -34,3 +34,12 @@ def test_the_last_decisions_of_each_kind_are_kept() -> None:
         state = JobState(pb.JobState(decided=state.decided_with(entry)))
     assert [state.run_of(pb.PASS_ENDS, about) for about in (0, 1, 300)] == [None, 10, 305]
     assert state.run_of(pb.FIT_STOPS, 1) == 7 and state.job_over is None
+
+
+def test_a_missing_state_is_requested_from_one_worker_at_a_time() -> None:
+    state, acks = pb.JobState(term=1, number=4, job_seed=9), PendingAcks()
+    assert [acks.add(worker, id_of(state)) for worker in range(4)] == [True, False, False, False]
+    assert acks.add(4, pb.StateId(term=1, number=4, job_seed=8))
+    acks.remove(0)
+    assert acks.retry() == [(3, id_of(state))]
+    assert acks.resolve(state) == [1, 2, 3] and not acks.retry()

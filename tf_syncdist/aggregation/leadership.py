@@ -29,6 +29,7 @@ from tf_syncdist.control.actions import (
 )
 from tf_syncdist.control.failure_detector import FailureDetector
 from tf_syncdist.control.job_identity import HostedJob, JobArbiter, JobMatch, is_leftover
+from tf_syncdist.control.job_state import PendingAcks, id_of
 from tf_syncdist.control.lifecycle import Phase, ShardLifecycle
 from tf_syncdist.control.membership import ShardMembership
 from tf_syncdist.control.placement import Placement
@@ -62,6 +63,7 @@ class Leadership(JobPart):
         super().__init__(shard)
         shard.route(
             state=self._on_state,
+            state_ack=self._on_state_ack,
             stored_result=self._on_stored_result,
             stored_gather=self._on_stored_gather,
         )
@@ -72,6 +74,7 @@ class Leadership(JobPart):
         self.placement = Placement(config, quorum, roster)
         self._admission = admission.Admission(config, self.membership, quorum, roster)
         self._arbiter = JobArbiter()
+        self._pending_acks = PendingAcks()
         self.finished = threading.Event()
         self._standby_since, self._created_at = math.inf, time.time()
         self._results: dict[ResultKey, tuple[pb.Result, memoryview]] = {}
@@ -208,9 +211,34 @@ class Leadership(JobPart):
             if self.lifecycle.has_served:
                 self.membership.propose(self.placement.update_terms())
 
+    def _on_state_ack(self, worker: int, ack: pb.StateId, *_: object) -> None:
+        """Counts a worker's vote for a job state, or requests that state first."""
+        known = self.lifecycle.job_state or self._quorum.state.message
+        is_outdated = (ack.term, ack.number) < (known.term, known.number)
+        if ack == id_of(known):
+            self._pending_acks.remove(worker)
+            self._count_vote(worker, known)
+        elif is_outdated and self.lifecycle.recovery is None:
+            self._pending_acks.remove(worker)
+        # A recovery needs every worker's state, because it may lose the holder of the newest one.
+        elif self._pending_acks.add(worker, ack):
+            self._streams.tell(worker, pb.ToWorker(want_state=ack))
+
     def _on_state(self, worker: int, state: pb.JobState, *_: object) -> None:
-        """Records the newest job state that a worker holds, which is its vote for that state."""
         raise_if(admission.check_job_state(state, self._hello.num_workers))
+        self._pending_acks.remove(worker)
+        for voter in (worker, *self._pending_acks.resolve(state)):
+            self._count_vote(voter, state)
+
+    def request_missing_states(self) -> None:
+        for worker, ack in self._pending_acks.retry():
+            self._streams.tell(worker, pb.ToWorker(want_state=ack))
+
+    def forget_stream(self, worker: int) -> None:
+        """Drops the vote of a stream that has ended, if it has not been counted yet."""
+        self._pending_acks.remove(worker)
+
+    def _count_vote(self, worker: int, state: pb.JobState) -> None:
         lifecycle = self.lifecycle
         if lifecycle.recovery is not None:
             lifecycle.recovery.on_job_state(worker, state)

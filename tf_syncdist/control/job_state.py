@@ -30,6 +30,15 @@ class JobState:
         """What tells which of two states is the newer one."""
         return _order(self.message)
 
+    def for_shard(self, shard: int) -> pb.JobState:
+        """Returns the state as a shard needs it. Only the coordinator uses the gathered choices."""
+        if shard == 0:
+            return self.message
+        trimmed = pb.JobState()
+        trimmed.CopyFrom(self.message)
+        trimmed.ClearField("choices")
+        return trimmed
+
     def take(self, message: pb.JobState) -> bool:
         """Takes over a state, unless a newer one is known; returns whether none is."""
         if _order(message) < self.order:
@@ -105,6 +114,53 @@ class JobState:
         """Returns what was decided last on shards without gradients, for a run or for good."""
         decided = self.message.idle_shards
         return next((one for one in reversed(decided) if run is None or one.run <= run), None)
+
+
+class PendingAcks:
+    """Acknowledgements of job states that a service does not have yet.
+
+    Workers acknowledge a state by its ID, so a change costs a few bytes per worker and shard. A
+    service that lacks the state requests it from one worker, and counts all votes when it arrives.
+    """
+
+    def __init__(self) -> None:
+        self._acks: dict[int, pb.StateId] = {}
+        self._asked: set[int] = set()
+
+    def add(self, worker: int, ack: pb.StateId) -> bool:
+        """Records an acknowledgement; returns whether to request the state from this worker."""
+        is_requested = any(self._acks[other] == ack for other in self._asked - {worker})
+        self._acks[worker] = ack
+        if is_requested:
+            self._asked.discard(worker)
+        else:
+            self._asked.add(worker)
+        return not is_requested
+
+    def remove(self, worker: int) -> None:
+        self._acks.pop(worker, None)
+        self._asked.discard(worker)
+
+    def resolve(self, state: pb.JobState) -> list[int]:
+        """Returns the workers that have acknowledged a state which has now arrived."""
+        arrived = id_of(state)
+        workers = [worker for worker, ack in self._acks.items() if ack == arrived]
+        for worker in workers:
+            self.remove(worker)
+        return workers
+
+    def retry(self) -> list[tuple[int, pb.StateId]]:
+        """Returns one more worker to ask for each missing state: the others may be stalled."""
+        requests = {}
+        for worker, ack in self._acks.items():
+            if worker not in self._asked:
+                requests[ack.SerializeToString()] = worker, ack
+        self._asked.update(worker for worker, _ in requests.values())
+        return list(requests.values())
+
+
+def id_of(state: pb.JobState) -> pb.StateId:
+    return pb.StateId(term=state.term, number=state.number, job_seed=state.job_seed)
 
 
 def newest(states: Iterable[pb.JobState]) -> pb.JobState:

@@ -15,6 +15,9 @@ _START_GRACE_SECONDS = 3.0
 # How long an offered worker slot stays reserved, so that two joining workers never get the same.
 _RESERVATION_SECONDS = 30.0
 
+# At the end of a job, departures are published when they add up to this fraction of the members.
+_DEPARTURE_FRACTION = 0.25
+
 # Maximum number of superseded incarnations that are remembered and rejected.
 _MAX_SUPERSEDED = 10_000
 
@@ -121,8 +124,23 @@ class ShardMembership:
         # it could take the job back to its own step when the others are lost.
         up_to_date = roster.settled - (roster.behind - self._quorum.members)
         active = up_to_date if self._config.has_rounds else roster.live
-        self._quorum.propose(active | roster.done, shard_terms)
+        members = active | roster.done
+        if self._can_defer(members):
+            self._quorum.write(terms=shard_terms)
+        else:
+            self._quorum.propose(members, shard_terms)
         self._wait_for_members()
+
+    def _can_defer(self, members: frozenset[int]) -> bool:
+        """Returns whether a change only removes a few workers that have completed the job.
+
+        One job state per departure would send N * N * N bytes at the end of a job.
+        """
+        state = self._quorum.state
+        if state.job_over is None or state.message.before or not members < state.members:
+            return False
+        departed = state.members - members
+        return departed <= self._quorum.left and len(departed) < _DEPARTURE_FRACTION * len(members)
 
     def _wait_for_members(self) -> None:
         """Makes rounds wait for every member until a quorum has agreed to evict it."""

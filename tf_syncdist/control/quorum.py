@@ -197,6 +197,11 @@ class Quorum:
 
     def hold(self, worker: int, state: pb.JobState) -> bool:
         """Takes the newest state that a worker holds; returns whether that settles a change."""
+        if state is self.state.message and self._holders and not state.before:
+            # The first vote for this state has done all that follows from it.
+            self._holders.add(worker)
+            self._unsure.discard(worker)
+            return False
         order = self.state.order
         if not self.state.take(state):
             return False

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from tf_syncdist.control.actions import Send
-from tf_syncdist.control.job_state import newest
+from tf_syncdist.control.job_state import id_of, newest
 from tf_syncdist.control.quorum import may_take_over
 from tf_syncdist.control.roster import Roster
 from tf_syncdist.control.shard_config import ShardConfig
@@ -114,8 +114,10 @@ class Recovery:
         """Records the job state that a worker holds now, which may confirm the proposal."""
         if worker not in self.snapshots:
             return
-        self.snapshots[worker].state.CopyFrom(state)
-        if self._proposal is not None and state == self._proposal.state:
+        held = self.snapshots[worker].state
+        if held != state:
+            held.CopyFrom(state)
+        if self._proposal is not None and id_of(state) == id_of(self._proposal.state):
             self._confirmed.add(worker)
         # The coordinator's membership overrides what single workers have reported.
         self._reported_lost.difference_update(state.members)

@@ -126,7 +126,7 @@ RUNS_END: Change
 FIT_FAILS: Change
 
 class ToAggregator(_message.Message):
-    __slots__ = ("hello", "contribution", "late", "run_finished", "manifest", "state_chunk", "state_request", "goodbye", "gather", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_gather", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request")
+    __slots__ = ("hello", "contribution", "late", "run_finished", "manifest", "state_chunk", "state_request", "goodbye", "gather", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_gather", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -156,6 +156,7 @@ class ToAggregator(_message.Message):
     CENTER_REQUEST_FIELD_NUMBER: _ClassVar[int]
     HEARD_FIELD_NUMBER: _ClassVar[int]
     COMMIT_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    STATE_ACK_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     contribution: Contribution
     late: LateContribution
@@ -185,10 +186,11 @@ class ToAggregator(_message.Message):
     center_request: CenterRequest
     heard: RunOver
     commit_request: CommitRequest
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., run_finished: _Optional[_Union[RunFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., gather: _Optional[_Union[Gather, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_gather: _Optional[_Union[GatherResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[RunOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ...) -> None: ...
+    state_ack: StateId
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., run_finished: _Optional[_Union[RunFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., gather: _Optional[_Union[Gather, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_gather: _Optional[_Union[GatherResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[RunOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
-    __slots__ = ("welcome", "result", "run_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "gather_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "round_choice", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term", "commit_reply")
+    __slots__ = ("welcome", "result", "run_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "gather_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "round_choice", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term", "commit_reply", "want_state")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     RUN_OVER_FIELD_NUMBER: _ClassVar[int]
@@ -212,6 +214,7 @@ class ToWorker(_message.Message):
     CENTER_VALUE_FIELD_NUMBER: _ClassVar[int]
     NEXT_TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_REPLY_FIELD_NUMBER: _ClassVar[int]
+    WANT_STATE_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
     result: Result
     run_over: RunOver
@@ -235,7 +238,8 @@ class ToWorker(_message.Message):
     center_value: CenterValue
     next_term: int
     commit_reply: CommitReply
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., run_over: _Optional[_Union[RunOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., gather_result: _Optional[_Union[GatherResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ..., next_term: _Optional[int] = ..., commit_reply: _Optional[_Union[CommitReply, _Mapping]] = ...) -> None: ...
+    want_state: StateId
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., run_over: _Optional[_Union[RunOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., gather_result: _Optional[_Union[GatherResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ..., next_term: _Optional[int] = ..., commit_reply: _Optional[_Union[CommitReply, _Mapping]] = ..., want_state: _Optional[_Union[StateId, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "runs_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "standby", "elastic", "cluster_workers", "cluster_ps", "has_found_job")
@@ -1157,3 +1161,13 @@ class CommitReply(_message.Message):
     run: int
     is_committed: bool
     def __init__(self, run: _Optional[int] = ..., is_committed: bool = ...) -> None: ...
+
+class StateId(_message.Message):
+    __slots__ = ("term", "number", "job_seed")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    JOB_SEED_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    number: int
+    job_seed: int
+    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., job_seed: _Optional[int] = ...) -> None: ...
