@@ -27,10 +27,10 @@ _MAX_FAILURES, _MINUTE = 3, 60.0
 
 
 class _Incarnation(NamedTuple):
-    """A worker's process that has been in a job here, its last heartbeat, and the job's summary."""
+    """A worker's process in a job here, until when it counts as alive, and the job's summary."""
 
     incarnation: int | None = None
-    heard_at: float = -math.inf
+    alive_until: float = -math.inf
     introduction: str = ""
 
 
@@ -103,13 +103,16 @@ class Shards:
                 if job.lifecycle.has_served and known.incarnation != beat.incarnation:
                     known = _Incarnation(beat.incarnation, introduction=job.leadership.introduction)
         if known.incarnation == beat.incarnation:
-            self._incarnations[beat.worker] = known._replace(heard_at=time.monotonic())
+            seconds = _ALIVE_SECONDS * max(
+                (job.shard.config.timer_scale for job in self), default=1
+            )
+            self._incarnations[beat.worker] = known._replace(alive_until=time.monotonic() + seconds)
         return intervals
 
     def refusal(self, worker: int) -> str:
         """Returns why a new process of a worker must not join, if the previous one is alive."""
         known = self._incarnations.get(worker, _Incarnation())
-        is_alive = time.monotonic() - known.heard_at < _ALIVE_SECONDS
+        is_alive = time.monotonic() < known.alive_until
         return f"{slot_taken(worker)} {known.introduction}" if is_alive else ""
 
     def terms(self, job_seed: int = 0) -> Iterator[tuple[int, int, bool]]:

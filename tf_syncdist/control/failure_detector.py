@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Iterable
 
 from tf_syncdist.control.roster import Roster
-from tf_syncdist.control.shard_config import ShardConfig
+from tf_syncdist.control.shard_config import ShardConfig, min_detection_seconds
 
 # How long a disconnected worker keeps its position and its stored results.
 AWAY_SECONDS = 30.0
@@ -47,7 +47,9 @@ class FailureDetector:
         """Returns after how long without a heartbeat a worker is unresponsive."""
         configured, samples = self._config.detection_seconds, self._round_times
         round_seconds = statistics.median(samples) if len(samples) > 2 else math.inf
-        return min(configured, max(_TIMEOUT_ROUNDS * round_seconds, _MIN_TIMEOUT_SECONDS))
+        shortest = _MIN_TIMEOUT_SECONDS * self._config.timer_scale
+        timeout = min(configured, max(_TIMEOUT_ROUNDS * round_seconds, shortest))
+        return max(timeout, min_detection_seconds(self._config.num_workers))
 
     def on_connect(self, worker: int, now: float) -> None:
         self.last_heard[worker], self._announced_timeouts[worker] = now, 0.0
@@ -69,7 +71,8 @@ class FailureDetector:
         """Returns those workers, reported unreachable by a peer, that miss heartbeats here too."""
         self._discount_stall(now)
         connected = self._roster.connected.intersection(suspects)
-        return [w for w in connected if now - self.last_heard[w] > _SUSPECT_SECONDS]
+        seconds = _SUSPECT_SECONDS * self._config.timer_scale
+        return [worker for worker in connected if now - self.last_heard[worker] > seconds]
 
     def on_tick(self, now: float, rounds: int) -> list[int]:
         """Marks unresponsive workers; returns those that have been disconnected for too long.

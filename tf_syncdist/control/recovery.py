@@ -151,11 +151,12 @@ class Recovery:
 
     def has_timed_out(self, now: float) -> bool:
         """Returns whether the connected workers should try another standby."""
+        scale, proposal = self._config.timer_scale, self._proposal
         if self._has_quorum():
-            is_late = self._proposal is not None and now - self._proposal.sent_at > _QUORUM_SECONDS
+            is_late = proposal is not None and now - proposal.sent_at > scale * _QUORUM_SECONDS
             return is_late and not self._is_confirmed()
         patience = GRACE_SECONDS if self._must_wait_for_members() else _QUORUM_SECONDS
-        return now - self._last_new_worker_at > patience
+        return now - self._last_new_worker_at > scale * patience
 
     def next_term(self, term: int) -> int:
         """Returns this standby's first term, from `term` on, in which it may serve the shard."""

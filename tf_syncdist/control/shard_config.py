@@ -8,10 +8,29 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 MAX_WORKERS = 1000
 
 # A worker has a connection and some threads for each shard, so a larger job leaves machines out.
-MAX_SHARDS = 16
+MAX_SHARDS = 64
 
 # No job fails over this often.
 MAX_TERM = 2**24
+
+# Heartbeats per second that a service receives: the usual rate, and the upper limit.
+_USUAL_HEARTBEAT_RATE, _MAX_HEARTBEAT_RATE = 25.0, 200.0
+
+
+def min_detection_seconds(num_workers: int) -> float:
+    """Returns the shortest failure timeout for a job: it must span four heartbeats."""
+    return 4 * num_workers / _MAX_HEARTBEAT_RATE
+
+
+def timer_scale(num_workers: int, detection_seconds: float) -> float:
+    """Returns the factor by which a large job stretches its heartbeat and failover timers.
+
+    A service spends about half a millisecond on each heartbeat, and needs longer to admit many
+    workers. The factor is 1 for up to 7 workers with the default `detection_seconds`.
+    """
+    base_interval = max(detection_seconds, 1.0) / 10
+    max_interval = max(detection_seconds, min_detection_seconds(num_workers)) / 4
+    return max(1.0, min(num_workers / _USUAL_HEARTBEAT_RATE, max_interval) / base_interval)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -64,6 +83,10 @@ class ShardConfig:
     @property
     def can_fail_over(self) -> bool:
         return self.num_standbys > 1
+
+    @property
+    def timer_scale(self) -> float:
+        return timer_scale(self.num_workers, self.detection_seconds)
 
     @property
     def known_workers(self) -> set[int]:

@@ -51,17 +51,23 @@ class ShardLocator:
 
     Args:
         standbys: The services that can host a shard; fewer than two if no shard can fail over.
+        timer_scale: See `shard_config.timer_scale`.
 
     Attributes:
         routes: The link to each shard.
     """
 
     def __init__(
-        self, standbys: Sequence[Standby], detection_seconds: float, connect_timeout_seconds: float
+        self,
+        standbys: Sequence[Standby],
+        detection_seconds: float,
+        connect_timeout_seconds: float,
+        timer_scale: float = 1.0,
     ) -> None:
         self._standbys, self._can_fail_over = standbys, len(standbys) > 1
         self._detection_seconds = detection_seconds
         self._connect_timeout_seconds = connect_timeout_seconds
+        self._timer_scale = timer_scale
         self.routes: list[ShardRoute] = []
         # When each machine stopped answering, by the address of its service.
         self._machine_lost_at: dict[str, float] = {}
@@ -71,7 +77,7 @@ class ShardLocator:
     def add_route(self, term: int, fixed_address: str = "") -> ShardRoute:
         """Adds the link to the next shard. `fixed_address` is used if it cannot fail over."""
         if self._can_fail_over:
-            terms = Terms(self._standbys, term, self._connect_timeout_seconds)
+            terms = Terms(self._standbys, term, self._connect_timeout_seconds, self._timer_scale)
         else:
             terms = Terms([Standby(fixed_address, ())])
         self.routes.append(ShardRoute(len(self.routes), terms))

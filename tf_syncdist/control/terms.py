@@ -27,9 +27,13 @@ class Terms:
     """
 
     def __init__(
-        self, standbys: Sequence[Standby], first: int = 0, connect_timeout_seconds: float = 30.0
+        self,
+        standbys: Sequence[Standby],
+        first: int = 0,
+        connect_timeout_seconds: float = 30.0,
+        timer_scale: float = 1.0,
     ) -> None:
-        self._standbys = standbys
+        self._standbys, self._timer_scale = standbys, timer_scale
         self._ps_restart_seconds = _PS_RESTART_FRACTION * connect_timeout_seconds
         self.term = self.accepted = self._last_known = first
         self.is_announced = False
@@ -46,7 +50,9 @@ class Terms:
 
     @property
     def attempt_seconds(self) -> float:
-        return _ANNOUNCED_ATTEMPT_SECONDS if self.is_announced else _ATTEMPT_SECONDS
+        if self.is_announced:
+            return _ANNOUNCED_ATTEMPT_SECONDS
+        return min(self._timer_scale * _ATTEMPT_SECONDS, _ANNOUNCED_ATTEMPT_SECONDS)
 
     @property
     def lost(self) -> frozenset[int]:

@@ -111,6 +111,8 @@ _MOST_BUCKET_BYTES = 16 * 2**20
 # large as possible: between two of them a link has nothing to do.
 _EVEN_BUCKETS, _LEAST_EVEN_BYTES = 4, 16 * 2**20
 _LEAST_EVEN_SLICE_BYTES = 2**18
+# A bucket of this size is spread over all shards, however many there are.
+_FULLY_SPREAD_BYTES = 2**22
 
 # Rows of a table are cut only where the whole table would be too long for a message.
 _TABLE_BYTES = 64 * 2**20
@@ -156,6 +158,11 @@ def plan(
     )
 
 
+def min_even_slice_bytes(num_shards: int) -> int:
+    """Returns the size below which `plan_evenly` does not cut a bucket."""
+    return min(_LEAST_EVEN_SLICE_BYTES, _FULLY_SPREAD_BYTES // num_shards)
+
+
 def plan_evenly(
     specs: Sequence[TensorSpec], num_shards: int, idle: Collection[int] = (), priority: int = 0
 ) -> ExchangePlan:
@@ -170,7 +177,7 @@ def plan_evenly(
     for tensors in _fused(specs, max(total // _EVEN_BUCKETS, _LEAST_EVEN_BYTES)):
         nbytes = sum(specs[t].nbytes for t in tensors)
         count = busy * max(1, -(-nbytes // (busy * _MOST_BUCKET_BYTES)))
-        count = max(1, min(count, nbytes // _LEAST_EVEN_SLICE_BYTES))
+        count = max(1, min(count, nbytes // min_even_slice_bytes(num_shards)))
         each = -(-nbytes // (count * _ALIGNMENT)) * _ALIGNMENT
         buckets.append(spread.cut(tensors, each, priority))
     return spread.plan(buckets)._replace(is_even=True)

@@ -4,6 +4,7 @@ import contextlib
 from typing import NamedTuple
 
 from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.control.shard_config import min_detection_seconds, timer_scale
 from tf_syncdist.cutoff import deserialize, waits_for_all
 from tf_syncdist.observability.timeline import Timeline
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -91,7 +92,16 @@ class SessionConfig(NamedTuple):
     @property
     def former_seconds(self) -> float:
         """How long services may take to notice that this worker's former process is gone."""
-        return 2 * self.detection_seconds + 1.0
+        return 2 * self.failure_timeout_seconds + 1.0
+
+    @property
+    def failure_timeout_seconds(self) -> float:
+        """`detection_seconds`, or more if the job is too large for heartbeats that frequent."""
+        return max(self.detection_seconds, min_detection_seconds(self.num_workers))
+
+    @property
+    def timer_scale(self) -> float:
+        return timer_scale(self.num_workers, self.detection_seconds)
 
     def hello(self, shard: int, incarnation: int) -> pb.Hello:
         # What has the same name there is said as it is.

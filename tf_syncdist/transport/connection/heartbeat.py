@@ -30,6 +30,8 @@ _PAUSE_PART, _BEAT_PART, _MACHINE_PART = 0.1, 0.05, 0.15
 # After a failure: a shard that was started again may expect to hear of a worker this often.
 _MOST_PAUSE_SECONDS = 0.25
 
+_MAX_DOUBLINGS = 4
+
 # How often a machine is asked whether it is there. One packet may be lost, and this process may
 # have been stopped itself for a while.
 _ATTEMPTS = 4
@@ -77,15 +79,15 @@ class Heartbeat:
     ) -> None:
         self._address, self._config, self._incarnation = address, config, incarnation
         self._on_heard, self._on_lost, self._lost = on_heard, on_lost, lost
-        detection_seconds = config.detection_seconds
+        detection_seconds, base = config.failure_timeout_seconds, max(config.detection_seconds, 1.0)
         self._timeout = self._first_timeout = max(detection_seconds, 1.0)
         self._pause = self._timeout / 4
         self._patience = max(3 * detection_seconds, _LEAST_PATIENCE_SECONDS)
         if config.can_move:
             # The machine is looked at soon. If it is there, the service may be busy.
-            self._first_timeout *= _BEAT_PART
-            self._pause = _PAUSE_PART * self._timeout
-            self._timeout *= _MACHINE_PART
+            self._first_timeout = _BEAT_PART * base * config.timer_scale
+            self._pause = _PAUSE_PART * base * config.timer_scale
+            self._timeout = _MACHINE_PART * base
             self._patience = max(_LEAST_MOVING_SECONDS, detection_seconds)
         # Where the shard's machine has answered, and by which channel it was reached.
         self._machine: tuple[grpc.Channel | None, Endpoint | None] = (None, None)
@@ -137,12 +139,19 @@ class Heartbeat:
         if channel is self._channel and not self._closed.is_set():
             self._on_lost(self._address)
 
+    def _call_seconds(self, failures: int, unanswered_seconds: float) -> float:
+        """Returns the deadline of a heartbeat. It grows, so that a starved service can meet it."""
+        if not failures:
+            return self._first_timeout
+        backoff = self._timeout * self._config.timer_scale * 2 ** min(failures - 1, _MAX_DOUBLINGS)
+        return max(self._timeout, min(backoff, self._patience - unanswered_seconds))
+
     def _beat(self) -> None:
         failures, answered, pause = 0, time.monotonic(), 0.0
         while not self._closed.wait(pause):
-            pause = min(self._pause, _MOST_PAUSE_SECONDS)
+            pause = min(self._pause, _MOST_PAUSE_SECONDS * self._config.timer_scale)
             try:
-                reply = self._say(self._timeout if failures else self._first_timeout)
+                reply = self._say(self._call_seconds(failures, time.monotonic() - answered))
                 pause = min(self._pause, max(0.05, reply.next_seconds))
                 failures, answered = 0, time.monotonic()
                 self._learn_machine()

@@ -10,13 +10,13 @@ from typing import TypeVar
 import grpc
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.connection import heartbeat
+from tf_syncdist.transport.connection import heartbeat, probe_plan
 from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.heartbeat import beat
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
 from tf_syncdist.transport.connection.waiting_time import WaitingTime
 
-# A machine that is gone answers nothing, and a new worker asks all of them before it begins.
+# A machine that is lost answers nothing, and a new worker waits for its probes before it joins.
 _ANSWER_SECONDS = 1.0
 _PAUSE_SECONDS = 0.25
 _MOST_AT_ONCE = 32
@@ -40,6 +40,7 @@ class Scout:
 
     def __init__(self, config: SessionConfig) -> None:
         self.addresses = [standby.address for standby in config.standbys]
+        self._answer_seconds = _ANSWER_SECONDS * config.timer_scale
         self.job_seed = 0
         self.has_found_job = False
         self._credentials, self._worker = config.credentials, config.worker
@@ -71,8 +72,12 @@ class Scout:
         one is still heard of after so many seconds, what the services say of it is returned, too.
         """
         waited = WaitingTime(time.monotonic())
+        sample = probe_plan.first_sample(len(self.addresses), self._worker)
         while True:
-            served, expected = self.look(self.addresses)
+            served, expected = self.look([self.addresses[standby] for standby in sample])
+            if served and 0 not in served and len(sample) < len(self.addresses):
+                # The job is running, and its coordinator has moved beyond the sample.
+                served, expected = self.look(self.addresses)
             if not self._refusal or waited.counted > seconds:
                 self.has_found_job = bool(served)
                 return expected | served, self._refusal
@@ -86,18 +91,21 @@ class Scout:
 
     def is_deserted(self) -> bool:
         """Returns whether at least half of the machines are there without a process that serves."""
+        if 2 * len(self._refusing) < len(self.addresses):
+            return False
         there = _at_once(_is_machine_there, list(self._refusing))
         return 2 * sum(there) >= len(self.addresses)
 
-    def measure(self) -> list[float]:
-        """Returns how long it takes to send some data to each service.
+    def measure(self, standbys: Sequence[int]) -> list[float]:
+        """Returns how long it takes to send some data to each of some standbys.
 
         That is infinite for those that are not reached.
         """
-        seconds = _at_once(self._measure, self.addresses)
+        addresses = [self.addresses[standby] for standby in standbys]
+        seconds = _at_once(self._measure, addresses)
         for _ in range(_MORE_LOOKS):
             slow = [i for i, is_thin in enumerate(behind_thin_links(seconds)) if is_thin]
-            again = _at_once(self._measure, [self.addresses[i] for i in slow])
+            again = _at_once(self._measure, [addresses[i] for i in slow])
             for i, found in zip(slow, again, strict=True):
                 seconds[i] = min(seconds[i], found)
         return seconds
@@ -112,7 +120,7 @@ class Scout:
         self._refusing.discard(address)
         try:
             with self._credentials.channel(address) as channel:
-                return beat(channel, self._credentials, request, _ANSWER_SECONDS)
+                return beat(channel, self._credentials, request, self._answer_seconds)
         except grpc.RpcError as e:
             if e.code() is grpc.StatusCode.UNAVAILABLE:
                 self._refusing.add(address)
@@ -123,13 +131,23 @@ class Scout:
     def _measure(self, address: str) -> float:
         try:
             with self._credentials.channel(address) as channel:
-                beat(channel, self._credentials, pb.BeatRequest(), _ANSWER_SECONDS)
+                self._connect(channel, address)
                 began = time.monotonic()
                 padded = pb.BeatRequest(padding=_PADDING)
                 beat(channel, self._credentials, padded, _MEASURE_SECONDS)
                 return time.monotonic() - began
         except (grpc.RpcError, ValueError, OSError):
             return math.inf
+
+    def _connect(self, channel: grpc.Channel, address: str) -> None:
+        """Establishes a channel. A service that is only slow gets a second, longer attempt."""
+        try:
+            beat(channel, self._credentials, pb.BeatRequest(), self._answer_seconds)
+        except grpc.RpcError:
+            if not _is_machine_there(address):
+                raise
+            time.sleep(_PAUSE_SECONDS)
+            beat(channel, self._credentials, pb.BeatRequest(), _MEASURE_SECONDS)
 
 
 def _is_machine_there(address: str) -> bool:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from tf_syncdist.cluster.limits import available_bytes
-from tf_syncdist.propagation.slices import ExchangePlan, Slice
+from tf_syncdist.propagation.slices import ExchangePlan, Slice, min_even_slice_bytes
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.link import Link, Payload, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
@@ -123,7 +123,9 @@ class LocalSumsClient(SessionPart):
         flat: Mapping[int, np.ndarray],
     ) -> bytes | None:
         """Returns what is said in place of values that others of this machine are to read."""
-        is_worth_it = part.nbytes >= _LEAST_BYTES and part.dtype in _DTYPES
+        # With many shards, slices are smaller although the links carry as much.
+        min_bytes = min(_LEAST_BYTES, min_even_slice_bytes(len(self._link.shards)))
+        is_worth_it = part.nbytes >= min_bytes and part.dtype in _DTYPES
         if not self._link.shards[part.shard].has_neighbours or not is_worth_it:
             return None
         use = _Use(header.run, header.exchange, part.shard)

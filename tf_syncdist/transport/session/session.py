@@ -11,6 +11,7 @@ from tf_syncdist.cluster import failed_tasks
 from tf_syncdist.control.shard_config import MAX_SHARDS
 from tf_syncdist.errors import WaitTimeoutError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.transport.connection import probe_plan
 from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
 from tf_syncdist.transport.session.agreements import EndsClient, Gathered, GathersClient
@@ -25,6 +26,9 @@ from tf_syncdist.transport.session.shares import SharesClient
 from tf_syncdist.transport.session.state_transfer import GivenVariables, StateTransfer
 
 __all__ = ["Gathered", "GivenVariables", "Mixed", "Session", "SessionConfig"]
+
+# A worker sends heartbeats to machines without a shard only if they are among the first so many.
+_MAX_WATCHED = 16
 
 
 class Session(Reconnecting):
@@ -134,36 +138,54 @@ class Session(Reconnecting):
             return len(self.shards)
         if self.config.has_ps:
             self._is_spread = True
-            for standby in self.config.standbys[len(self.shards) : MAX_SHARDS]:
+            for standby in self.config.standbys[len(self.shards) : _MAX_WATCHED]:
                 self._watch(standby.address)
             self.shares.tell_places()
             return len(self.shards)
         self.wait_started()
-        seconds = self.scout.measure()
-        votes = np.array([np.isfinite(seconds), behind_thin_links(seconds)], np.float64)
-        found = self.gather(pb.SERVICES, 0, self.exchanges.finished, values=votes.reshape(-1))
-        reached, thin = found.values.reshape(2, -1) / len(found.contributors)
-        idle, behind = [], [0] * bool(thin[0] >= 0.5)
-        for standby in range(1, len(seconds)):
-            shard = len(self.shards)
-            if reached[standby] == 1 and shard < MAX_SHARDS:
-                with self.changed:
-                    terms = self.job_state.message.terms
-                    added = self._add_shard(terms[shard] if shard < len(terms) else standby)
-                self._join(added)
-                if thin[standby] >= 0.5:
+        is_reached, is_slow, voters = self._survey_links()
+        added, idle, behind = [], [], [0] * bool(is_slow[0])
+        with self.changed:
+            terms = self.job_state.message.terms
+            for standby in [s for s in range(1, len(is_reached)) if is_reached[s]][
+                : MAX_SHARDS - 1
+            ]:
+                shard = len(self.shards)
+                added.append(self._add_shard(terms[shard] if shard < len(terms) else standby))
+                if is_slow[standby]:
                     idle.append(shard)
                     behind.append(standby)
-            elif shard < MAX_SHARDS:
-                self._watch(self.config.standbys[standby].address)
-        self.unreached = tuple(
-            standby.address
-            for standby, share in zip(self.config.standbys, reached, strict=True)
-            if share < 1 and set(standby.workers) & set(found.contributors)
-        )
+        self._join(added)
+        unreached = [s for s, ok in zip(self.config.standbys, is_reached, strict=False) if not ok]
+        for machine in unreached[:_MAX_WATCHED]:
+            self._watch(machine.address)
+        self.unreached = tuple(one.address for one in unreached if voters & set(one.workers))
         self.shares.begin(idle, behind)
         self._is_spread = True
         return len(self.shards)
+
+    def _survey_links(self) -> tuple[list[bool], list[bool], set[int]]:
+        """Measures some links, and gathers the other workers' measurements.
+
+        Returns:
+            For each candidate standby, whether all workers that tried have reached it, and whether
+            half of them found its link slow; and the workers that have taken part.
+        """
+        num_standbys = len(self.config.standbys)
+        votes = np.zeros((3, probe_plan.num_candidates(num_standbys)))
+        if not self.has_gathered(pb.SERVICES, 0):
+            standbys = probe_plan.measured_by(self.config.worker, num_standbys)
+            seconds = self.scout.measure(standbys)
+            votes[:, standbys] = [
+                np.ones(len(seconds)),
+                np.isfinite(seconds),
+                behind_thin_links(seconds),
+            ]
+        found = self.gather(pb.SERVICES, 0, self.exchanges.finished, values=votes.reshape(-1))
+        tried, reached, slow = found.values.reshape(3, -1)
+        is_reached = (tried > 0) & (reached == tried)
+        is_slow = (tried > 0) & (2 * slow >= tried)
+        return is_reached.tolist(), is_slow.tolist(), set(found.contributors)
 
     def say_first_batch(self, message: pb.FirstBatch) -> None:
         """Says what this worker reads, unless it has joined a job that had gone on in its data."""
