@@ -1,0 +1,1 @@
+"""`python -m benchmarks.scale`; `__main__.py` says what it measures."""
