@@ -149,9 +149,9 @@ class Leadership(JobPart):
         """Raises a `Refused` unless a worker may join. A rejected worker leaves no trace."""
         if self.finished.is_set():
             # The worker would be the only remaining member, and continue alone.
-            raise refused(Rejection(Reason.MOVED, "The job has ended here."))
+            raise refused(Rejection(Reason.MOVED, "The job has ended on this service."))
         if self.lifecycle.is_frozen:
-            raise refused(Rejection(Reason.RETRY, "The job has just left this service."))
+            raise refused(Rejection(Reason.RETRY, "The service has just stepped down. Try again."))
         rejection = admission.check_hello(hello, messages.PROTOCOL)
         rejection = rejection or self._check_job(hello) or self._check_slot(hello)
         if rejection is not None:
@@ -259,7 +259,7 @@ class Leadership(JobPart):
         last_started = step + (step == self.lifecycle.recovered_at) + self._rounds.runs_ahead
         if history := self.placement.rebalance(last_started + 1, self._rounds.kept_from):
             idle = history[-1]
-            self._log(f"shards without gradients from run {idle.run} on: {list(idle.shards)}")
+            self._log(f"shards without gradients from round {idle.run} on: {list(idle.shards)}")
             self._quorum.write(idle_shards=history)
 
     def check_placement(self, may_migrate: bool) -> None:
@@ -320,7 +320,7 @@ class Leadership(JobPart):
         has_all = recovery.relies_on_all_workers()
         self.membership.restore(recovery.state, self.lifecycle.term, has_all, self._clock())
         self.placement.restore()
-        return f"workers in rounds {plan.positions}, {len(closed)} result(s) of theirs"
+        return f"workers in rounds {plan.positions}, {len(closed)} result(s) fetched"
 
     def close(self) -> None:
         """Freezes the shard, and frees what an incomplete recovery holds."""

@@ -151,7 +151,7 @@ class ShardLifecycle:
         self.recovery = Recovery(
             self._config, self._roster, self._quorum.processes, self.awaited, now
         )
-        return [Log("workers know a job that was in progress; collecting what they have")]
+        return [Log("recovering a running job from the workers' snapshots")]
 
     def on_snapshot_lost(self, worker: int) -> bool:
         """Forgets a worker's snapshot; returns whether that has ended the recovery."""
@@ -187,7 +187,7 @@ class ShardLifecycle:
         """Steps down if a worker's job state names a higher term for this shard."""
         known = JobState(newest((state, self._quorum.state.message)))
         if self._config.can_fail_over and known.term_of(self._config.shard) > self.term:
-            why = "most workers have gone on with it elsewhere"
+            why = "a quorum has failed over to a higher term"
             return _rejecting(self._give_up(ShardEvent.HIGHER_TERM_SEEN, why))
         return []
 
@@ -206,7 +206,7 @@ class ShardLifecycle:
         # The coordinator may send a worker back from a service that had no quorum.
         was_sent_back = not is_coordinator and hello.term <= self.term
         if snapshot.term > self.term and not was_sent_back:
-            why = "it went on elsewhere and is coming back"
+            why = "a worker has accepted a higher term"
             actions = self._reset(ShardEvent.HIGHER_TERM_ACCEPTED, why)
             return _rejecting(actions, Reason.MOVED), False
         if snapshot.is_void or snapshot.service == service:
@@ -218,7 +218,7 @@ class ShardLifecycle:
         if is_ahead and not (is_coordinator and self._has_closed_slice):
             # Those results must be kept: the other workers may have no input to recompute them.
             self.awaited = frozenset({hello.worker})
-            why = f"worker {hello.worker} knows more of the job"
+            why = f"worker {hello.worker} has results that this service lacks"
             return _rejecting(self._reset(ShardEvent.WORKER_AHEAD, why)), False
         return [], is_ahead
 
@@ -226,7 +226,7 @@ class ShardLifecycle:
         """Steps down if a worker has resynced to a step that was completed on another service."""
         if self._config.is_coordinator or not self._config.can_fail_over or step <= furthest_step:
             return []
-        why = "a worker has the state of a later round"
+        why = "a worker has resynced to a step that this shard has not seen"
         return _rejecting(self._give_up(ShardEvent.RESUMED_AHEAD, why))
 
     def on_tick(self, now: float, has_ended_early: bool) -> Actions:
@@ -236,16 +236,16 @@ class ShardLifecycle:
             has_ended_early: Whether only lost workers have completed the current elastic step.
         """
         if self.recovery is not None and self.recovery.has_timed_out(now):
-            return self._give_up(ShardEvent.NO_QUORUM, "too few of its workers have come")
+            return self._give_up(ShardEvent.NO_QUORUM, "no quorum of its workers has connected")
         if self.phase is not Phase.SERVING:
             return []
         if not self._config.is_coordinator:
-            why = "workers go on with a round that only a lost one has ended"
+            why = "only a lost worker has completed the current round"
             return self._reset(ShardEvent.ROUND_ENDED_EARLY, why) if has_ended_early else []
         responsive = self._roster.here
         if self._config.known_workers <= responsive and self._quorum.lacks_former(responsive):
             # Only a recovery lets new incarnations replace members without their votes.
-            why = "all workers are here, but not the processes that were members"
+            why = "all workers are connected, but the members have been restarted"
             return self._reset(ShardEvent.MEMBERS_REPLACED, why)
         return []
 
@@ -256,7 +256,7 @@ class ShardLifecycle:
         """
         self._transition(ShardEvent.SLOW_LINK)
         self.next_standby = next_term % self._config.num_standbys
-        text = f"the first shard goes on in term {next_term}, where the network is faster"
+        text = f"the coordinator shard migrates to a faster link in term {next_term}"
         return [Log(text), HandOver([next_term, *self._quorum.state.message.terms[1:]])]
 
     # The end.
@@ -289,14 +289,16 @@ class ShardLifecycle:
     def _reset(self, event: ShardEvent, why: str) -> Actions:
         """Steps down, and makes the workers send their snapshots to this service again."""
         self._transition(event)
-        rejection = Rejection(Reason.RESET, f"The job begins anew here: {why}.")
-        return [Log(f"the job begins anew here: {why}"), StepDown(rejection)]
+        rejection = Rejection(
+            Reason.RESET, f"The service resets this shard and recovers it: {why}."
+        )
+        return [Log(f"resetting shard {self._config.shard}: {why}"), StepDown(rejection)]
 
     def _give_up(self, event: ShardEvent, why: str) -> Actions:
         """Steps down, and makes the workers try the next standby."""
         self._transition(event)
-        rejection = Rejection(Reason.MOVED, f"The job goes on elsewhere: {why}.")
-        return [Log(f"the job leaves this service: {why}"), StepDown(rejection)]
+        rejection = Rejection(Reason.MOVED, f"The service has given up this shard: {why}.")
+        return [Log(f"giving up shard {self._config.shard}: {why}"), StepDown(rejection)]
 
 
 def _rejecting(actions: Actions, reason: Reason | None = None) -> Actions:
