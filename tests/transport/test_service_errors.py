@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import tf_syncdist
 from tf_syncdist import cutoff
 from tf_syncdist.aggregation.coordination.gathers import Gathers
 from tf_syncdist.aggregation.notices import Notices
@@ -153,7 +155,9 @@ def test_errors_of_a_service_that_is_a_process(place: str, once: bool, tmp_path:
     with contextlib.ExitStack() as stack:
         address = f"127.0.0.1:{stack.enter_context(reserve_ports(1))[0]}"
         events: list[str] = []
-        variables = {"PYTHONPATH": str(tmp_path)}
+        # The child must import the same package as this test, which may not be the installed one.
+        package_root = Path(tf_syncdist.__file__).parents[1]
+        variables = {"PYTHONPATH": f"{tmp_path}{os.pathsep}{package_root}"}
         child = ChildAggregator(address, False, variables=variables, on_event=events.append)
         stack.callback(child.close)
         policy = cutoff.serialize(cutoff.FullSync())
