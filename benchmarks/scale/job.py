@@ -119,7 +119,10 @@ class ScaleJob:
         def is_done() -> bool:
             for worker in workers:
                 if not self.workers[worker].is_alive():
-                    raise RuntimeError(f"Worker {worker} has ended before step {step}.")
+                    status = self.workers[worker].exitcode
+                    raise RuntimeError(
+                        f"Worker {worker} ended with status {status} before step {step}."
+                    )
             return all(self._steps[worker] >= step for worker in workers)
 
         self._wait(is_done, f"step {step}")

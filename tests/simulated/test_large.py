@@ -22,3 +22,14 @@ def test_a_service_that_answers_its_first_probes_late_still_gets_a_shard() -> No
     job.faults = Script(job, [(0.0, stall_last_service)])
     assert not job.run().wrong
     assert [len(host.session.shards) for host in job.hosts] == [4] * 4
+
+
+def test_a_service_that_hangs_right_after_the_link_survey_does_not_end_the_job() -> None:
+    def stall_last_service(job: Job) -> None:
+        while not any(host.session and len(host.session.shards) > 1 for host in job.hosts):
+            job.world.sleep(0.0002)
+        job.hosts[-1].service.suspended_until = job.world.now + 45.0
+
+    job = Job(0, Settings(()))
+    job.faults = Script(job, [(0.0, stall_last_service)])
+    assert not job.run().wrong

@@ -78,6 +78,8 @@ class ShardLocator:
         """Adds the link to the next shard. `fixed_address` is used if it cannot fail over."""
         if self._can_fail_over:
             terms = Terms(self._standbys, term, self._connect_timeout_seconds, self._timer_scale)
+            # The term comes from the cluster, a probe or the job state, so it gets a long attempt.
+            terms.follow(term)
         else:
             terms = Terms([Standby(fixed_address, ())])
         self.routes.append(ShardRoute(len(self.routes), terms))

@@ -155,7 +155,7 @@ class Session(Reconnecting):
                 if is_slow[standby]:
                     idle.append(shard)
                     behind.append(standby)
-        self._join(added)
+        self._join_added_shards(added)
         unreached = [s for s, ok in zip(self.config.standbys, is_reached, strict=False) if not ok]
         for machine in unreached[:_MAX_WATCHED]:
             self._watch(machine.address)
