@@ -260,3 +260,10 @@ def test_a_worker_is_described_by_its_address_and_when_it_was_seen() -> None:
 def test_every_message_of_a_worker_has_a_handler() -> None:
     bodies = {field.name for field in pb.ToAggregator.DESCRIPTOR.oneofs_by_name["body"].fields}
     assert Shard(2, cutoff.FullSync()).job.shard.handlers.keys() == bodies - {"hello"}
+
+
+def test_a_worker_cannot_overwrite_the_job_state_of_the_coordinator() -> None:
+    shard = Shard(3, cutoff.FullSync(), serves="", standbys=3)
+    before = shard.job.shard.quorum.state.message
+    shard.say(1, state=pb.JobState(number=before.number + 1, members=[1]))
+    assert shard.job.shard.quorum.state.message == before

@@ -244,6 +244,12 @@ class Leadership(JobPart):
             lifecycle.recovery.on_job_state(worker, state)
         elif lifecycle.has_served:
             self.apply(lifecycle.on_job_state(state))
+            if self.shard.config.is_coordinator:
+                # It is the only writer in its term, so it never adopts a state from a worker.
+                own = self._quorum.state.message
+                if state is not own and id_of(state) != id_of(own):
+                    return
+                state = own
         if self._quorum.hold(worker, state) and lifecycle.has_served:
             self.update_membership()
 
