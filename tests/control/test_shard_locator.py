@@ -99,6 +99,16 @@ def test_a_job_state_redirects_a_link(state: LinkState) -> None:
     assert (route.link_state, route.terms.term) == (SEARCHING, 2)
 
 
+def test_a_worker_returns_to_a_machine_that_answers_again_before_the_failover() -> None:
+    locator, _ = link(READY)
+    route, job = locator.routes[1], JOB._replace(state=JobState(pb.JobState(terms=[0, 1])))
+    locator.on_connected(route, 0.0)
+    locator.on_machine_lost("host1", job, 1.0)
+    assert not locator.on_machine_answered("host1", (), job) and route.terms.term == 2
+    assert locator.on_machine_answered("host1", [1], job) == [Disconnect(1)]
+    assert route.terms.term == 1
+
+
 def test_a_probe_leads_to_a_higher_term() -> None:
     for state, actions in ((NEW, []), (READY, [Disconnect(0)])):
         locator, route = link(state)

@@ -200,6 +200,22 @@ class ShardLocator:
                 actions.append(Disconnect(route.index))
         return actions
 
+    def on_machine_answered(
+        self, address: str, known_shards: Collection[int], job: KnownJob
+    ) -> Actions:
+        """Returns to a machine that was reported lost, for shards that have not moved since.
+
+        After a short outage, only some workers may have left it, too few for a failover.
+        """
+        if address not in self._machine_lost_at or not self.routes[0].is_ready:
+            return []
+        actions: Actions = []
+        for route, term in zip(self.routes, job.state.message.terms, strict=False):
+            is_there = route.index in known_shards and route.terms.address_in(term) == address
+            if is_there and route.has_connected and not route.is_ready:
+                actions += self._redirect(route, term)
+        return actions
+
     # News from the coordinator and from probes.
 
     def on_job_state(self, terms: Sequence[int], is_repeated: bool, now: float) -> Actions:
