@@ -954,7 +954,7 @@ class CenterValue(_message.Message):
     def __init__(self, slice: _Optional[int] = ..., serial: _Optional[int] = ..., version: _Optional[int] = ..., staleness: _Optional[int] = ..., verdict: _Optional[_Union[CenterVerdict, str]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("run", "exchange", "slice", "num_slices", "contributors", "location", "bytes", "row_elements", "dtype", "elements", "layout", "priority", "sum_seconds", "memory", "service", "lineage")
+    __slots__ = ("run", "exchange", "slice", "num_slices", "contributors", "location", "bytes", "row_elements", "dtype", "elements", "layout", "priority", "sum_seconds", "memory", "service", "lineage", "incarnations")
     RUN_FIELD_NUMBER: _ClassVar[int]
     EXCHANGE_FIELD_NUMBER: _ClassVar[int]
     SLICE_FIELD_NUMBER: _ClassVar[int]
@@ -971,6 +971,7 @@ class Result(_message.Message):
     MEMORY_FIELD_NUMBER: _ClassVar[int]
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
     run: int
     exchange: int
     slice: int
@@ -987,7 +988,8 @@ class Result(_message.Message):
     memory: Segment
     service: int
     lineage: int
-    def __init__(self, run: _Optional[int] = ..., exchange: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., bytes: _Optional[int] = ..., row_elements: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., priority: _Optional[int] = ..., sum_seconds: _Optional[float] = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., service: _Optional[int] = ..., lineage: _Optional[int] = ...) -> None: ...
+    incarnations: int
+    def __init__(self, run: _Optional[int] = ..., exchange: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., bytes: _Optional[int] = ..., row_elements: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., priority: _Optional[int] = ..., sum_seconds: _Optional[float] = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., service: _Optional[int] = ..., lineage: _Optional[int] = ..., incarnations: _Optional[int] = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("bytes", "state_bytes")

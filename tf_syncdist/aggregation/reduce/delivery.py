@@ -75,6 +75,9 @@ class Delivery(JobPart):
                 slot = DenseSlice(message, self.shard.service, block, self._in_order)
             self._slots[key] = slot
         slot.claims += 1
+        if self._hello.elastic:
+            for sender in (worker, *message.others):
+                slot.incarnations[sender] = self._quorum.processes.get(sender, 0)
         if message.HasField("lineage"):
             slot.lineages[worker] = message.lineage
         return slot

@@ -31,6 +31,7 @@ class SliceSum:
         closed: Set when no more are accepted. Guarded by the job's lock.
         lineages: Those of its contributors, if they have named them. Guarded by the job's lock.
         lineage: The one of them that the result names.
+        incarnations: In an elastic job, the process from which each worker's values have come.
         nbytes: Size of the values if all of them travel.
         row_elements: Size of a row, if workers may send some rows only; else 0.
     """
@@ -41,6 +42,7 @@ class SliceSum:
         self.closed: Closed | None = None
         self.lineages: dict[int, int] = {}
         self.lineage: int | None = None
+        self.incarnations: dict[int, int] = {}
         self.row_elements = message.row_elements
         self._message = message
         self._opened_at = time.monotonic()
@@ -56,6 +58,7 @@ class SliceSum:
 
     def _header(self, nbytes: int, **more: Any) -> pb.ToWorker:
         more.update(service=self._service, lineage=self.lineage, sum_seconds=self._sum_seconds)
+        more.update(incarnations=sum(self.incarnations.values()) % 2**64)
         result = told_of(self.closed, bytes=nbytes, priority=self._message.priority, **more)
         return pb.ToWorker(result=result)
 
