@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from tf_syncdist import cutoff
-from tf_syncdist.transport.connection.standby import Standby
+from tf_syncdist.cluster.roles import Standby
+from tf_syncdist.control.job_state import newest
 from tf_syncdist.transport.session.session import Session, SessionConfig
-from tf_syncdist.transport.wire.job_state import newest
 
 from .checks import Checks
 from .faults import Faults
@@ -130,8 +130,11 @@ class Job:
         tasks: Those of `ps` tasks.
         last_run: The run after which all workers end, once that is known.
         faults: What fails in it.
+        checkpoint_runs: After how many steps the chief writes a checkpoint.
         has_common_input: Whether all workers read the same input.
     """
+
+    host_type = Host
 
     def __init__(self, seed: int, settings: Settings) -> None:
         self.settings = settings
@@ -140,7 +143,8 @@ class Job:
         self.world = World(seed)
         self.network = Network(self.world)
         self.last_run: int | None = None
-        named = [Host(self, index) for index in range(settings.workers)]
+        self.checkpoint_runs = 5
+        named = [self.host_type(self, index) for index in range(settings.workers)]
         numbers = range(settings.workers, settings.workers + settings.ps)
         self.tasks = [Task(self, number) for number in numbers]
         self.network.hosts = {host.address: host for host in (*self.tasks, *named)}
@@ -279,6 +283,10 @@ class Job:
     def ran(self, host: Host, program: Program) -> None:
         """Takes note that a worker has done a run."""
         self._checks.after_run(host.index, program)
+
+    def saved(self, host: Host, program: Program) -> None:
+        """Records that a worker has written a checkpoint."""
+        self._checks.after_checkpoint(host.index, program)
 
     def validated(self, host: Host, members: tuple[int, ...]) -> None:
         """Takes note of who a worker thinks has had a part of a validation."""

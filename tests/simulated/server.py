@@ -7,8 +7,9 @@ from typing import Any, NoReturn
 import grpc
 
 from tf_syncdist.aggregation.job import Job
-from tf_syncdist.aggregation.server import AggregatorServer, Shards
-from tf_syncdist.aggregation.workers.admission import DEFAULT_LIMITS
+from tf_syncdist.aggregation.server import AggregatorServer, max_calls
+from tf_syncdist.aggregation.shards import Shards
+from tf_syncdist.aggregation.workers.limits import DEFAULT_LIMITS
 from tf_syncdist.aggregation.workers.outbox import Refused
 from tf_syncdist.aggregation.workers.part import Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -20,6 +21,16 @@ from .world import Process
 
 _WORKER_BYTES = 2**30
 _LOOK_SECONDS = 0.2
+
+
+class OrderedSet(dict):
+    """A set that iterates in the order of insertion, not in that of memory addresses."""
+
+    def add(self, item: object) -> None:
+        self[item] = None
+
+    def discard(self, item: object) -> None:
+        self.pop(item, None)
 
 
 class Server(AggregatorServer):
@@ -43,8 +54,9 @@ class Server(AggregatorServer):
 
         self.shards = Shards(new_job)
         self.limits = DEFAULT_LIMITS._replace(worker_bytes=_WORKER_BYTES)
+        self._max_calls = max_calls(self.limits._replace(waiting_streams=0))
         self.refusals = Refusals(say)
-        self.streams = set()
+        self.streams = OrderedSet()
         self.sockets = Port()
         world.start(self._tick, process)
         world.start(functools.partial(self._main, on_end), process)
@@ -62,6 +74,15 @@ class Server(AggregatorServer):
         request.ClearField("padding")
         return self._beat(request.SerializeToString(), None)
 
+    def crowd(self, seconds: float) -> None:
+        """Leaves no room for streams that have yet to send `Hello`, for some time."""
+
+        def allow(count: int) -> None:
+            self.limits = self.limits._replace(waiting_streams=count)
+
+        allow(0)
+        self._network.world.at(seconds, lambda: allow(DEFAULT_LIMITS.waiting_streams))
+
     def visit(self, hello: pb.Hello, seconds: float) -> None:
         """Lets a process of another job come, which ends after some time."""
         try:
@@ -72,27 +93,16 @@ class Server(AggregatorServer):
         self._network.world.sleep(seconds)
         job.lost(hello.worker, "it was ended", outbox)
 
-    def open(self, host: int, down: Pipe) -> tuple[Pipe, Pipe]:
-        """Opens a stream.
-
-        Args:
-            host: The worker's machine.
-            down: By which the worker receives.
-
-        Returns:
-            By which it sends, and by which it shows that it lives.
-        """
-        ends = (host, self._process.host)
-        life = Life(self._network)
-        call = Call(self._network, down, f"host {host}", self.sockets, life)
+    def open(self, host: int, down: Pipe) -> Pipe:
+        """Opens a stream from a worker's machine; returns the pipe on which the worker sends."""
+        call = Call(self._network, down, f"host {host}", self.sockets)
         self._network.world.start(functools.partial(self._serve, call), self._process)
-        return (
-            Pipe(self._network, ends, self._process, call.receive),
-            Pipe(self._network, ends, self._process, life.end),
-        )
+        return Pipe(self._network, (host, self._process.host), self._process, call.receive)
 
     def _serve(self, call: "Call") -> None:
         try:
+            if len(self.streams) >= self._max_calls:
+                call.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "Concurrent RPC limit exceeded!")
             for message in self._train(call.requests(), call):
                 call.down.send(message)
             call.down.send(Ended(grpc.StatusCode.OK))
@@ -103,9 +113,9 @@ class Server(AggregatorServer):
 class Call:
     """A stream on gRPC's side, and the two sockets on which it goes on."""
 
-    def __init__(self, network: Network, down: Pipe, peer: str, port: "Port", life: "Life") -> None:
+    def __init__(self, network: Network, down: Pipe, peer: str, port: "Port") -> None:
         self.down = down
-        self._port, self._life = port, life
+        self._port = port
         self._peer = peer
         self._arrived = network.world.queue.SimpleQueue()
         self._callbacks: list[Callable[[], None]] = []
@@ -135,7 +145,7 @@ class Call:
     def send_initial_metadata(self, metadata: object) -> None:
         """Lets the worker come to the port at once."""
         socket = Socket(self)
-        self._port.on_sockets(socket, socket, self._life)
+        self._port.on_sockets(socket, socket)
 
     def add_callback(self, callback: Callable[[], None]) -> bool:
         self._callbacks.append(callback)
@@ -172,28 +182,6 @@ class Socket:
 
     def share_link(self, connections: int) -> None:
         pass
-
-    def close(self) -> None:
-        pass
-
-
-class Life:
-    """The service's end of the socket that shows that a worker lives."""
-
-    def __init__(self, network: Network) -> None:
-        self._ended = network.world.threading.Event()
-        self._said: bytes | None = None
-
-    def end(self, message: object) -> None:
-        """Takes the end of the worker's process, or of the connection, or what is said before."""
-        if isinstance(message, bytes):
-            self._said = message
-        self._ended.set()
-
-    def receive(self) -> bytes | None:
-        """Returns what is said, or `None` at its end."""
-        self._ended.wait()
-        return self._said
 
     def close(self) -> None:
         pass

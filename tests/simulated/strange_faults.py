@@ -33,12 +33,19 @@ def start_twice(job: FaultyJob, host: Host) -> None:
 
 
 def leave_over(job: FaultyJob, host: Host) -> None:
-    """A process of the last job still looks for its service, and is ended later."""
+    """A worker of an older job, perhaps with other options, connects and is ended later."""
+    dice = job.world.random
+    if host.server is not None and host.service.is_alive and host.number is not None:
+        hello = leftover_hello(job, host, more_workers=dice.randrange(2))
+        visit = functools.partial(host.server.visit, hello, dice.uniform(0.1, 6.0))
+        job.world.start(visit, host.service)
+
+
+def leftover_hello(job: FaultyJob, host: Host, more_workers: int) -> pb.Hello:
+    """Returns the `Hello` of a worker of an older job, which had so many workers more."""
     dice, config = job.world.random, job.config(host)
-    if host.server is None or not host.service.is_alive or config.worker is None:
-        return
-    members = range(config.num_workers)
-    hello = config.hello(0, dice.getrandbits(63))
+    members = range(config.num_workers + more_workers)
+    hello = config._replace(num_workers=len(members)).hello(0, dice.getrandbits(63))
     hello.term = dice.randrange(6)
     hello.snapshot.run, hello.snapshot.service = dice.randrange(99), 7
     hello.snapshot.state.MergeFrom(
@@ -51,8 +58,7 @@ def leave_over(job: FaultyJob, host: Host) -> None:
             has_begun=True,
         )
     )
-    visit = functools.partial(host.server.visit, hello, dice.uniform(0.1, 6.0))
-    job.world.start(visit, host.service)
+    return hello
 
 
 def fill_disk(job: FaultyJob, host: Host) -> None:
@@ -73,17 +79,31 @@ def fail_service(job: FaultyJob, host: Host) -> None:
     if not jobs or not host.service.is_alive:
         return
     one = dice.choice(jobs)
-    parts = [*vars(one).values(), one.shard.rounds, one.shard.quorum, one.shard.rounds.roster]
+    rounds, all_reduce = one.shard.rounds, one.all_reduce
+    parts = [rounds, rounds.quorum, rounds.roster, all_reduce, all_reduce.delivery]
+    parts += [one.ends, one._gathers, one._fit_ends, one._relay, one._commits]
     part, name = dice.choice(
         [
             (part, name)
             for part in parts
-            if type(part).__module__.startswith("tf_syncdist.aggregation.")
-            for name, method in vars(type(part)).items()
-            if callable(method) and name[:4] not in ("__in", "_on_", "leav", "fail")
+            for name, method in sorted(vars(type(part)).items())
+            if callable(method) and not name.startswith(("__", "_on_", "leave", "fail"))
         ]
     )
-    method, is_late = getattr(part, name), dice.random() < 0.5
+    fail_once(job, part, name, is_late=dice.random() < 0.5)
+
+
+def fail_sum(job: FaultyJob, host: Host) -> None:
+    """A service runs out of memory for a sum, after it has counted the contribution."""
+    for shard in host.server.shards if host.server and host.service.is_alive else ():
+        fail_once(job, shard.all_reduce.delivery, "claim", is_late=False)
+
+
+def fail_once(job: FaultyJob, part: object, name: str, is_late: bool) -> None:
+    """Makes the next call of a method raise an error, after its work if `is_late`."""
+    if name in vars(part):
+        return
+    method = getattr(part, name)
 
     def fail(*args: Any, **kwargs: Any) -> None:
         delattr(part, name)
@@ -139,6 +159,19 @@ def thin_link(job: FaultyJob, host: Host) -> None:
             job.world.start(functools.partial(find, thin), one.worker)
 
 
+def crowd_service(job: FaultyJob, host: Host) -> None:
+    """So many streams wait at a service that it rejects new ones for a while."""
+    if host.server is not None:
+        host.server.crowd(job.world.random.uniform(0.5, 5.0))
+
+
+def stop_proxy(job: FaultyJob, host: Host) -> None:
+    """A proxy in front of a machine closes its connections, and accepts none for a while."""
+    others = [one.index for one in (*job.hosts, *job.tasks) if one is not host]
+    job.network.close_connections_to(host.index)
+    job.world.at(job.world.random.uniform(2.0, 8.0), job.network.cut([host.index], others))
+
+
 def cut_and_kill(job: FaultyJob, host: Host) -> None:
     """A link is cut for long. Meanwhile the service at one end is killed, and a third worker."""
     dice = job.world.random
@@ -155,9 +188,9 @@ def cut_in_turn(job: FaultyJob, host: Host) -> None:
     place = max(hosts, key=lambda one: one.run).session.first.terms.standby
     first, second, third = (hosts[(place + step) % len(hosts)] for step in range(3))
     terms, end = third.session.first.terms, world.now + 5.0
-    before, network.slow[third.index] = terms.let_in, 0.05
+    before, network.slow[third.index] = terms.accepted, 0.05
     heal = network.cut([first.index], [one.index for one in hosts if one is not first])
-    while terms.let_in == before and world.now < end:
+    while terms.accepted == before and world.now < end:
         world.sleep(0.005)
     heal()
     del network.slow[third.index]
@@ -234,6 +267,6 @@ STRANGE_KINDS: dict[str, Callable[[Any, Host], None]] = {
     fault.__name__: fault
     for fault in (
         *(start_twice, leave_over, fill_disk, fail_service, replace_host, cut_one_way),
-        *(slow_down, thin_link),
+        *(slow_down, thin_link, fail_sum, crowd_service, stop_proxy),
     )
 }

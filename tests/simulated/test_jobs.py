@@ -4,8 +4,10 @@ from collections.abc import Iterable
 
 import pytest
 
+from .digest import digest_of
 from .drawn import DRAWS, at_home, drawn
 from .job import Job
+from .planted import BUGS, PACKAGE
 
 # So many of each kind.
 _JOBS = 13
@@ -34,3 +36,13 @@ def test_jobs_end_well(kind: int) -> None:
 def test_jobs_on_one_machine_end_well(seeds: Iterable[int]) -> None:
     for seed in seeds:
         assert not Job(seed, at_home(seed)).run().wrong, seed
+
+
+@pytest.mark.parametrize("seed", [3, 14, 22])
+def test_a_seed_always_gives_the_same_job(seed: int) -> None:
+    assert digest_of(seed, drawn(seed)) == digest_of(seed, drawn(seed))
+
+
+def test_every_planted_bug_still_matches_the_source() -> None:
+    stale = [bug.what for bug in BUGS if (PACKAGE / bug.file).read_text().count(bug.right) != 1]
+    assert not stale

@@ -81,6 +81,7 @@ class World:
     Attributes:
         now: The time, in seconds.
         process: Whose turn it is; `None` for what belongs to no process.
+        trace: If set to a list, receives a line for each message and log line; see `digest.py`.
         errors: What ended threads that were not killed, each with the name of its process.
     """
 
@@ -89,6 +90,7 @@ class World:
         self.now = 0.0
         self.process: Process | None = None
         self.errors: list[tuple[str, BaseException]] = []
+        self.trace: list[str] | None = None
         self.log: list[tuple[float, str, str]] = []
         # Each with when it happens, when it was due, and a number that no other has.
         self._events: list[tuple[float, float, int, Callable[[], object], Process | None]] = []
@@ -110,6 +112,8 @@ class World:
             Condition=lambda lock=None: Condition(self),
             Event=lambda: Event(self),
             Thread=lambda **kwargs: Thread(self, **kwargs),
+            Timer=lambda seconds, target, args: Timer(self, seconds, target, args),
+            main_thread=lambda: types.SimpleNamespace(is_alive=lambda: True),
             current_thread=lambda: getattr(greenlet.getcurrent(), "owner", None),
         )
         self.queue = types.SimpleNamespace(SimpleQueue=lambda: Queue(self), Empty=queue.Empty)
@@ -117,6 +121,12 @@ class World:
     def say(self, who: str, text: str) -> None:
         """Adds a line to the log."""
         self.log.append((self.now, who, text))
+        self.record(who, text)
+
+    def record(self, *event: object) -> None:
+        """Adds an event to the trace, if one is kept."""
+        if self.trace is not None:
+            self.trace.append(f"{self.now!r} {event!r}")
 
     def printer(self, process: Process) -> Callable[[str], None]:
         """Returns what writes a line for a process, if its output can be written."""
@@ -207,6 +217,11 @@ class World:
         """Lets the present thread wait."""
         self.at(max(0.0, seconds), greenlet.getcurrent().switch, self.process)
         self.switch()
+
+    def preempt(self, seconds: float) -> None:
+        """Gives other threads a turn, as an operating system may do at any time."""
+        if greenlet.getcurrent() is not self._hub:
+            self.sleep(seconds)
 
     def switch(self) -> None:
         """Gives the turn to others, until something switches back to the present thread."""
@@ -330,6 +345,15 @@ class Thread:
 
     def join(self, timeout: float | None = None) -> None:
         self._ended.wait(timeout)
+
+
+class Timer(Thread):
+    """A thread that calls a function after some seconds, unless it is cancelled."""
+
+    def __init__(self, world: World, seconds: float, target: Callable, args: tuple) -> None:
+        cancelled = Event(world)
+        self.cancel = cancelled.set
+        super().__init__(world, lambda: cancelled.wait(seconds) or target(*args))
 
 
 class Pool:

@@ -126,7 +126,7 @@ RUNS_END: Change
 FIT_FAILS: Change
 
 class ToAggregator(_message.Message):
-    __slots__ = ("hello", "contribution", "late", "run_finished", "manifest", "state_chunk", "state_request", "goodbye", "gather", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_gather", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard")
+    __slots__ = ("hello", "contribution", "late", "run_finished", "manifest", "state_chunk", "state_request", "goodbye", "gather", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_gather", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -155,6 +155,8 @@ class ToAggregator(_message.Message):
     CENTER_OPEN_FIELD_NUMBER: _ClassVar[int]
     CENTER_REQUEST_FIELD_NUMBER: _ClassVar[int]
     HEARD_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    STATE_ACK_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     contribution: Contribution
     late: LateContribution
@@ -183,10 +185,12 @@ class ToAggregator(_message.Message):
     center_open: CenterOpen
     center_request: CenterRequest
     heard: RunOver
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., run_finished: _Optional[_Union[RunFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., gather: _Optional[_Union[Gather, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_gather: _Optional[_Union[GatherResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[RunOver, _Mapping]] = ...) -> None: ...
+    commit_request: CommitRequest
+    state_ack: StateId
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., run_finished: _Optional[_Union[RunFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., gather: _Optional[_Union[Gather, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_gather: _Optional[_Union[GatherResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[RunOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
-    __slots__ = ("welcome", "result", "run_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "gather_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "round_choice", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term")
+    __slots__ = ("welcome", "result", "run_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "gather_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "round_choice", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term", "commit_reply", "want_state")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     RUN_OVER_FIELD_NUMBER: _ClassVar[int]
@@ -209,6 +213,8 @@ class ToWorker(_message.Message):
     CENTER_STATE_FIELD_NUMBER: _ClassVar[int]
     CENTER_VALUE_FIELD_NUMBER: _ClassVar[int]
     NEXT_TERM_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_REPLY_FIELD_NUMBER: _ClassVar[int]
+    WANT_STATE_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
     result: Result
     run_over: RunOver
@@ -231,10 +237,12 @@ class ToWorker(_message.Message):
     center_state: CenterState
     center_value: CenterValue
     next_term: int
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., run_over: _Optional[_Union[RunOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., gather_result: _Optional[_Union[GatherResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ..., next_term: _Optional[int] = ...) -> None: ...
+    commit_reply: CommitReply
+    want_state: StateId
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., run_over: _Optional[_Union[RunOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., gather_result: _Optional[_Union[GatherResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ..., next_term: _Optional[int] = ..., commit_reply: _Optional[_Union[CommitReply, _Mapping]] = ..., want_state: _Optional[_Union[StateId, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "runs_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "standby", "elastic", "cluster_workers", "cluster_ps")
+    __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "runs_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "standby", "elastic", "cluster_workers", "cluster_ps", "has_found_job")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -264,6 +272,7 @@ class Hello(_message.Message):
     ELASTIC_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_WORKERS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_PS_FIELD_NUMBER: _ClassVar[int]
+    HAS_FOUND_JOB_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     worker: int
     incarnation: int
@@ -293,7 +302,8 @@ class Hello(_message.Message):
     elastic: bool
     cluster_workers: _containers.RepeatedScalarFieldContainer[str]
     cluster_ps: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., runs_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ...) -> None: ...
+    has_found_job: bool
+    def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., runs_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ..., has_found_job: bool = ...) -> None: ...
 
 class JobState(_message.Message):
     __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "choices", "entered_pass", "offered", "processes", "processes_before", "began_at")
@@ -548,20 +558,22 @@ class StateManifest(_message.Message):
     def __init__(self, request: _Optional[int] = ..., run: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., lineage: _Optional[int] = ..., is_void: bool = ..., keep: bool = ...) -> None: ...
 
 class BeatRequest(_message.Message):
-    __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_seat")
+    __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_seat", "job_seed")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     PADDING_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     IS_OVER_FIELD_NUMBER: _ClassVar[int]
     WANTS_SEAT_FIELD_NUMBER: _ClassVar[int]
+    JOB_SEED_FIELD_NUMBER: _ClassVar[int]
     worker: int
     incarnation: int
     padding: bytes
     lost: _containers.RepeatedScalarFieldContainer[int]
     is_over: bool
     wants_seat: bool
-    def __init__(self, worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., padding: _Optional[bytes] = ..., lost: _Optional[_Iterable[int]] = ..., is_over: bool = ..., wants_seat: bool = ...) -> None: ...
+    job_seed: int
+    def __init__(self, worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., padding: _Optional[bytes] = ..., lost: _Optional[_Iterable[int]] = ..., is_over: bool = ..., wants_seat: bool = ..., job_seed: _Optional[int] = ...) -> None: ...
 
 class BeatReply(_message.Message):
     __slots__ = ("next_seconds", "known", "served", "expected", "cluster", "refusal")
@@ -726,7 +738,7 @@ class RoundChoice(_message.Message):
     def __init__(self, run: _Optional[int] = ..., workers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RunFinished(_message.Message):
-    __slots__ = ("run", "exchanges", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds")
+    __slots__ = ("run", "exchanges", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage")
     RUN_FIELD_NUMBER: _ClassVar[int]
     EXCHANGES_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
@@ -736,6 +748,7 @@ class RunFinished(_message.Message):
     PIECES_FIELD_NUMBER: _ClassVar[int]
     STEP_SECONDS_FIELD_NUMBER: _ClassVar[int]
     INPUT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
     run: int
     exchanges: int
     outcome: Outcome
@@ -745,7 +758,8 @@ class RunFinished(_message.Message):
     pieces: int
     step_seconds: float
     input_seconds: float
-    def __init__(self, run: _Optional[int] = ..., exchanges: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ...) -> None: ...
+    lineage: int
+    def __init__(self, run: _Optional[int] = ..., exchanges: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ...) -> None: ...
 
 class Gather(_message.Message):
     __slots__ = ("kind", "serial", "run", "layout", "hashes", "stop", "empty", "largest", "copied")
@@ -940,7 +954,7 @@ class CenterValue(_message.Message):
     def __init__(self, slice: _Optional[int] = ..., serial: _Optional[int] = ..., version: _Optional[int] = ..., staleness: _Optional[int] = ..., verdict: _Optional[_Union[CenterVerdict, str]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("run", "exchange", "slice", "num_slices", "contributors", "location", "bytes", "row_elements", "dtype", "elements", "layout", "priority", "sum_seconds", "memory", "service", "lineage")
+    __slots__ = ("run", "exchange", "slice", "num_slices", "contributors", "location", "bytes", "row_elements", "dtype", "elements", "layout", "priority", "sum_seconds", "memory", "service", "lineage", "incarnations")
     RUN_FIELD_NUMBER: _ClassVar[int]
     EXCHANGE_FIELD_NUMBER: _ClassVar[int]
     SLICE_FIELD_NUMBER: _ClassVar[int]
@@ -957,6 +971,7 @@ class Result(_message.Message):
     MEMORY_FIELD_NUMBER: _ClassVar[int]
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
     run: int
     exchange: int
     slice: int
@@ -973,7 +988,8 @@ class Result(_message.Message):
     memory: Segment
     service: int
     lineage: int
-    def __init__(self, run: _Optional[int] = ..., exchange: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., bytes: _Optional[int] = ..., row_elements: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., priority: _Optional[int] = ..., sum_seconds: _Optional[float] = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., service: _Optional[int] = ..., lineage: _Optional[int] = ...) -> None: ...
+    incarnations: int
+    def __init__(self, run: _Optional[int] = ..., exchange: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., bytes: _Optional[int] = ..., row_elements: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., priority: _Optional[int] = ..., sum_seconds: _Optional[float] = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., service: _Optional[int] = ..., lineage: _Optional[int] = ..., incarnations: _Optional[int] = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("bytes", "state_bytes")
@@ -1131,3 +1147,29 @@ class ReportReply(_message.Message):
     cutoff: CutoffReport
     center_bytes: int
     def __init__(self, rounds: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerReport, _Mapping]]] = ..., inherited_rounds: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ..., cutoff: _Optional[_Union[CutoffReport, _Mapping]] = ..., center_bytes: _Optional[int] = ...) -> None: ...
+
+class CommitRequest(_message.Message):
+    __slots__ = ("run", "lineage")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    run: int
+    lineage: int
+    def __init__(self, run: _Optional[int] = ..., lineage: _Optional[int] = ...) -> None: ...
+
+class CommitReply(_message.Message):
+    __slots__ = ("run", "is_committed")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    IS_COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    run: int
+    is_committed: bool
+    def __init__(self, run: _Optional[int] = ..., is_committed: bool = ...) -> None: ...
+
+class StateId(_message.Message):
+    __slots__ = ("term", "number", "job_seed")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    JOB_SEED_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    number: int
+    job_seed: int
+    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., job_seed: _Optional[int] = ...) -> None: ...

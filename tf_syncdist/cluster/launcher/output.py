@@ -4,7 +4,6 @@ Everything here is about bytes: what a task writes need not be UTF-8, and a laun
 decodes it would stop a job for the sake of a broken character in a file name.
 """
 
-import itertools
 import re
 
 # A line longer than this is cut, so that a task which never ends one cannot fill the memory.
@@ -77,10 +76,11 @@ class LineBuffer:
 
 _TRACEBACK_START = b"Traceback (most recent call last):"
 _MAX_HELD_LINES = 1000
+_LIBRARY_FRAME = re.compile(rb'"<frozen |/lib(64)?/python3|-packages/|/tf_syncdist/')
 
 
 class InterruptFilter:
-    """Shortens the traceback of a `KeyboardInterrupt` to its outermost frame.
+    """Shortens the traceback of a `KeyboardInterrupt` to the script's innermost frame.
 
     After Ctrl-C, every worker prints a long traceback through Keras that explains nothing.
     """
@@ -105,9 +105,9 @@ class InterruptFilter:
         return passed
 
     def _summary(self) -> bytes:
-        pairs = itertools.pairwise(self._held)
-        outermost = [frame for start, frame in pairs if start == _TRACEBACK_START]
-        return b"KeyboardInterrupt" + (b" at " + outermost[-1].strip() if outermost else b"")
+        frames = [line.strip() for line in self._held if line.lstrip().startswith(b'File "')]
+        of_script = [frame for frame in frames if not _LIBRARY_FRAME.search(frame)]
+        return b"KeyboardInterrupt" + (b" at " + of_script[-1] if of_script else b"")
 
 
 # A traceback without the message at its end.

@@ -139,7 +139,8 @@ def requirements_differ(
         ]
         yield FailedCheck(
             host.name,
-            f"{facts['python']} lacks {', '.join(missing)}",
+            f"{facts['python']} lacks {', '.join(missing)} (if it is the system's Python, choose "
+            "a virtual environment with --python instead of changing it)",
             _ssh(host, facts["python"], "-m", "pip", "install", *pinned),
         )
     for name in _MUST_MATCH:

@@ -13,8 +13,8 @@ import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from tf_syncdist.control.job_state import JobState
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.wire.job_state import JobState
 
 # The members of a job, each with its process as `incarnation` names it; 0 stands for any.
 Group = Mapping[int, int]
@@ -197,6 +197,11 @@ class Quorum:
 
     def hold(self, worker: int, state: pb.JobState) -> bool:
         """Takes the newest state that a worker holds; returns whether that settles a change."""
+        if state is self.state.message and self._holders and not state.before:
+            # The first vote for this state has done all that follows from it.
+            self._holders.add(worker)
+            self._unsure.discard(worker)
+            return False
         order = self.state.order
         if not self.state.take(state):
             return False
