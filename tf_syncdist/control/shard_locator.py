@@ -12,6 +12,7 @@ from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.actions import Disconnect, ForgetJobState, WorkerAction
 from tf_syncdist.control.job_state import JobState
 from tf_syncdist.control.link_state import LinkEvent, ShardRoute
+from tf_syncdist.control.quorum import may_go_on
 from tf_syncdist.control.terms import Terms
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -107,12 +108,8 @@ class ShardLocator:
             return False
         members = job.state.members
         survivors = members.difference(failed)
-        if not route.is_coordinator or survivors == members:
-            return True
         # A majority that needs the failed workers never forms.
-        if 2 * len(survivors) == len(members):
-            return min(members) in survivors
-        return 2 * len(survivors) > len(members)
+        return not route.is_coordinator or may_go_on(survivors, members)
 
     def may_join(self, route: ShardRoute) -> bool:
         """Returns whether the worker may send its snapshot to a shard.
