@@ -32,8 +32,10 @@ class StepContext(ThreadState):
         site: The step; `None` outside of `strategy.run`.
         loss_scale: How the losses of its replicas add up; `None` in a custom loop.
         piece: In an elastic job, the index of the piece of the batch that stands for a replica.
+        is_probe: Whether the trace is only analyzed, and never executed.
     """
 
     site: TracedStep | None = None
     loss_scale: LossScale | None = None
     piece: tf.Tensor | None = None
+    is_probe: bool = False

@@ -180,7 +180,7 @@ class StepTracer:
         # It reads the variables of this worker's first replica, and has id 0 on every worker.
         first = self.strategy.worker_index * len(self.strategy.extended.worker_devices)
         with (
-            self.context.changed(site=None, loss_scale=probe, piece=tf.constant(0)),
+            self.context.changed(site=None, loss_scale=probe, piece=tf.constant(0), is_probe=True),
             self.updates.suspended(),
             WorkerReplicaContext(self.strategy, first, self),
         ):
@@ -330,6 +330,8 @@ class StepTracer:
     def _apply_deferred_update(self, variable: tf.Variable) -> None:
         """Brings a variable up to date before the program uses it outside of a step."""
         if self.site is not None or self.controller is None:
+            return
+        if self.context.is_probe and not tf.executing_eagerly():
             return
         if tf.executing_eagerly():
             if self.controller.is_pending(id(variable)):
