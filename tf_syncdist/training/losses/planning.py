@@ -33,6 +33,7 @@ class StepPlan:
     Attributes:
         plan: The plan.
         hides_batch_size: Whether the real step has to be traced with an unknown batch size.
+        needs_static_size: Whether the plan was made from a trace with a static batch size.
         is_analyzed: Whether the step could be traced for the analysis.
         reductions: In eager execution, how many reductions the first step has executed.
         is_stale: Whether the step has changed since it was analyzed.
@@ -40,6 +41,7 @@ class StepPlan:
 
     plan: LossPlan = dataclasses.field(default_factory=LossPlan)
     hides_batch_size: bool = False
+    needs_static_size: bool = False
     is_analyzed: bool = True
     reductions: int | None = None
     is_stale: bool = False
@@ -62,9 +64,10 @@ def plan_of(
     arrays = [value for value in tf.nest.flatten(batch) if hasattr(value, "shape")]
     shapes = [(tf.TensorShape(value.shape), value.dtype) for value in arrays]
     is_static = is_eager or all(shape[:1].is_fully_defined() for shape, _ in shapes)
-    key = str([is_eager, is_static, *((shape[1:], dtype) for shape, dtype in shapes if shape)])
+    key = str([is_eager, *((shape[1:], dtype) for shape, dtype in shapes if shape)])
     known = _plans.setdefault(getattr(model, f"{kind}_function"), {})
-    if key not in known or known[key].is_stale:
+    plan = known.get(key)
+    if plan is None or plan.is_stale or (plan.needs_static_size and not is_static):
         planner = _Planner(tracer, model, kind, step, batch, replicas, is_eager, is_static)
         with tf.init_scope(), tracer.strategy.scope():
             known[key] = planner.choose()
@@ -106,7 +109,7 @@ class _Planner:
                     why_not_gathered = loss_warnings.TOO_LARGE
         for text in self._warnings(planned, why_not_gathered):
             self.tracer.say(text)
-        return StepPlan(planned.plan, is_dynamic and bool(planned.plan.edits))
+        return StepPlan(planned.plan, is_dynamic and bool(planned.plan.edits), not is_dynamic)
 
     @property
     def _may_exchange(self) -> bool:
