@@ -58,7 +58,8 @@ def test_all_failed_checks_are_reported_at_once(hosts: SshHosts, tmp_path: Path)
     for name in ("keras/__init__.py", "keras-3.0.1.dist-info/METADATA"):
         (file := tmp_path / "old" / name).parent.mkdir(parents=True)
         file.write_text("Name: keras\nVersion: 3.0.1\n")
-    environment = {"PYTHONPATH": f"{ROOT}:{libraries}"}
+    # If the package is installed, `ROOT` also holds the real Keras.
+    environment = {"PYTHONPATH": f"{libraries}:{ROOT}"}
     listed = f"--hosts={first},{second},{third},{fourth},198.18.0.99"
     with (
         hosts.mounted(1, stale, job_folder),
