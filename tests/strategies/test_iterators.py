@@ -1,5 +1,6 @@
 """What a worker's iterator over its input is to TensorFlow."""
 
+import gc
 import threading
 from pathlib import Path
 
@@ -100,7 +101,8 @@ def test_a_checkpoint_has_where_it_is(tmp_path: Path) -> None:
     assert values(next(other)) == [2, 3]
 
 
-def test_nobody_waits_for_threads_of_an_iterator_that_is_dropped() -> None:
+@pytest.mark.parametrize("is_in_cycle", [False, True])
+def test_nobody_waits_for_threads_of_an_iterator_that_is_dropped(is_in_cycle: bool) -> None:
     is_reading, may_end = threading.Event(), threading.Event()
 
     def read(number: np.int64) -> np.int64:
@@ -113,8 +115,12 @@ def test_nobody_waits_for_threads_of_an_iterator_that_is_dropped() -> None:
     iterator = iterate(data.prefetch(1))
     assert int(next(iterator)) == 0
     is_reading.wait()
+    holder = [iterator]
+    if is_in_cycle:
+        holder.append(holder)
     # TensorFlow waits here for the thread that reads the next element.
-    del iterator
+    del iterator, holder
+    gc.collect()
     (ending,) = [t for t in threading.enumerate() if t.name == "tf_syncdist_input"]
     may_end.set()
     ending.join()

@@ -10,7 +10,7 @@ from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.batches.elements import map_elements, no_autograph, python_int
 from tf_syncdist.training.data.order.input_order import InputOrder
 from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
-from tf_syncdist.training.tf_internals.datasets import nodes
+from tf_syncdist.training.tf_internals.datasets import lifetime, nodes
 
 
 def read_first(
@@ -31,10 +31,10 @@ def read_first(
     """
     if sharding.is_per_worker(dataset):
         # Auto-sharding has to find the files, which the construction below would hide.
-        return next(iter(dataset.take(1)), None), dataset
+        return next(lifetime.iterate(dataset.take(1)), None), dataset
     ordered = sharding.in_order(dataset)
     first_pass = ordered if order is None else OrderedPipeline(order, ordered).for_pass(ordered, 0)
-    iterator = iter(first_pass)
+    iterator = lifetime.iterate(first_pass)
     first = next(iterator, None)
     if first is None or (order is not None and _is_repeatable(dataset)):
         return first, dataset

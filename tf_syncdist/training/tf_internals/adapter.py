@@ -89,8 +89,9 @@ register_function = _private(
 op_definition = _private("tensorflow.python.framework.op_def_registry", "get")
 plain_variable = _private("tensorflow.python.ops.resource_variable_ops", "ResourceVariable")
 
-# Only iterators of this class can be passed to a tf.function, so ours is a subclass.
+# Only iterators of these classes can be passed to a tf.function, so ours are subclasses.
 OwnedIterator = _private(f"{_OPS}.iterator_ops", "OwnedIterator")
+DistributedIterator = _private("tensorflow.python.distribute.input_lib", "DistributedIterator")
 
 # tf.distribute.StrategyExtended is public, but an implementation with mirrored variables is not.
 MirroredExtended = _private("tensorflow.python.distribute.mirrored_strategy", "MirroredExtended")

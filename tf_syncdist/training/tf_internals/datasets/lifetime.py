@@ -1,7 +1,7 @@
 """Creates tf.data iterators that end quickly, and that report when they end."""
 
+import sys
 import threading
-import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -13,10 +13,29 @@ from tf_syncdist.training.tf_internals import adapter
 _END_SECONDS = 0.2
 
 
+def _free_on_thread(iterator: Any) -> None:
+    """Frees the resources of an iterator that is being destroyed, without waiting for long.
+
+    On busy cores, tf.data's autotuning thread sometimes misses the request to stop. TensorFlow then
+    waits for up to a minute, and so would all other workers. A `weakref.finalize` cannot prevent
+    that: the garbage collector calls it while the iterator still holds its resources.
+    """
+    if sys.is_finalizing():
+        return
+    # A list is cleared from its end, so the dataset, which was stored last, must come first: it
+    # holds the Python functions that finalize the iterator's generators.
+    held = [*reversed(vars(iterator).values())]
+    vars(iterator).clear()
+    thread = threading.Thread(target=held.clear, name="tf_syncdist_input", daemon=True)
+    thread.start()
+    thread.join(_END_SECONDS)
+
+
 class _ObservedIterator(adapter.OwnedIterator):  # type: ignore[name-defined]
-    """Reports when it is exhausted, and may refuse to be saved."""
+    """Reports when it is exhausted or dropped, and may refuse to be saved."""
 
     on_exhausted: Callable[[], None]
+    on_dropped: Callable[[], None]
     why_no_checkpoint: str
 
     def _next_internal(self) -> Any:
@@ -31,9 +50,18 @@ class _ObservedIterator(adapter.OwnedIterator):  # type: ignore[name-defined]
             raise ValueError(self.why_no_checkpoint)
         return super()._serialize_to_tensors()
 
+    def __del__(self) -> None:
+        on_dropped = self.on_dropped
+        _free_on_thread(self)
+        if not sys.is_finalizing():
+            on_dropped()
 
-class _Sentinel:
-    """Is freed together with the iterator that holds it."""
+
+class _DevicesIterator(adapter.DistributedIterator):  # type: ignore[name-defined]
+    """TensorFlow's iterator for several devices."""
+
+    def __del__(self) -> None:
+        _free_on_thread(self)
 
 
 def iterate(
@@ -44,9 +72,6 @@ def iterate(
 ) -> tf.data.Iterator:
     """Returns an iterator whose destruction never blocks for long.
 
-    On busy cores, tf.data's autotuning thread sometimes misses the request to stop. TensorFlow then
-    waits for up to a minute, and so would all other workers.
-
     Args:
         dataset: The dataset.
         on_exhausted: Called when an eager read finds no more elements.
@@ -55,18 +80,28 @@ def iterate(
     """
     iterator = iter(dataset)
     if tf.executing_eagerly():
+        iterator.on_exhausted, iterator.on_dropped = on_exhausted, on_dropped
+        iterator.why_no_checkpoint = why_no_checkpoint
+        iterator.source = dataset
         iterator.__class__ = _ObservedIterator
-        iterator.on_exhausted, iterator.why_no_checkpoint = on_exhausted, why_no_checkpoint
-        # The dataset holds the Python functions that finalize its generators.
-        held = [dataset, tf.nest.flatten(iterator, expand_composites=True)]
-        # Attributes are freed in the order of their creation, so this one goes last.
-        iterator.sentinel = _Sentinel()
-        weakref.finalize(iterator.sentinel, _release, held, on_dropped).atexit = False
     return iterator
 
 
-def _release(held: list, on_dropped: Callable[[], None]) -> None:
-    thread = threading.Thread(target=held.clear, name="tf_syncdist_input", daemon=True)
-    thread.start()
-    thread.join(_END_SECONDS)
-    on_dropped()
+class LocalInput:
+    """An input of `evaluate` or `predict` whose iterators never block for long when they end.
+
+    Args:
+        dataset: A dataset, or one that TensorFlow has distributed over this worker's devices.
+    """
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+        self.element_spec = dataset.element_spec
+
+    def __iter__(self) -> Any:
+        if isinstance(self._dataset, tf.data.Dataset):
+            return iterate(self._dataset)
+        iterator = iter(self._dataset)
+        iterator.source = self._dataset
+        iterator.__class__ = _DevicesIterator
+        return iterator
