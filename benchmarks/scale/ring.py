@@ -15,12 +15,18 @@ import numpy as np
 
 from benchmarks.hosts.namespaces import DEVICE, Hosts
 from benchmarks.scale.job import ScaleJob
+from tf_syncdist.transport.connection import scout
+from tf_syncdist.transport.session import reconnection
 
 # The smallest size that is spread over all shards.
 _GRADIENT_BYTES = 2**22
 _STEPS = 2
-# Many machines share few cores here, and only bytes are counted.
-_DETECTION_SECONDS = 90.0
+# Slow enough that the links set the pace, and not the shared cores.
+_GBPS = 0.02
+# Many machines share few cores here, and only bytes are counted. With the default timers, starved
+# services would miss probes, and their shards would fail over and be sent twice.
+_PATIENCE = 30.0
+_DETECTION_SECONDS = 3.0 * _PATIENCE
 
 
 def measure(machines: int, folder: pathlib.Path, timeout_seconds: float) -> dict[str, Any]:
@@ -37,8 +43,11 @@ def measure(machines: int, folder: pathlib.Path, timeout_seconds: float) -> dict
                 enter = functools.partial(_enter, hosts.file_of(host))
                 job.start_machine(("ip", "netns", "exec", names[host]), enter)
             job.run_to(1, everyone)
+            for host in everyone:
+                hosts.limit(host, _GBPS)
+            job.run_to(2, everyone)
             before = _received_bytes(job)
-            job.run_to(1 + _STEPS, everyone)
+            job.run_to(2 + _STEPS, everyone)
             busiest = max(_received_bytes(job) - before) / _STEPS / _GRADIENT_BYTES
     ring = 2 * (machines - 1) / machines
     return {
@@ -51,6 +60,9 @@ def measure(machines: int, folder: pathlib.Path, timeout_seconds: float) -> dict
 
 
 def _enter(namespace: str) -> None:
+    scout._ANSWER_SECONDS *= _PATIENCE
+    scout._MEASURE_SECONDS *= _PATIENCE
+    reconnection._PAUSE_SECONDS *= _PATIENCE
     if ctypes.CDLL(None).setns(os.open(namespace, os.O_RDONLY), 0):
         raise OSError(f"Cannot enter the network namespace {namespace}. Run this as root.")
 
