@@ -146,8 +146,12 @@ if strategy.num_workers > 1:
 
 def verdict(form):
     """Returns "right", "warned", or a description of the fault."""
+    reference = form._replace(method="train_on_batch", eagerly=True)
+    if form.place == "compile" and form.losses[0] == "compute_average_loss, no size":
+        # Under TensorFlow's strategies, Keras cannot build this loss, which is the mean.
+        reference = reference._replace(losses=("mean", *form.losses[1:]))
     with ALONE():
-        before, plain, expected = train(form._replace(method="train_on_batch", eagerly=True))
+        before, plain, expected = train(reference)
     messages = io.StringIO()
     if strategy.num_workers > 1:
         strategy._controller._said.clear()
