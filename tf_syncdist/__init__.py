@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from tf_syncdist.strategies.elastic_averaging import ElasticAveragingStrategy
     from tf_syncdist.strategies.gossip import GossipStrategy
     from tf_syncdist.strategies.model_averaging import ModelAveragingStrategy
+    from tf_syncdist.strategies.resumable_loop import ResumableLoop
     from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
     from tf_syncdist.training.losses.whole_batch import gather_batch
     from tf_syncdist.training.tf_internals.variables import variables_sha256
@@ -27,6 +28,7 @@ __all__ = [
     "ElasticAveragingStrategy",
     "GossipStrategy",
     "ModelAveragingStrategy",
+    "ResumableLoop",
     "SyncReplicasStrategy",
     "callbacks",
     "cutoff",
@@ -42,6 +44,7 @@ _HOMES = {
     "ElasticAveragingStrategy": "tf_syncdist.strategies.elastic_averaging",
     "GossipStrategy": "tf_syncdist.strategies.gossip",
     "ModelAveragingStrategy": "tf_syncdist.strategies.model_averaging",
+    "ResumableLoop": "tf_syncdist.strategies.resumable_loop",
     "SyncReplicasStrategy": "tf_syncdist.strategies.sync_replicas",
     "gather_batch": "tf_syncdist.training.losses.whole_batch",
     "run": "tf_syncdist.functions.caller",

@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 
 from absl import app, flags
@@ -132,11 +133,21 @@ def main(argv: list[str]) -> int:
             if waited >= _MAX_SECONDS.value:
                 _say(f"ends after --max_seconds={_MAX_SECONDS.value:g}")
                 break
+        _serve_checkpoint(server, received)
         if server.shards.failure:
             # Whoever has started this process starts it again, and workers may go on elsewhere.
             print(f"tf_syncdist aggregator: ends: {server.shards.failure}", file=sys.stderr)
             return UNFINISHED_STATUS
         return 0 if server.shards.is_over else _exit_status(server, received, is_child)
+
+
+def _serve_checkpoint(server: AggregatorServer, received: list[int]) -> None:
+    """After SIGTERM, keeps serving while workers need the service for a last checkpoint."""
+    began = time.monotonic()
+    while {*received} == {signal.SIGTERM}:
+        grace = max((job.grace_seconds for job in server.shards), default=0.0)
+        if time.monotonic() - began >= grace or server.shards.wait(0.2):
+            return
 
 
 def _serve_with_page(

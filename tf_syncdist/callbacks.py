@@ -1,60 +1,62 @@
 """Keras callbacks for jobs of several workers."""
 
 import os
-import sys
 import time
 
 import keras
 
-from tf_syncdist.errors import BackupError, SyncDistError
+from tf_syncdist.errors import SyncDistError
 from tf_syncdist.observability.reports import Report, epoch_numbers
-from tf_syncdist.training.job.membership import say
-from tf_syncdist.training.keras_hooks.backups import BackupDirectory
+from tf_syncdist.training.checkpoints.backup_directory import reachable
+from tf_syncdist.training.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
+from tf_syncdist.training.checkpoints.checkpointer import Setting
 from tf_syncdist.training.keras_hooks.fit_hooks import hooks_of
-from tf_syncdist.training.tf_internals import epoch_iterators
+from tf_syncdist.training.keras_hooks.resumable_fit import BackupCallback, ResumableFit
 
 __all__ = ["BackupAndRestore", "JobReport"]
 
 
-class BackupAndRestore(keras.callbacks.Callback):
-    """Lets a job that was killed as a whole go on where it was when it is started again.
+class BackupAndRestore(BackupCallback):
+    """Resumes a preempted or killed job where it stopped, when the job is started again.
 
-    Give it to `fit` on all workers. Worker 0 saves the model's variables, the optimizer's and the
-    epoch; at the beginning of a `fit` it restores them, the other workers take their variables
-    from worker 0 as always, and all begin with the same epoch. Only worker 0 reads and writes
-    files, so the directory may be on its machine alone. A worker that is started again while the
-    others go on takes its state from them, not from a file.
+    Pass it to `fit` on all workers. Worker 0 writes the backups in the background and restores the
+    newest one, so the directory may be on its machine alone. On SIGTERM, the job completes its
+    current step, saves a backup, and exits.
 
-    A file is written beside the one before it and then takes its place, so a job may be killed at
-    any time. It is an .npz archive, and nothing of it is executed.
+    A backup holds the variables, the position in the input, the random generators of all workers,
+    the metrics of the unfinished epoch, the history, and the state of `EarlyStopping`,
+    `ReduceLROnPlateau` and `ModelCheckpoint`. To include a callback of your own, give it the
+    methods `get_backup_state()` and `set_backup_state(state)`. Nothing in a backup is unpickled.
 
-    The state of worker 0's random generators is saved too; those of other workers, and the order
-    in which a dataset is shuffled, begin anew. Keras' other callbacks keep no state: an
-    `EarlyStopping` counts from the beginning.
+    With `SyncReplicasStrategy`, the resumed job ends with the same result as an uninterrupted one,
+    also with another number of workers. Other strategies repeat the interrupted epoch. See
+    docs/checkpoints.md.
 
     Args:
-        directory: Where the backups are: one directory for each training. On a path such as
-            "gs://bucket/digits" they are read and written as TensorFlow does (`tf.io.gfile`).
-        save_freq: "epoch" (the default) saves after each epoch. An integer saves after so many
-            steps as well; what is restored then is the state after that step, and its epoch is
-            begun anew, so some examples are used twice. Give one if an epoch takes very long.
-        keep: How many backups stay. Default: 1. With more, a file that has been damaged can be
-            deleted to go on with the one before it.
-        delete_checkpoint: Whether to delete the backups when `fit` ends as it should. Default:
-            `True`, as Keras' own callback does; else a later `fit` goes on from the last one.
+        directory: Where the backups are kept. Use one directory for each training. A path such as
+            "gs://bucket/digits" is accessed through `tf.io.gfile`.
+        save_freq: "epoch" saves after each epoch. An integer also saves after that many steps.
+            Default: "epoch".
+        keep: How many backups are kept. With more than one, you can delete a damaged file to resume
+            from the one before it. Default: 1.
+        delete_checkpoint: Whether to delete the backups when `fit` completes. If `False`, a later
+            `fit` continues from the last one. Default: `True`.
+        save_seconds: Also saves whenever this many seconds have passed since the last backup.
+            Default: `None`.
+        grace_seconds: How long a worker may take after SIGTERM to complete its step and save. With
+            0, it exits at once. Default: 25, because Kubernetes and Slurm send SIGKILL after 30 s.
 
     Raises:
-        ValueError: If an argument has a value that it cannot have, such as a directory of a file
-            system that TensorFlow does not know.
-        BackupError: At the beginning of `fit`, on all workers, if worker 0's file is damaged or
-            is of another model.
+        ValueError: If an argument is invalid.
+        BackupError: At the beginning of `fit`, on all workers, if the backup is damaged or belongs
+            to another training.
 
     Example:
 
     >>> import keras, numpy, tempfile
     >>> model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     >>> model.compile("sgd", "mse")
-    >>> backup = BackupAndRestore(tempfile.mkdtemp())
+    >>> backup = BackupAndRestore(tempfile.mkdtemp(), save_seconds=600)
     >>> x, y = numpy.ones((8, 2)), numpy.ones((8, 1))
     >>> history = model.fit(x, y, epochs=2, verbose=0, callbacks=[backup])
     """
@@ -65,115 +67,46 @@ class BackupAndRestore(keras.callbacks.Callback):
         save_freq: str | int = "epoch",
         keep: int = 1,
         delete_checkpoint: bool = True,
+        save_seconds: float | None = None,
+        grace_seconds: float = GRACE_SECONDS,
     ) -> None:
         super().__init__()
-        if not os.fspath(directory):
-            raise ValueError(
-                f"`directory` must be the path of a directory. Received: directory={directory!r}."
-            )
-        is_number = isinstance(save_freq, int) and not isinstance(save_freq, bool)
-        if save_freq != "epoch" and not (is_number and int(save_freq) >= 1):
-            raise ValueError(
-                '`save_freq` must be "epoch" or a number of steps, at least 1. '
-                f"Received: save_freq={save_freq!r}."
-            )
-        if isinstance(keep, bool) or not isinstance(keep, int) or keep < 1:
-            raise ValueError(
-                f"`keep` must be an integer of at least 1. Received: keep={keep!r}. One backup is "
-                "what a job needs to go on."
-            )
-        self._backups = BackupDirectory(directory, keep)
-        self._steps = save_freq if is_number else None
-        self._delete = delete_checkpoint
-        self._epoch = 0
-        self._unsaved = 0
+        self.options = BackupOptions(
+            directory, save_freq, keep, delete_checkpoint, save_seconds, grace_seconds
+        )
+        reachable(directory)
+        # Receives the events that a strategy of this package would deliver to `fit` directly.
+        self._standalone = keras.callbacks.Callback()
 
     def on_train_begin(self, logs: dict | None = None) -> None:
         """Restores the newest backup; is called by Keras."""
-        model = self.model
-        if not model.built:
-            raise ValueError(
-                "Expected a model whose variables exist, because they are to be restored. "
-                f"Received: {model.name!r}, which is not built. Give it a keras.Input, or call it "
-                "on a batch, before `fit`."
-            )
-        strategy = model.distribute_strategy
-        if model.optimizer is not None and not model.optimizer.built:
-            with strategy.scope():
-                model.optimizer.build(model.trainable_variables)
-        epoch: int | None = 0
-        error = None
-        if self._is_chief:
-            try:
-                epoch = self._restore() or 0
-            except (BackupError, OSError) as e:
-                epoch, error = None, e
-        if (hooks := hooks_of(strategy)) is not None:
-            epoch = hooks.epoch_of_chief(epoch)
-        if error is not None or epoch is None:
-            raise error or BackupError(
-                "Expected worker 0 to restore its backup, because all workers begin with it. "
-                "Received: an error of worker 0; look at its log."
-            )
-        self._epoch, self._unsaved = epoch, 0
-        is_over = epoch >= self.params.get("epochs", sys.maxsize)
-        # There will be no run in which the others learn from worker 0.
-        if is_over and not self._is_chief and self._restore() is None:
-            say(
-                "the backup is from the end of the training, so nothing is trained, and this "
-                "worker, which cannot read it, keeps its initial variables"
-            )
-        # Keras reads it after this. It keeps it from an earlier fit, too.
-        epoch_iterators.set_initial_epoch(model, epoch or None)
+        fit, self._standalone = self.fit, keras.callbacks.Callback()
+        if fit is None:
+            hooks = hooks_of(self.model.distribute_strategy)
+            setting = Setting(writes=hooks is None or hooks.worker.is_chief)
+            fit = self._standalone = ResumableFit(self.options, setting, self.model)
+        fit.restore(self.params)
+        self._standalone.on_train_begin(logs)
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
         """Is called by Keras."""
-        self._epoch = epoch
+        self._standalone.on_epoch_begin(epoch, logs)
+
+    def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
+        """Is called by Keras."""
+        self._standalone.on_train_batch_begin(batch, logs)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
-        """Saves after some steps; is called by Keras."""
-        # Versions of Keras differ in which of several steps at once they call the batch.
-        self._unsaved += self.model.steps_per_execution
-        if self._steps is not None and self._unsaved >= self._steps:
-            self._save(self._epoch, is_epoch_end=False)
+        """Is called by Keras."""
+        self._standalone.on_train_batch_end(batch, logs)
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
-        """Saves after an epoch; is called by Keras."""
-        is_last = epoch + 1 >= self.params.get("epochs", sys.maxsize)
-        # A backup after the last epoch would be deleted in a moment, and a job that is started
-        # again in that moment would train nothing, so that only worker 0 had the variables.
-        if not (is_last and self._delete):
-            self._save(epoch + 1, is_epoch_end=True)
+        """Is called by Keras."""
+        self._standalone.on_epoch_end(epoch, logs)
 
     def on_train_end(self, logs: dict | None = None) -> None:
-        """Deletes the backups; is called by Keras."""
-        epoch_iterators.set_initial_epoch(self.model, None)
-        if self._is_chief and self._delete:
-            self._backups.clear()
-
-    @property
-    def _is_chief(self) -> bool:
-        return getattr(self.model.distribute_strategy, "is_chief", True)
-
-    def _variables(self) -> list[keras.Variable]:
-        optimizer = self.model.optimizer
-        return [*self.model.variables, *(optimizer.variables if optimizer is not None else ())]
-
-    def _restore(self) -> int | None:
-        """Reads the newest backup and returns with which epoch to go on, if there is one."""
-        self._backups.tidy()
-        file = self._backups.newest
-        if file is None:
-            return None
-        epoch = self._backups.restore(file, self._variables())
-        say(f"goes on with epoch {epoch + 1} from {self._backups.place(file)}")
-        return epoch
-
-    def _save(self, epoch: int, is_epoch_end: bool) -> None:
-        self._unsaved = 0
-        hooks = hooks_of(self.model.distribute_strategy)
-        if self._is_chief and (hooks is None or hooks.may_save(is_epoch_end)):
-            self._backups.save(epoch, self._variables())
+        """Is called by Keras."""
+        self._standalone.on_train_end(logs)
 
 
 class JobReport(keras.callbacks.Callback):

@@ -96,9 +96,9 @@ flags.DEFINE_float(
 flags.DEFINE_integer("num_ps", 0, "How many aggregation services are started.", lower_bound=0)
 flags.DEFINE_float(
     "grace_seconds",
-    5.0,
+    None,
     "How long tasks may take to end after a signal before they get SIGTERM, and then SIGKILL. "
-    "Raise it if workers need longer to save a checkpoint.",
+    "Default: 5, but 15 if the job is stopped by SIGTERM, so that it can save a checkpoint.",
     lower_bound=0.0,
 )
 flags.DEFINE_boolean("stop_on_failure", False, "Whether to stop all tasks when one has failed.")

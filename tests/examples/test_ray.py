@@ -57,7 +57,7 @@ def test_the_job_goes_on_from_its_backup_when_a_worker_is_killed(tmp_path: Path)
     assert job.returncode == 0, output
     assert death.exists()
     # Ray shows what workers print, sometimes twice.
-    (epoch,) = set(re.findall(r"goes on with epoch (\d+) from \S+backup-\d+\.npz", output))
+    (epoch,) = set(re.findall(r"resuming in epoch (\d+) from \S+backup-\d+\.npz", output))
     assert 3 <= int(epoch) <= 21
     assert float(re.search(r"^accuracy: (\S+)$", output, re.M)[1]) > 0.9
     assert Path(re.search(r"^model: (\S+)$", output, re.M)[1]).exists()

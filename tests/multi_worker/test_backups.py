@@ -33,7 +33,7 @@ def test_a_killed_job_ends_as_if_it_had_not_been_killed(tmp_path: Path) -> None:
     resumed = run(tmp_path, compare=True)
     assert resumed.common("epochs") == [2, 3]
     assert resumed.common("rounds") == 2 * STEPS
-    assert "goes on with epoch 3 from" in resumed.logs["worker 0"]
+    assert "resuming in epoch 3 from" in resumed.logs["worker 0"]
     assert resumed.common("iterations") == EPOCHS * STEPS
     assert not resumed.common("left"), "backups are deleted at the end"
     # A later fit begins where it is told to.
@@ -42,7 +42,7 @@ def test_a_killed_job_ends_as_if_it_had_not_been_killed(tmp_path: Path) -> None:
     resumed.common("again", "weights_sha256")
     for name in ("weights_sha256", "optimizer_sha256"):
         assert resumed.common(name) == resumed.common("whole", name)
-    assert resumed.common("loss") == resumed.common("whole", "loss")[2:]
+    assert resumed.common("loss") == resumed.common("whole", "loss")
 
 
 def test_workers_can_share_a_directory_and_save_within_an_epoch(tmp_path: Path) -> None:

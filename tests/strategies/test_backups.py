@@ -205,7 +205,7 @@ def test_a_damaged_or_foreign_file_is_an_error_that_names_it(how: str, tmp_path:
     spoil(file, how)
     model = build()
     before = values(model)
-    with pytest.raises(BackupError, match="Delete it to go on") as error:
+    with pytest.raises(BackupError, match="Delete it to resume") as error:
         fit(model, BackupAndRestore(tmp_path))
     assert str(file) in str(error.value)
     for one, other in zip(before, values(model), strict=False):

@@ -58,14 +58,31 @@ class InterruptWatcher:
 
     Args:
         on_signal: It must not wait for the main thread, which is blocked or about to raise.
+        defers: Called first if SIGTERM arrives. If it returns `True`, nothing else happens until
+            `terminate` is called.
     """
 
-    def __init__(self, on_signal: Callable[[signal.Signals], None]) -> None:
+    def __init__(
+        self,
+        on_signal: Callable[[signal.Signals], None],
+        defers: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.defers = defers
         self.received: signal.Signals | None = None
         self.on_signal = on_signal
         self._watch = _Watch.acquire()
         if self._watch is not None:
             self._watch.watchers.append(self)
+
+    @property
+    def is_exiting(self) -> bool:
+        """Whether SIGTERM has already been raised as `SystemExit`."""
+        return _Watch.last is not None and _Watch.last.is_ending
+
+    def terminate(self) -> None:
+        """Acts on a deferred SIGTERM. Must not be called on the main thread."""
+        if self._watch is not None:
+            self._watch._act(signal.SIGTERM)
 
     def close(self) -> None:
         watch, self._watch = self._watch, None
@@ -128,9 +145,12 @@ class _Watch:
     def _run(self) -> None:
         while data := self._reader.recv(16):
             for number in set(data) & set(self._replaced) - set(self._polite_until):
-                if signal.getsignal(number) == self._raise:
+                if signal.getsignal(number) == self._raise and not self._is_deferred(number):
                     self._act(signal.Signals(number))
         self._reader.close()
+
+    def _is_deferred(self, number: int) -> bool:
+        return number == signal.SIGTERM and any(each.defers() for each in list(self.watchers))
 
     def _act(self, number: signal.Signals) -> None:
         for watcher in list(self.watchers):

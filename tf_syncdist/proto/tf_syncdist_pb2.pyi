@@ -66,6 +66,7 @@ class GatherKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ORDER_OF_FIRST: _ClassVar[GatherKind]
     FIT_END: _ClassVar[GatherKind]
     RECOVERY: _ClassVar[GatherKind]
+    CHECKPOINT: _ClassVar[GatherKind]
 
 class Change(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -75,6 +76,7 @@ class Change(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     PASS_ENDS: _ClassVar[Change]
     RUNS_END: _ClassVar[Change]
     FIT_FAILS: _ClassVar[Change]
+    CHECKPOINT_DUE: _ClassVar[Change]
 DATA_TYPE_UNSPECIFIED: DataType
 FLOAT32: DataType
 FLOAT64: DataType
@@ -118,15 +120,17 @@ ORDER_OF_CHIEF: GatherKind
 ORDER_OF_FIRST: GatherKind
 FIT_END: GatherKind
 RECOVERY: GatherKind
+CHECKPOINT: GatherKind
 CHANGE_UNSPECIFIED: Change
 FIT_STOPS: Change
 RATES_AGREED: Change
 PASS_ENDS: Change
 RUNS_END: Change
 FIT_FAILS: Change
+CHECKPOINT_DUE: Change
 
 class ToAggregator(_message.Message):
-    __slots__ = ("hello", "contribution", "late", "run_finished", "manifest", "state_chunk", "state_request", "goodbye", "gather", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_gather", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack")
+    __slots__ = ("hello", "contribution", "late", "run_finished", "manifest", "state_chunk", "state_request", "goodbye", "gather", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_gather", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack", "termination_grace")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -157,6 +161,7 @@ class ToAggregator(_message.Message):
     HEARD_FIELD_NUMBER: _ClassVar[int]
     COMMIT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     STATE_ACK_FIELD_NUMBER: _ClassVar[int]
+    TERMINATION_GRACE_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     contribution: Contribution
     late: LateContribution
@@ -187,7 +192,8 @@ class ToAggregator(_message.Message):
     heard: RunOver
     commit_request: CommitRequest
     state_ack: StateId
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., run_finished: _Optional[_Union[RunFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., gather: _Optional[_Union[Gather, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_gather: _Optional[_Union[GatherResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[RunOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ...) -> None: ...
+    termination_grace: TerminationGrace
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., run_finished: _Optional[_Union[RunFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., gather: _Optional[_Union[Gather, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_gather: _Optional[_Union[GatherResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[RunOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ..., termination_grace: _Optional[_Union[TerminationGrace, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
     __slots__ = ("welcome", "result", "run_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "gather_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "round_choice", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term", "commit_reply", "want_state")
@@ -784,16 +790,24 @@ class Gather(_message.Message):
     def __init__(self, kind: _Optional[_Union[GatherKind, str]] = ..., serial: _Optional[int] = ..., run: _Optional[int] = ..., layout: _Optional[int] = ..., hashes: _Optional[_Iterable[int]] = ..., stop: bool = ..., empty: bool = ..., largest: _Optional[int] = ..., copied: _Optional[int] = ...) -> None: ...
 
 class StopRequest(_message.Message):
-    __slots__ = ("fit", "run", "waits", "error")
+    __slots__ = ("fit", "run", "waits", "error", "checkpoint")
     FIT_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     WAITS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     fit: int
     run: int
     waits: bool
     error: RaisedError
-    def __init__(self, fit: _Optional[int] = ..., run: _Optional[int] = ..., waits: bool = ..., error: _Optional[_Union[RaisedError, _Mapping]] = ...) -> None: ...
+    checkpoint: bool
+    def __init__(self, fit: _Optional[int] = ..., run: _Optional[int] = ..., waits: bool = ..., error: _Optional[_Union[RaisedError, _Mapping]] = ..., checkpoint: bool = ...) -> None: ...
+
+class TerminationGrace(_message.Message):
+    __slots__ = ("seconds",)
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    seconds: float
+    def __init__(self, seconds: _Optional[float] = ...) -> None: ...
 
 class RaisedError(_message.Message):
     __slots__ = ("classes", "text")

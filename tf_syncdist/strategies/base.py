@@ -11,6 +11,7 @@ from tf_syncdist.observability.reports import LocalReport, Report
 from tf_syncdist.propagation import Propagation
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.iterators import WorkerDataset
+from tf_syncdist.training.data.lone_input import lone_input
 from tf_syncdist.training.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
 from tf_syncdist.training.data.passes import Passes
@@ -212,6 +213,9 @@ class KerasStrategy(tf.distribute.Strategy):
             if self._worker.has_rounds:
                 share.on_wait = self._controller.input.times.waited
             return share
+        if is_shared and call is not None and call.order is not None:
+            start = self._hooks.input_start(call)
+            return lone_input(dataset, call.order, call.fit_input(), start, self._count_alone)
         if call is None or call.is_legacy:
             return super().experimental_distribute_dataset(dataset, options)
         if call.method == "fit" and not is_shared and self._hooks.validation is not None:
@@ -252,6 +256,9 @@ class KerasStrategy(tf.distribute.Strategy):
             passes = Passes(pipeline, count_steps, can_checkpoint=can_checkpoint)
         dataset, parts = self._grouped(dataset, ends)
         return WorkerDataset(dataset, None, self._begin_input, parts=parts, passes=passes)
+
+    def _count_alone(self) -> int:
+        return self._tracer.counted_alone()[0]
 
     def _order_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> InputOrder:
         """Returns the common order of a training input of `fit` or of a custom loop."""

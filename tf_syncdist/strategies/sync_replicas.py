@@ -13,13 +13,21 @@ from tf_syncdist.cutoff import CutoffPolicy, FullSync, is_fixed, serialize, wait
 from tf_syncdist.propagation import AutoPropagation, PriorityPropagation, Propagation
 from tf_syncdist.propagation import serialize as serialize_propagation
 from tf_syncdist.strategies.base import KerasStrategy
+from tf_syncdist.training.checkpoints.checkpointer import Setting
 from tf_syncdist.training.data.batches import rows
 from tf_syncdist.training.data.batches.assignment import Assignment
 from tf_syncdist.training.data.batches.rows import Part
 from tf_syncdist.training.data.division.elastic_batches import Preparer, Unprepared
 from tf_syncdist.training.data.iterators import WorkerDataset
+from tf_syncdist.training.data.lone_input import lone_input
+from tf_syncdist.training.data.order.input_order import InputOrder
 from tf_syncdist.training.data.pieces import PiecesOfBatch
-from tf_syncdist.training.data.training_input import ReplicaInput, ReplicaLayout
+from tf_syncdist.training.data.training_input import (
+    FitInput,
+    InputStart,
+    ReplicaInput,
+    ReplicaLayout,
+)
 from tf_syncdist.training.elastic.elastic_controller import ElasticController
 from tf_syncdist.training.elastic.elastic_runs import ElasticTracer
 from tf_syncdist.training.job import joining, options
@@ -28,6 +36,7 @@ from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.keras_hooks import keras_call, legacy_keras, patches
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
+from tf_syncdist.training.keras_hooks.missing_shares import MissingShares
 from tf_syncdist.training.losses import loss_hooks, planning
 from tf_syncdist.training.losses.loss_scale import LossScale
 from tf_syncdist.training.metrics.whole_batch_metrics import with_whole_batches
@@ -56,6 +65,7 @@ class _ReplicaFitHooks(FitHooks):
         preparer: How an elastic step prepares its rows of the current input, if it does.
         prepares_whole_batches: Whether the current input could not be divided.
         why_input_moves_rows: Why the current input gives a worker other rows of each batch.
+        missing_shares: Handles the examples of lost workers, if no other worker takes them.
     """
 
     # The strategies that average models need more than legacy Keras reveals.
@@ -70,6 +80,11 @@ class _ReplicaFitHooks(FitHooks):
         self.preparer: Preparer | None = None
         self.prepares_whole_batches = False
         self.why_input_moves_rows = ""
+        self.missing_shares: MissingShares | None = None
+
+    @property
+    def setting(self) -> Setting:
+        return Setting(self.worker, True, self.tracer.needs_all, self.is_elastic)
 
     def batch_like(self, batch: Any) -> Any:
         return self.preparer.spec if isinstance(batch, Unprepared) else super().batch_like(batch)
@@ -88,6 +103,8 @@ class _ReplicaFitHooks(FitHooks):
 
     def begin_epoch(self, call: KerasCall, epoch: int) -> None:
         super().begin_epoch(call, epoch)
+        if self.missing_shares is not None:
+            self.missing_shares.begin_epoch(epoch)
         waiting = self.worker.controller.input.times.share
         if self.prepares_whole_batches and waiting > _MUCH_WAITING:
             # The text changes with the percentage, so `say_once` alone would repeat it.
@@ -98,6 +115,11 @@ class _ReplicaFitHooks(FitHooks):
                 'each prepares every N-th one only; see "What each worker prepares" in '
                 "docs/input.md"
             )
+
+    def end_epoch(self) -> None:
+        super().end_epoch()
+        if self.missing_shares is not None:
+            self.missing_shares.end_epoch()
 
 
 def _has_narrow_gradients(model: keras.Model) -> bool:
@@ -443,16 +465,48 @@ class SyncReplicasStrategy(KerasStrategy):
 
     # Input.
 
-    def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
+    def _replica_input(
+        self, dataset: tf.data.Dataset, order: InputOrder, fit: FitInput | None, rotation: int = 0
+    ) -> ReplicaInput:
+        """Divides a dataset; with a `rotation`, this worker takes the rows of a later worker."""
+        index = (self.worker_index + rotation) % self.num_workers
         layout = ReplicaLayout(
-            Assignment(self._aggregate, self.worker_index, self.num_workers),
+            Assignment(self._aggregate, index, self.num_workers),
             self.extended.worker_devices,
             is_elastic=bool(self._pieces),
             whole_batches=self._hooks.deals_batches,
             waits_for_all=self._waits_for_all,
         )
-        order, fit = self._order_of(dataset, call), call and call.fit_input()
-        found = ReplicaInput(dataset, order, fit, self._worker.inputs, layout)
+        return ReplicaInput(dataset, order, fit, self._worker.inputs, layout)
+
+    def _resumable_input(
+        self, dataset: tf.data.Dataset, order: InputOrder, start: InputStart
+    ) -> Any:
+        """Returns the input of a `ResumableLoop`."""
+        if self._member is not None:
+            return self._replica_input(dataset, order, None).distribute(self._begin_input, start)
+        devices = len(self.extended.worker_devices)
+        return lone_input(dataset, order, None, start, self._count_alone, devices)
+
+    def _rotated_input(
+        self, dataset: tf.data.Dataset, call: KerasCall, rotation: int, epochs: int
+    ) -> WorkerDataset:
+        """Returns the input of a `fit` after some epochs, with the workers' rows rotated."""
+        found = self._replica_input(
+            dataset, self._order_of(dataset, call), call.fit_input(), rotation
+        )
+        # Unshuffled arrays are the same in every epoch, so nothing needs to be skipped.
+        start = InputStart(lambda: 0 if call.examples else epochs, is_resumed=True)
+        return found.distribute(self._begin_input, start)
+
+    def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
+        found = self._replica_input(
+            dataset, self._order_of(dataset, call), call and call.fit_input()
+        )
+        if call is not None and self._waits_for_all and not self._pieces:
+            rotated = functools.partial(self._rotated_input, dataset, call)
+            shares = MissingShares(self._worker, call, found.has_own_batches, rotated)
+            call.cleanup.enter_context(adapter.changed(self._hooks, {"missing_shares": shares}))
         if found.has_own_batches:
             self._hooks.why_input_moves_rows = (
                 "`whole_batches` or the auto-shard option of the dataset gives each worker whole "
@@ -463,7 +517,7 @@ class SyncReplicasStrategy(KerasStrategy):
             found.preparer,
             found.prepares_all,
         )
-        return found.distribute(self._begin_input, lambda: self._hooks.missed_epochs)
+        return found.distribute(self._begin_input, self._hooks.input_start(call))
 
     # Values.
 

@@ -1,4 +1,4 @@
-"""Decides where a `fit` stops, and whether a worker's exception fails it for all workers."""
+"""Decides where a `fit` stops or takes a checkpoint, and whether an exception fails it for all."""
 
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ _UNANIMITY_SECONDS = 30.0
 
 
 class _Vote(NamedTuple):
-    """The workers that want to stop a `fit` after the same step, and wait for the decision."""
+    """The workers that want to stop or pause after the same step, and wait for the decision."""
 
     fit: int
     step: int
@@ -25,14 +25,16 @@ class FitEnds(JobPart):
     """Writes the end of a `fit` into the job's state. Only the first shard decides.
 
     If all workers request a stop after the same step, training stops there. Otherwise some worker
-    may have begun another step, so it stops at the first step that no worker can have begun.
+    may have begun another step, so it stops at the first step that no worker can have begun. The
+    step of a requested checkpoint is chosen in the same way.
     """
 
     def __init__(self, shard: Shard, gathers: Gathers) -> None:
         super().__init__(shard)
         shard.route(stop_request=self._on_stop_request)
         self._gathers = gathers
-        self._vote: _Vote | None = None
+        # By the kind of the decision: FIT_STOPS or CHECKPOINT_DUE.
+        self._votes: dict[pb.Change, _Vote] = {}
 
     def _on_stop_request(self, worker: int, request: pb.StopRequest, *_: object) -> None:
         if worker not in self._roster.present or self._rounds.follows:
@@ -40,40 +42,52 @@ class FitEnds(JobPart):
         if request.HasField("error"):
             self._fail(worker, request)
             return
-        if self._quorum.state.run_of(pb.FIT_STOPS, request.fit) is not None:
+        kind = pb.CHECKPOINT_DUE if request.checkpoint else pb.FIT_STOPS
+        decided = self._quorum.state.run_of(kind, request.fit)
+        if decided is not None and (kind == pb.FIT_STOPS or decided >= request.run):
             return
-        vote = self._vote or _Vote(request.fit, request.run, self._clock(), set())
+        vote = self._votes.get(kind) or _Vote(request.fit, request.run, self._clock(), set())
         if request.waits and (vote.fit, vote.step) == (request.fit, request.run):
             vote.workers.add(worker)
-            self._vote = vote
+            self._votes[kind] = vote
             self.decide()
         else:
-            self._stop(request.fit, self._rounds.end(request.run), worker)
+            self._conclude(kind, request.fit, self._later_step(kind, request.run), worker)
 
     def decide(self) -> None:
-        """Ends the open vote if its result is known; call it after anything has happened."""
-        vote, rounds = self._vote, self._rounds
-        if vote is None:
-            return
-        missing = self._roster.needed - vote.workers
+        """Ends the open votes whose result is known; call it after anything has happened."""
+        for kind, vote in list(self._votes.items()):
+            step = self._result_of(kind, vote)
+            if step is not None:
+                self._conclude(kind, vote.fit, step, min(vote.workers))
+
+    def _result_of(self, kind: pb.Change, vote: _Vote) -> int | None:
+        rounds, missing = self._rounds, self._roster.needed - vote.workers
         has_next_step = rounds.runs_over > vote.step or any(
             rounds.begun(worker) > vote.step for worker in self._roster.present
         )
         if not (missing or has_next_step):
-            self._stop(vote.fit, vote.step, min(vote.workers))
-            return
+            return vote.step
         # A worker at the end of an epoch or of its input waits for the voters, and will not vote.
         waiting = {w for gather in self._gathers.open.values() for w in gather.result.contributors}
         waiting |= {w for w, step in rounds.without_input.items() if step <= vote.step}
+        waiting |= {w for other in self._votes.values() for w in other.workers}
         is_overdue = self._clock() - vote.opened_at > _UNANIMITY_SECONDS
         if has_next_step or is_overdue or not waiting.isdisjoint(missing):
-            self._stop(vote.fit, rounds.end(vote.step), min(vote.workers))
+            return self._later_step(kind, vote.step)
+        return None
 
-    def _stop(self, fit: int, step: int, worker: int) -> None:
-        if self._vote is not None and self._vote.fit == fit:
-            self._vote = None
-        self._log(f"worker {worker} stops training {fit} after {step} run(s)")
-        self._write(pb.FromRun(kind=pb.FIT_STOPS, about=fit, run=step, worker=worker))
+    def _later_step(self, kind: pb.Change, step: int) -> int:
+        """Returns a step after which every worker will still notice the decision."""
+        # A worker checks only once after each step whether a checkpoint is due.
+        return self._rounds.end(step + 1 if kind == pb.CHECKPOINT_DUE else step)
+
+    def _conclude(self, kind: pb.Change, fit: int, step: int, worker: int) -> None:
+        if kind in self._votes and self._votes[kind].fit == fit:
+            del self._votes[kind]
+        if kind == pb.FIT_STOPS:
+            self._log(f"worker {worker} stops training {fit} after {step} run(s)")
+        self._write(pb.FromRun(kind=kind, about=fit, run=step, worker=worker))
 
     def _fail(self, worker: int, request: pb.StopRequest) -> None:
         if request.error.ByteSize() > messages.MAX_ERROR_BYTES:
@@ -84,7 +98,7 @@ class FitEnds(JobPart):
         state, fit = self._quorum.state, request.fit
         if state.run_of(pb.FIT_FAILS, fit) is not None:
             return
-        self._vote = None
+        self._votes.clear()
         # With backup workers, the others may have completed the `fit` without this worker.
         is_too_late = state.epoch.fit > fit or self._gathers.has_closed(pb.FIT_END, fit)
         error = None if is_too_late else request.error

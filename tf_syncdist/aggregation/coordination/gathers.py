@@ -219,6 +219,10 @@ class Gathers(JobPart):
             return 0 in come or 0 not in awaited or rounds.begun(0) > gather.result.run
         # Who has gone on past a gather without taking part will not come.
         to_come = {w for w in awaited if rounds.begun(w) <= gather.result.run} - {*come}
+        if key.kind == pb.CHECKPOINT:
+            # A worker that has reached the end of the epoch has passed this checkpoint.
+            metrics = self.open.get(GatherKey(pb.METRICS, gather.result.run))
+            to_come -= {*metrics.result.contributors} if metrics else set()
         if key.kind == pb.VALIDATION:
             return self._is_validated(gather, to_come)
         if (key.kind == pb.START and 0 in to_come) or (key.kind == pb.SERVICES and to_come):

@@ -64,8 +64,8 @@ def workers(text: str) -> tuple[int, int]:
     return found
 
 
-def check_arguments(command: Sequence[str], num_workers: int, grace_seconds: float) -> None:
-    if not math.isfinite(grace_seconds):
+def check_arguments(command: Sequence[str], num_workers: int, grace_seconds: float | None) -> None:
+    if grace_seconds is not None and not math.isfinite(grace_seconds):
         raise LaunchError(
             f"Expected a finite time. Received: grace_seconds={grace_seconds}. "
             "Tasks that do not end would stay for good."

@@ -32,6 +32,9 @@ from tf_syncdist.cluster.ports import (
 from tf_syncdist.cluster.service_process import UNFINISHED_STATUS, program
 
 _POLL_SECONDS = 0.02
+# The default pauses between the signals that stop a task. After SIGTERM, two of them must cover the
+# time that `BackupAndRestore` may take.
+_GRACE_SECONDS, _PREEMPTED_SECONDS = 5.0, 15.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 # As other programs take them that have a number of processes.
 _MORE, _FEWER = signal.SIGTTIN, signal.SIGTTOU
@@ -216,7 +219,13 @@ class LaunchedJob:
         if self._signals is None and not self._has_workers:
             # Services end by themselves after their workers, or else they are asked to.
             self._stop_all(signal.SIGTERM, signal.SIGKILL)
-            self._next_signal_at = self.clock() + self.options.grace_seconds
+            self._next_signal_at = self.clock() + self._grace_seconds
+
+    @property
+    def _grace_seconds(self) -> float:
+        if self.options.grace_seconds is not None:
+            return float(self.options.grace_seconds)
+        return _PREEMPTED_SECONDS if self._stopped_by == signal.SIGTERM else _GRACE_SECONDS
 
     @property
     def _has_workers(self) -> bool:
@@ -296,7 +305,7 @@ class LaunchedJob:
         if not self._signals or not running:
             return
         signum = self._signals.pop(0)
-        self._next_signal_at = self.clock() + self.options.grace_seconds
+        self._next_signal_at = self.clock() + self._grace_seconds
         for task in running:
             task.send_signal(signum)
         names = ", ".join(task.name for task in running)
@@ -330,7 +339,7 @@ class LaunchedJob:
         give_up_at = math.inf
         while not self.relay.close(_POLL_SECONDS) and self.clock() < give_up_at:
             if give_up_at == math.inf and (self._received or self._stopped_by is not None):
-                give_up_at = self.clock() + self.options.grace_seconds
+                give_up_at = self.clock() + self._grace_seconds
 
     @contextlib.contextmanager
     def _collect_signals(self) -> Iterator[None]:

@@ -46,6 +46,8 @@ class WorkerDataset(_KnownToKeras):
         is_for_fit: Whether only `fit` reads it, and one step at a time.
         missed: Returns how many passes and further batches the job had read when this worker
             joined. `None` if the worker does not have to catch up.
+        resumed_steps: Returns how many further batches of the first epoch a checkpoint contains.
+        without_first: Returns `dataset` without its first batches, where `skip` cannot do that.
         on_wait: Called with the seconds that `fit` has waited for each batch.
         skip_control: Skips the batches of replayed steps without preparing them.
         spec: The structure of the program's batches, if the elements are something else.
@@ -70,6 +72,8 @@ class WorkerDataset(_KnownToKeras):
     passes: Passes | None = None
     prefetch_device: str | None = None
     shorten_pass: Callable[[int], None] = lambda batches: None
+    resumed_steps: Callable[[], int] = lambda: 0
+    without_first: Callable[[int], tf.data.Dataset] | None = None
 
     def __post_init__(self) -> None:
         combine = sharding.group if self.size is None else rows.split
@@ -81,11 +85,14 @@ class WorkerDataset(_KnownToKeras):
     def __iter__(self) -> Any:
         self.on_iter()
         passes, batches = self.missed() if self.missed else (0, 0)
-        self.missed = None
         self.shorten_pass(batches)
+        resumed = self.resumed_steps() if self.missed else 0
+        self.missed, batches = None, batches + resumed
         if self.steps_per_iteration is None:
             if self.passes is not None:
                 self.passes.advance(passes)
+                if resumed:
+                    self.passes.mark_used()
             begin = functools.partial(self._begin, batches)
         else:
             if self._continued is None:
@@ -97,6 +104,9 @@ class WorkerDataset(_KnownToKeras):
         """Returns a new iterator that starts after some batches."""
         if self.skip_control is not None:
             self.skip_control.begin(skipped)
+        source = self.dataset
+        if skipped and self.without_first is not None:
+            source, skipped = self.without_first(skipped), 0
 
         def finish(dataset: tf.data.Dataset) -> tf.data.Dataset:
             if skipped and self.skip_control is None:
@@ -104,8 +114,8 @@ class WorkerDataset(_KnownToKeras):
             return _prefetched(dataset, self.prefetch_device)
 
         if self.passes is None:
-            return lifetime.iterate(finish(self.dataset))
-        return self.passes.iterate(self.dataset, finish, is_read=self.is_for_fit)
+            return lifetime.iterate(finish(source))
+        return self.passes.iterate(source, finish, is_read=self.is_for_fit)
 
     def _continue(self, steps: int) -> tf.data.Iterator:
         return lifetime.iterate(self._rest.take(steps)) if self.counts_steps else self._continued

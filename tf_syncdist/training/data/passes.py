@@ -60,6 +60,10 @@ class Passes:
         self._token += 1
         self._pipeline.order.end_python_pass()
 
+    def mark_used(self) -> None:
+        """Counts the current pass even if no step is left in it, as after a resume."""
+        self._is_exhausted = True
+
     def iterate(
         self,
         dataset: tf.data.Dataset,

@@ -1,10 +1,14 @@
 """Gives a `keras.utils.PyDataset` the same order on all workers."""
 
+import pickle
 from collections.abc import Callable
 from typing import Any
 
 import keras
 import numpy as np
+
+from tf_syncdist.cluster.common_seed import common_seed
+from tf_syncdist.training.data.order.python_code import seeded_generators
 
 
 class OrderedPyDataset(keras.utils.PyDataset):
@@ -39,11 +43,42 @@ class OrderedPyDataset(keras.utils.PyDataset):
         self._share_random_state = share_random_state
         # Keras calls `on_epoch_end` once before the first epoch.
         self._epoch = -1
-        self._pass = self._remaining = 0
+        self._pass = self._remaining = self._offset = 0
         # The step of this pass's first batch. Keras inspects some batches before any pass.
         self._first_step: int | None = None
         self._last: Any = None
         self._order = np.arange(0)
+        # How many batches of this pass the reader will drop, and a batch that stands for them.
+        self._unneeded = 0
+        self._filler: Any = None
+
+    def replay_epochs(self, epochs: range, batches: int | None) -> None:
+        """Lets a dataset that shuffles itself between epochs catch up with the job's."""
+        for epoch in epochs:
+            self.begin_epoch(epoch, batches)
+            self.on_epoch_begin()
+            self.on_epoch_end()
+
+    def skip(self, steps: int) -> bool:
+        """Avoids creating the batches before a step of this epoch; call it after `begin_epoch`.
+
+        They are created all the same if that draws random numbers, on which later batches depend.
+
+        Returns:
+            `False` if the dataset draws from a generator of its own, whose state is lost.
+        """
+        own = list(seeded_generators(self._dataset))
+
+        def states() -> tuple:
+            return pickle.dumps(own), [each.get_state() for each in common_seed.generators]
+
+        before, batch = states(), self._dataset[int(self._order[0])]
+        after = states()
+        for generator, state in zip(common_seed.generators, before[1], strict=False):
+            generator.set_state(state)
+        if before == after and self.share[1] == 1:
+            self._unneeded, self._filler = self._offset + steps, batch
+        return bool(before[0] == after[0])
 
     def begin_epoch(self, epoch: int, batches: int | None = None, step: int = 0) -> None:
         """Draws a new order if a pass begins. Must be called before the epoch reads a batch.
@@ -60,7 +95,8 @@ class OrderedPyDataset(keras.utils.PyDataset):
         if self._remaining <= 0 or batches is None:
             self._pass, self._remaining = epoch, self._dataset.num_batches
             self._shuffle()
-        self._first_step = step - (self._dataset.num_batches - self._remaining)
+        self._offset = self._dataset.num_batches - self._remaining
+        self._first_step, self._unneeded, self._filler = step - self._offset, 0, None
         self._remaining -= batches or self._remaining
 
     def _shuffle(self) -> None:
@@ -82,6 +118,8 @@ class OrderedPyDataset(keras.utils.PyDataset):
             self._shuffle()
         if index >= self.num_batches:
             raise IndexError(index)
+        if index < self._unneeded:
+            return self._filler
         if self._is_replayed and self._last is not None and self._first_step is not None:
             if self._is_replayed(self._first_step + index):
                 return self._last
@@ -90,6 +128,10 @@ class OrderedPyDataset(keras.utils.PyDataset):
         batch = self._dataset[int(self._order[number])]
         self._last = batch if self._is_replayed else None
         return batch
+
+    def record_end_of_pass(self) -> None:
+        """Records the generators for a checkpoint after the last batch, whose resume reads none."""
+        self._share_random_state(self._epoch)
 
     def on_epoch_begin(self) -> None:
         self._dataset.on_epoch_begin()

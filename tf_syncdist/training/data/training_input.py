@@ -23,6 +23,7 @@ from tf_syncdist.training.data.order.summary import summarize
 from tf_syncdist.training.data.passes import Passes
 from tf_syncdist.training.data.py_datasets import OrderedPyDataset
 from tf_syncdist.training.data.skipping import SkippingInput
+from tf_syncdist.training.tf_internals.datasets import nodes
 from tf_syncdist.transport.session.session import Session
 
 _UNKNOWN = tf.data.UNKNOWN_CARDINALITY
@@ -49,6 +50,43 @@ class FitInput:
     @property
     def reads_single_steps(self) -> bool:
         return not self.is_legacy and self.steps_per_execution == 1
+
+    def spare_iterators(self, batches: int) -> int:
+        """Returns how many iterators Keras creates in each pass without reading them."""
+        return int(not (self.is_legacy or batches == _UNKNOWN or self.steps_per_epoch))
+
+
+@dataclasses.dataclass(frozen=True)
+class InputStart:
+    """Where a worker starts to read. It is known only when the first epoch begins.
+
+    Attributes:
+        epochs: Returns how many epochs were complete when this worker joined or resumed.
+        steps: Returns how many steps of the next epoch a checkpoint contains.
+        is_resumed: Whether all workers start there, and not only one that has to catch up.
+    """
+
+    epochs: Callable[[], int]
+    steps: Callable[[], int] = lambda: 0
+    is_resumed: bool = False
+
+
+def position_after(epochs: int, fit: FitInput | None, batches: int) -> tuple[int, int]:
+    """Returns how many passes of so many `batches`, and further batches, some epochs read."""
+    if fit is None:
+        return epochs, 0
+    length = batches if fit.py_dataset is None else fit.py_dataset.total_batches
+    # Keras never ends an epoch within an execution.
+    steps, at_once = fit.steps_per_epoch, fit.steps_per_execution
+    return iterators.position(epochs, steps and -(-steps // at_once) * at_once, length)
+
+
+def _is_in_memory(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a pipeline only rearranges tensors, so that a batch costs almost nothing."""
+    return all(
+        not nodes.functions(node) and (nodes.inputs(node) or "Tensor" in nodes.kind(node))
+        for node in nodes.walk(dataset)
+    )
 
 
 class JobInputs:
@@ -172,12 +210,11 @@ class ReplicaInput:
         self._continues = is_finite and (self._is_arrays or self.has_own_batches or self._skips)
 
         steps_per_epoch = fit.steps_per_epoch if fit else None
-        has_spare = self._with_shares and not (self._ends or steps_per_epoch)
         self._input = job.open(
             dataset.repeat() if self._is_arrays else dataset,
             order,
             steps_per_epoch or (self._batches if self._batches > 0 else None),
-            spare_iterators=int(has_spare),
+            spare_iterators=fit.spare_iterators(self._batches) if fit else 0,
         )
         self.preparer: Preparer | None = None
         if (
@@ -188,7 +225,9 @@ class ReplicaInput:
             self.preparer = preparer_of(self._input.rules, self._input.streams, dataset)
         self._skip_control = self._create_skip_control()
         self._divided = self._divide()
-        self.prepares_all = self._divided.prepares_all and not self._is_arrays
+        self.prepares_all = self._divided.prepares_all and not (
+            self._is_arrays or _is_in_memory(dataset)
+        )
 
     def _count_batches(self, dataset: tf.data.Dataset) -> int:
         if self._fit is not None and self._fit.array_batches is not None:
@@ -224,40 +263,45 @@ class ReplicaInput:
         )
         return sharding.pieces_of_batches(opened.rules, request, layout.whole_batches)
 
-    def distribute(
-        self, on_iter: Callable[[], None], missed_epochs: Callable[[], int]
-    ) -> WorkerDataset:
+    def distribute(self, on_iter: Callable[[], None], start: InputStart) -> WorkerDataset:
         """Returns this worker's input.
 
         Args:
             on_iter: Called whenever an iteration begins.
-            missed_epochs: Returns how many epochs the job had completed when this worker joined.
+            start: Where the first iteration begins.
         """
         layout, devices = self._layout, self._layout.devices
-        is_common = not self.has_own_batches
-        dataset = self._job.watch(self._divided.dataset, self._ends, is_common, self._skips)
+
+        def watched(dataset: tf.data.Dataset) -> tf.data.Dataset:
+            dataset = self._job.watch(dataset, self._ends, not self.has_own_batches, self._skips)
+            return rows.split(dataset, len(devices))
+
+        def without_first(batches: int) -> tf.data.Dataset:
+            # `watch` assigns a step to each batch that it sees.
+            return watched(self._divided.dataset.skip(batches))
+
+        def missed() -> tuple[int, int]:
+            return position_after(start.epochs(), self._fit, self._batches)
+
         prefetches = self._reads_single_steps and len(devices) == 1
         prefetches &= not (self._ends or self._skips or layout.is_elastic)
         catches_up = self._fit is not None and not self._skips
         catches_up &= layout.is_elastic or not self._ends
         return WorkerDataset(
-            rows.split(dataset, len(devices)),
+            watched(self._divided.dataset),
             self._batches if self._continues else None,
             on_iter,
             self._batches if self._creates_own else None,
             # Legacy Keras counts the steps of an epoch itself.
             counts_steps=self._with_shares and not self._reads_single_steps,
             is_for_fit=self._reads_single_steps,
-            missed=(lambda: self._position_after(missed_epochs())) if catches_up else None,
+            missed=missed if catches_up or start.is_resumed else None,
+            resumed_steps=start.steps,
+            without_first=without_first
+            if start.is_resumed and (self._ends or self._skips)
+            else None,
             skip_control=self._skip_control if self._divided.can_skip else None,
             spec=self.preparer and self.preparer.spec,
             passes=self._input.passes(self._creates_own),
             prefetch_device=devices[0] if prefetches else None,
         )
-
-    def _position_after(self, epochs: int) -> tuple[int, int]:
-        assert self._fit is not None
-        length = self._batches if self._py_dataset is None else self._py_dataset.total_batches
-        # Keras never ends an epoch within an execution.
-        steps, at_once = self._fit.steps_per_epoch, self._fit.steps_per_execution
-        return iterators.position(epochs, steps and -(-steps // at_once) * at_once, length)

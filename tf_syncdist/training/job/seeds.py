@@ -33,6 +33,12 @@ class Seeds:
                 if is_random_state(variable):
                     self._fold(adapter.components(variable))
 
+    def accept(self, restored: Iterable[tf.Variable]) -> None:
+        """Records that generators have been restored to this worker's own states."""
+        for variable in filter(is_random_state, restored):
+            for copy in adapter.components(variable):
+                self._folded[id(copy)] = (weakref.ref(copy), int(copy.numpy()[0]))
+
     def _fold(self, copies: tuple[tf.Variable, ...]) -> None:
         for number, copy in enumerate(copies):
             replica = self._worker * len(copies) + number

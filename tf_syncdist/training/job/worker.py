@@ -40,6 +40,7 @@ class Worker:
         member: The connection to the job; `None` if this is the only worker. All attributes below
             exist only with a connection, and the last two only if workers are synchronous.
         controller: Takes the worker through its steps.
+        common_state: The variables that all workers hold.
         epochs: Combines metrics and compares weights after an epoch.
         stopping: Agrees on where a `fit` stops.
         rates: Agrees on learning rates that callbacks set.
@@ -47,6 +48,7 @@ class Worker:
     """
 
     controller: RunController
+    common_state: CommonState
     epochs: EpochExchange
     stopping: Stopping
     rates: CommonRates
@@ -82,6 +84,7 @@ class Worker:
         session, workers = self.session, self.role.num_workers
         cut = cutter(propagation, bucket_bytes, session.spread, workers, session.config.on_hosts)
         self.controller = make_controller(session, state, cut, self._before_step, say, **options)
+        self.common_state = state
         self.epochs = EpochExchange(session, state, self.controller)
         self.stopping = Stopping(session, self.controller)
         self.rates = CommonRates(session, self.controller, self.epochs.agree)
@@ -138,6 +141,31 @@ class Worker:
         """Rejoins the other workers if the last `fit` has failed; call it before any exchange."""
         if self.has_rounds:
             self.failures.recover()
+
+    def is_past_fit(self) -> bool:
+        """Returns whether the job had completed the current `fit` when this worker joined."""
+        if not self.has_rounds:
+            return False
+        started = self.session.wait_started()
+        return started.in_progress and self.stopping.fit < started.epoch.fit
+
+    def is_late_for_fit(self) -> bool:
+        """Returns whether the current `fit` was in progress when this worker joined."""
+        if not self.has_rounds:
+            return False
+        started = self.session.wait_started()
+        return started.in_progress and self.stopping.fit == started.epoch.fit
+
+    def may_save(self, is_epoch_end: bool) -> bool:
+        """Returns whether a checkpoint may be written: the job will not recompute the last step."""
+        if not (self.has_rounds and self.is_open):
+            return True
+        self.controller.settle()
+        if self.session.commits.wait_committed(compares_history=not is_epoch_end):
+            return True
+        index = self.role.task_index
+        say(f"worker {index} skips a checkpoint: the other workers recomputed its last step")
+        return False
 
     def say_once(self, text: str) -> None:
         """Prints a message that applies to all workers."""

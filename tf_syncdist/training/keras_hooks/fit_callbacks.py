@@ -2,7 +2,7 @@
 
 import contextlib
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
 import keras
@@ -69,25 +69,30 @@ _stopping_of: weakref.WeakKeyDictionary[Any, Stopping] = weakref.WeakKeyDictiona
 
 
 @contextlib.contextmanager
-def surrounding(
+def added(
     call: KerasCall,
-    stopping: Stopping,
-    first: keras.callbacks.Callback,
-    last: keras.callbacks.Callback,
+    first: Sequence[keras.callbacks.Callback],
+    last: Sequence[keras.callbacks.Callback],
 ) -> Iterator[None]:
-    """Puts two callbacks around those of a `fit`, and lets all workers stop it together."""
+    """Puts some callbacks before and after those of a `fit`."""
     model, callbacks = call.model, call.arguments.get("callbacks")
+    if not isinstance(callbacks, keras.callbacks.CallbackList):
+        call.arguments["callbacks"] = [*first, *tf.nest.flatten(callbacks or []), *last]
+        yield
+        return
+    params = (callbacks.params or {}) | {"epochs": call.arguments.get("epochs", 1)}
+    for callback in (*first, *last):
+        callback.set_model(model)
+        callback.set_params(params)
+    # Keras uses such a list as it is, and the program may use it again.
+    with adapter.changed(callbacks, {"callbacks": [*first, *callbacks.callbacks, *last]}):
+        yield
+
+
+@contextlib.contextmanager
+def stopping_together(model: Any, stopping: Stopping) -> Iterator[None]:
+    """Lets all workers stop a `fit` after the same step."""
     with contextlib.ExitStack() as stack:
-        if isinstance(callbacks, keras.callbacks.CallbackList):
-            params = (callbacks.params or {}) | {"epochs": call.arguments.get("epochs", 1)}
-            for callback in (first, last):
-                callback.set_model(model)
-                callback.set_params(params)
-            # Keras uses such a list as it is, and the program may use it again.
-            extended = {"callbacks": [first, *callbacks.callbacks, last]}
-            stack.enter_context(adapter.changed(callbacks, extended))
-        else:
-            call.arguments["callbacks"] = [first, *tf.nest.flatten(callbacks or []), last]
         _stopping_of[model] = stopping
         stack.callback(_stopping_of.pop, model)
         # Keras would keep the first epoch for the next `fit`.

@@ -20,8 +20,13 @@ from tf_syncdist.errors import (
     WaitTimeoutError,
 )
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.checkpoints import callback_state, state_tree
+from tf_syncdist.training.checkpoints.checkpointer import Setting
+from tf_syncdist.training.checkpoints.collectives import Collectives
 from tf_syncdist.training.data.batches import rows
+from tf_syncdist.training.data.order.input_order import InputOrder, Inputs, StoredOrder
 from tf_syncdist.training.data.py_datasets import OrderedPyDataset
+from tf_syncdist.training.data.training_input import InputStart
 from tf_syncdist.training.job.membership import Membership, say
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.keras_hooks import (
@@ -33,7 +38,12 @@ from tf_syncdist.training.keras_hooks import (
     training_settings,
 )
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.keras_hooks.shared_files import SharedFiles, guarding_checkpoints
+from tf_syncdist.training.keras_hooks.resumable_fit import BackupCallback, ResumableFit
+from tf_syncdist.training.keras_hooks.shared_files import (
+    SharedFiles,
+    each_callback,
+    guarding_checkpoints,
+)
 from tf_syncdist.training.metrics import combining, own_logs
 from tf_syncdist.training.metrics.validation import Validation
 from tf_syncdist.training.step.step_tracing import StepTracer
@@ -41,7 +51,11 @@ from tf_syncdist.training.step.traced_step import TracedStep
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators
 from tf_syncdist.training.tf_internals.number_variables import outside_of_run
 from tf_syncdist.training.tf_internals.replicas import WorkerExtended
-from tf_syncdist.training.tf_internals.variables import learning_rates, variables_in_training
+from tf_syncdist.training.tf_internals.variables import (
+    learning_rates,
+    recurrent_states,
+    variables_in_training,
+)
 
 # If two processes write one `cache(filename)`, one finds the other's lockfile or misses a shard.
 _CACHE_CONFLICT = re.compile(r"lockfile|[Ee]xisting cache files|\.data-\d+-of-\d+")
@@ -60,9 +74,10 @@ class FitHooks:
         is_elastic: Whether the pieces of each batch are assigned in each step.
         deals_batches: Whether each worker creates only its own batches of a `PyDataset`.
         has_batch_for_each_step: Whether consecutive steps take consecutive batches.
-        missed_epochs: How many epochs of the current `fit` were over when this worker joined.
+        missed_epochs: How many epochs of the current `fit` were over when this worker started.
         share: This worker's fraction of the batch that `train_on_batch` was last given.
         validation: Divides the validation data of the current `fit`.
+        resumable: Saves the checkpoints of the current `fit`, if it has a `BackupAndRestore`.
     """
 
     supports_legacy_keras = False
@@ -75,6 +90,7 @@ class FitHooks:
         self.share = 1.0
         self.missed_epochs = 0
         self.validation: Validation | None = None
+        self.resumable: ResumableFit | None = None
         self._index = worker.role.task_index
         if worker.member is not None:
             self._files = SharedFiles(worker.session, worker.is_synchronous)
@@ -82,6 +98,11 @@ class FitHooks:
             self._warnings = common_warnings.install(holds_back=self._index > 0)
 
     # What strategies override.
+
+    @property
+    def setting(self) -> Setting:
+        """What checkpoints need to know of the strategy."""
+        return Setting(self.worker)
 
     @property
     def batches_per_step(self) -> int:
@@ -115,9 +136,8 @@ class FitHooks:
         if call.trains:
             own_logs.take_in(call.model, worker.registry.knows)
         if member is None:
-            yield
-            if call.method == "fit":
-                self.end_fit()
+            with self._fitting_alone(call) if call.method == "fit" else contextlib.nullcontext():
+                yield
             return
         if not worker.is_chief:
             call.hide_progress()
@@ -153,7 +173,7 @@ class FitHooks:
         # TensorFlow's own error for variables of two strategies does not mention the scope.
         for variable, name in variables_in_training(call.model):
             self.worker.registry.check(variable, name)
-        combining.check_rows_stay(_recurrent_states(call.model), self.why_rows_move())
+        combining.check_rows_stay(recurrent_states(call.model), self.why_rows_move())
         self.before_training()
         if call.method == "fit":
             return self._fitting(call, member)
@@ -178,28 +198,92 @@ class FitHooks:
         worker = self.worker
         worker.seeds.fold()
         worker.stopping.begin_fit()
-        first = keras.callbacks.LambdaCallback(
-            on_epoch_end=lambda *_: worker.epochs.synchronize(),
-            on_train_end=lambda *_: self.end_fit(),
-        )
-        callbacks = [first, fit_callbacks.FitCallback(self, call)]
-        if call.is_legacy:
-            callbacks = list(map(legacy_keras.adapted, callbacks))
+        callbacks = [
+            keras.callbacks.LambdaCallback(
+                on_epoch_end=lambda *_: self._before_epoch_end(call),
+                on_train_end=lambda *_: self.end_fit(),
+            ),
+            fit_callbacks.FitCallback(self, call),
+        ]
+        first, last = map(legacy_keras.adapted, callbacks) if call.is_legacy else callbacks
         with contextlib.ExitStack() as stack:
             if worker.is_synchronous:
                 stack.enter_context(worker.failures.shared(worker.stopping.fit))
                 # `begin_fit` sets worker 0's first epoch, but Keras would ignore a zero there.
                 call.arguments["initial_epoch"] = 0 if self._index else call.first_epoch
+            for_backups = stack.enter_context(self._backing_up(call))
             self._agree_on_order(call)
             if worker.is_synchronous and not call.is_legacy:
                 assert call.order is not None
                 validation = Validation(self.tracer, worker.epochs, call.order)
                 stack.enter_context(adapter.changed(self, {"validation": validation}))
-            with fit_callbacks.surrounding(call, worker.stopping, *callbacks):
+            with (
+                fit_callbacks.added(call, [first], [last, *for_backups]),
+                fit_callbacks.stopping_together(call.model, worker.stopping),
+            ):
                 yield
-            if worker.is_synchronous and not self._is_past():
+            if worker.is_synchronous and not worker.is_past_fit():
                 with self._explaining_errors(call, member):
                     self._wait_for_all_to_succeed()
+
+    @contextlib.contextmanager
+    def _fitting_alone(self, call: KerasCall) -> Iterator[None]:
+        """Returns the context of a `fit` in a job of one worker."""
+        with call.cleanup, self._backing_up(call) as last:
+            has_one_device = len(self.tracer.strategy.extended.worker_devices) == 1
+            if last and self.setting.is_data_parallel and has_one_device:
+                self._agree_on_order(call)
+
+                def begin_fit(_: Any) -> None:
+                    restored = epoch_iterators.initial_epoch(call.model) or call.first_epoch
+                    self.missed_epochs = restored - call.first_epoch if call.is_resumed else 0
+
+                for_input = keras.callbacks.LambdaCallback(
+                    on_train_begin=begin_fit,
+                    on_epoch_begin=lambda epoch, _: self._begin_input_epoch(call, epoch),
+                )
+                last = [for_input, *last]
+            with fit_callbacks.added(call, [], last) if last else contextlib.nullcontext():
+                yield
+        self.end_fit()
+
+    @contextlib.contextmanager
+    def _backing_up(self, call: KerasCall) -> Iterator[list[keras.callbacks.Callback]]:
+        """Activates a `BackupAndRestore`, if there is one; yields the callbacks that it needs."""
+        given, worker = call.arguments.get("callbacks"), self.worker
+        backup = next((c for c in each_callback(given) if isinstance(c, BackupCallback)), None)
+        if backup is None or call.is_legacy:
+            with adapter.changed(self, {"resumable": None}):
+                yield []
+            return
+        is_late = worker.is_past_fit() or worker.is_late_for_fit()
+        resumable = ResumableFit(backup.options, self.setting, call.model, call, is_late)
+        # Keras would append its own `History`, which a checkpoint would miss the last epoch of.
+        has_history = isinstance(given, keras.callbacks.CallbackList) or any(
+            isinstance(callback, keras.callbacks.History) for callback in each_callback(given)
+        )
+        last = [*([] if has_history else [keras.callbacks.History()]), resumable]
+        with (
+            contextlib.closing(resumable.checkpointer),
+            adapter.changed(backup, {"fit": resumable}),
+            adapter.changed(self, {"resumable": resumable}),
+        ):
+            yield [] if worker.is_past_fit() else last
+
+    def _before_epoch_end(self, call: KerasCall) -> None:
+        """Combines the metrics, and sends the callbacks' state to a worker that has rejoined."""
+        epochs = self.worker.epochs
+        epochs.synchronize()
+        if self.worker.is_synchronous and epochs.has_newcomer:
+            callbacks, lacks = (
+                [*each_callback(call.arguments.get("callbacks"))],
+                epochs.lacks_callback_state,
+            )
+            own = None if lacks else state_tree.to_bytes(callback_state.read_states(callbacks))
+            received = Collectives(self.worker, "callbacks").broadcast(own)
+            if lacks and received is not None:
+                callback_state.restore_states(callbacks, state_tree.from_bytes(received))
+            epochs.lacks_callback_state = epochs.has_newcomer = False
 
     def _wait_for_all_to_succeed(self) -> None:
         """Keeps this worker in `fit` for as long as another worker's callback can still fail it."""
@@ -231,20 +315,27 @@ class FitHooks:
 
     # The course of a `fit`.
 
-    def _is_past(self) -> bool:
-        """Returns whether the job had completed the current `fit` when this worker joined."""
-        if not self.worker.is_synchronous:
-            return False
-        started = self.worker.session.wait_started()
-        return started.in_progress and self.worker.stopping.fit < started.epoch.fit
-
-    def _agree_on_order(self, call: KerasCall) -> None:
-        """Fixes the order of the inputs, before Keras reads any of them."""
-        worker, is_past = self.worker, self._is_past()
+    def order_of(self, inputs: Inputs, stored: StoredOrder | None = None) -> InputOrder:
+        """Returns the order of the current `fit`; `stored` is set if it has checkpoints."""
+        worker = self.worker
+        if worker.member is None:
+            order = InputOrder(inputs, self.tracer.counted_alone()[0], 0, slices_batches=True)
+            if stored is not None:
+                order.make_resumable(stored)
+            order.adopt({})
+            return order
+        is_past = worker.is_past_fit()
         if worker.is_synchronous:
             # A service that this worker has restarted may have learned the job's seed since.
             worker.share_seed()
-        call.order = order = worker.orders.for_fit(call.inputs(), worker.stopping.fit, is_past)
+        return worker.orders.for_fit(inputs, worker.stopping.fit, is_past, stored)
+
+    def _agree_on_order(self, call: KerasCall) -> None:
+        """Fixes the order of the inputs, before Keras reads any of them."""
+        worker, stored = self.worker, None
+        if self.resumable is not None and self.setting.is_data_parallel:
+            stored = self.resumable.checkpointer.stored_order
+        call.order = order = self.order_of(call.inputs(), stored)
         call.cleanup.callback(order.finish)
         arguments, data = call.arguments, call.data
         if isinstance(data, keras.utils.PyDataset) and data.num_batches is not None:
@@ -257,41 +348,37 @@ class FitHooks:
                 order.seed,
                 shuffles=bool(arguments.get("shuffle", True)),
                 share=(self._index, worker.role.num_workers) if self.deals_batches else (0, 1),
-                is_replayed=worker.controller.replays if skips else None,
+                is_replayed=worker.controller.replays if skips and worker.member else None,
                 share_random_state=order.share_python_state,
             )
             arguments.update(x=ordered, shuffle=False)
+
+    def input_start(self, call: KerasCall | None) -> InputStart:
+        """Returns where the training input starts, for an input that can start anywhere."""
+        if call is None:
+            return InputStart(lambda: 0)
+        call.can_seek = call.order is not None and call.order.start is not None
+        return InputStart(
+            lambda: self.missed_epochs,
+            lambda: call.resumed_steps(call.first_epoch + self.missed_epochs),
+            call.is_resumed,
+        )
 
     def share_files(self, call: KerasCall) -> None:
         """Keeps callbacks from writing worker 0's files; called before they are given the model."""
         if self.worker.member is not None:
             fit, callbacks = self.worker.stopping.fit, call.arguments.get("callbacks")
-            call.cleanup.enter_context(guarding_checkpoints(callbacks, self.may_save))
-            call.cleanup.enter_context(self._files.fitting(fit, callbacks, self._is_past()))
-
-    def may_save(self, is_epoch_end: bool) -> bool:
-        """Returns whether a checkpoint may be written: the job will not recompute the last step."""
-        worker = self.worker
-        if not (worker.has_rounds and worker.is_open):
-            return True
-        worker.controller.settle()
-        if worker.session.commits.wait_committed(compares_history=not is_epoch_end):
-            return True
-        say(f"worker {self._index} skips a checkpoint: the other workers recomputed its last step")
-        return False
-
-    def epoch_of_chief(self, epoch: int | None) -> int | None:
-        """Returns the epoch that worker 0 has restored from a backup; `None` if that failed."""
-        if not self.worker.has_rounds:
-            return epoch
-        return self.worker.epochs.epoch_of_chief(self.worker.stopping.fit, epoch)
+            call.cleanup.enter_context(guarding_checkpoints(callbacks, self.worker.may_save))
+            call.cleanup.enter_context(
+                self._files.fitting(fit, callbacks, self.worker.is_past_fit())
+            )
 
     def begin_fit(self, call: KerasCall, epochs: int, steps_per_epoch: int | None) -> int | None:
         """Checks that all workers train in the same way; returns the first epoch."""
         worker, model = self.worker, call.model
         # Keras has created the metrics in the meantime.
         own_logs.take_in(model, worker.registry.knows)
-        if self._is_past():
+        if worker.is_past_fit():
             return sys.maxsize
         started, fit = worker.session.wait_started(), worker.stopping.fit
         is_late = started.in_progress and fit == started.epoch.fit
@@ -312,13 +399,15 @@ class FitHooks:
                 "arguments and data, in the same order."
             )
         worker.controller.start_at(started.epoch.run)
+        callbacks = each_callback(call.arguments.get("callbacks"))
+        worker.epochs.lacks_callback_state = callback_state.has_state(callbacks)
         self.missed_epochs = started.epoch.epoch - call.first_epoch
         return int(started.epoch.epoch)
 
     def _begin_together(self, call: KerasCall, difference: str) -> int:
         """Copies worker 0's first epoch and statistics, and agrees on whether to use XLA."""
         worker, model = self.worker, call.model
-        self.missed_epochs = 0
+        worker.epochs.lacks_callback_state = False
         # All workers compile or none does. The lowest worker that cannot gives its reason.
         why_not = self.why_not_compiled(model, call.batch_spec)
         rank = worker.role.num_workers - self._index if why_not else 0
@@ -340,6 +429,7 @@ class FitHooks:
                 f"worker 0's initial_epoch={initial_epoch} instead"
             )
             call.first_epoch = initial_epoch
+        self.missed_epochs = first_epoch - initial_epoch if call.is_resumed else 0
         return first_epoch
 
     def why_not_compiled(self, model: Any, batch: Any) -> str:
@@ -349,20 +439,31 @@ class FitHooks:
 
     def begin_epoch(self, call: KerasCall, epoch: int) -> None:
         worker = self.worker
-        data, steps = call.arguments.get("x"), call.arguments.get("steps_per_epoch")
-        if isinstance(data, OrderedPyDataset):
-            batches, first = steps and steps * self.batches_per_step, epoch - self.missed_epochs
-            # A dataset that shuffles itself after each epoch has to catch up with the others'.
-            for missed in range(first, epoch) if first == call.first_epoch else ():
-                data.begin_epoch(missed, batches)
-                data.on_epoch_end()
-            data.begin_epoch(epoch, batches, worker.controller.run if worker.is_synchronous else 0)
+        self._begin_input_epoch(call, epoch)
         if self.validation is not None:
             self.validation.epoch = epoch - call.first_epoch
         worker.session.begin_epoch(worker.stopping.fit, epoch, worker.controller.run)
         if worker.is_synchronous:
             worker.controller.input.times.pause()
             worker.rates.begin_epoch(worker.stopping.fit, learning_rates(call.model))
+
+    def _begin_input_epoch(self, call: KerasCall, epoch: int) -> None:
+        worker, data = self.worker, call.arguments.get("x")
+        if not isinstance(data, OrderedPyDataset):
+            return
+        steps = call.arguments.get("steps_per_epoch")
+        batches, resumed = steps and steps * self.batches_per_step, call.resumed_steps(epoch)
+        is_first = epoch - self.missed_epochs == call.first_epoch
+        if is_first:
+            data.replay_epochs(range(call.first_epoch, epoch), batches)
+        data.begin_epoch(
+            epoch, batches, worker.controller.run - resumed if worker.has_rounds else 0
+        )
+        if is_first and call.is_resumed and not data.skip(resumed) and worker.is_chief:
+            say(
+                "the position in the input may not be exact, because the `PyDataset` draws its "
+                "batches with a random generator of its own, which a backup does not contain"
+            )
 
     def end_batch(self) -> None:
         if self.worker.is_synchronous:
@@ -409,13 +510,6 @@ def hooks_of(strategy: tf.distribute.Strategy) -> FitHooks | None:
     extended = strategy.extended
     hooks = extended.fit_hooks if isinstance(extended, WorkerExtended) else None
     return hooks if isinstance(hooks, FitHooks) else None
-
-
-def _recurrent_states(model: Any) -> Iterator[tf.Variable]:
-    """Yields the states of stateful recurrent layers, which `model.variables` leaves out."""
-    for layer in adapter.all_layers(model):
-        if isinstance(layer, keras.layers.RNN) and layer.stateful:
-            yield from (state.value for state in tf.nest.flatten(layer.states or ()))
 
 
 def _check_cache_conflict(error: tf.errors.OpError) -> None:

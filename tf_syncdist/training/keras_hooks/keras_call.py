@@ -38,12 +38,14 @@ class KerasCall:
         first_batch: The first batch, if one had to be read in order to build the model.
         batch_spec: The spec from which Keras has built the model, if it has needed one.
         order: The order in which all workers read the inputs of a `fit`.
+        epoch_iterator: Keras' iterator over the training input.
+        can_seek: Whether the training input can start at the position of a checkpoint.
         cleanup: Is closed when the method returns.
         data: The argument `x` as the program passed it.
         first_epoch: The `initial_epoch` of a `fit`.
         has_input: Whether the training input has been distributed.
         batch_size: The batch size if the input is arrays; otherwise `None`.
-        batches: The number of batches if the input is arrays; otherwise 0.
+        examples: The number of examples if the input is arrays; otherwise `None`.
     """
 
     method: str
@@ -52,6 +54,8 @@ class KerasCall:
     first_batch: Any = None
     batch_spec: Any = None
     order: InputOrder | None = None
+    epoch_iterator: Any = None
+    can_seek: bool = False
     cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 
     def __post_init__(self) -> None:
@@ -59,7 +63,22 @@ class KerasCall:
         self.first_epoch: int = self.arguments.get("initial_epoch") or 0
         self.has_input = isinstance(self.data, tf.distribute.DistributedDataset)
         loops = self.method in _LOOPING_METHODS
-        self.batch_size, self.batches = _batching_of(self.arguments) if loops else (None, 0)
+        self.batch_size, self.examples = _batching_of(self.arguments) if loops else (None, None)
+
+    @property
+    def batches(self) -> int:
+        """The number of batches if the input is arrays; otherwise 0."""
+        return -(-(self.examples or 0) // (self.batch_size or 1))
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether the training input starts at the position of a checkpoint."""
+        return self.order is not None and any(self.order.start or ())
+
+    def resumed_steps(self, epoch: int) -> int:
+        """Returns how many steps of an epoch were completed before the job was restarted."""
+        start = self.order.start if self.order is not None and self.can_seek else None
+        return start[1] if start is not None and start[0] == epoch else 0
 
     @property
     def trains(self) -> bool:
@@ -168,17 +187,17 @@ def in_progress(call: KerasCall) -> Iterator[None]:
         _current.reset(token)
 
 
-def _batching_of(arguments: dict[str, Any]) -> tuple[int | None, int]:
-    """Returns the size and the number of the batches into which Keras slices arrays."""
+def _batching_of(arguments: dict[str, Any]) -> tuple[int | None, int | None]:
+    """Returns the size of the batches into which Keras slices arrays, and their total rows."""
     given = tuple(arguments.get(name) for name in ("x", "y", "sample_weight"))
     if not adapter.can_convert_arrays(given):
-        return None, 0
+        return None, None
     shapes = [array.shape for array in keras.tree.flatten(given) if array is not None]
     if not shapes or not len(shapes[0]):
-        return None, 0  # Keras reports the mistake.
+        return None, None  # Keras reports the mistake.
     examples = int(shapes[0][0])
     if arguments.get("validation_split") and arguments.get("validation_data") is None:
         examples = math.floor(examples * (1.0 - arguments["validation_split"]))
     steps = arguments.get("steps_per_epoch") or arguments.get("steps")
     size = arguments.get("batch_size") or (-(-examples // steps) if steps else 32)
-    return size, -(-examples // size)
+    return size, examples

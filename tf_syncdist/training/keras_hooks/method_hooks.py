@@ -128,8 +128,15 @@ def final_logs(hooks: FitHooks, original: Callable, model: keras.Model, logs: An
     validated = hooks.validation_results(model)
     if validated is not None:
         return validated
-    found = original(model, logs)
-    return hooks.epoch_logs(model, logs) if found is logs else found
+
+    def read(logs: Any) -> Any:
+        found = original(model, logs)
+        return hooks.epoch_logs(model, logs) if found is logs else found
+
+    call, resumable = keras_call.current(), hooks.resumable
+    if resumable is not None and call is not None and call.method == "fit":
+        return resumable.after_last_step(read, logs)
+    return read(logs)
 
 
 @for_our_models
@@ -167,11 +174,18 @@ def build(
             _build_from_spec(original, model, data_batch)
     _build_from_spec(original, model, data_batch)
     if iterator is not None and call is not None and call.method == "fit":
+        call.epoch_iterator = iterator
         hooks.share_files(call)
 
 
 def _build_from_spec(original: Callable, model: keras.Model, data_batch: Any) -> None:
     try:
+        original(model, data_batch=data_batch)
+    except RuntimeError as error:
+        # Keras builds a loss in cross-replica context, which `tf.nn.compute_average_loss` refuses.
+        # The loss is built by then, so a second attempt does not call it.
+        if "cross replica context" not in str(error):
+            raise
         original(model, data_batch=data_batch)
     except (TypeError, ValueError) as error:
         # A loss may need the number of rows, which a step knows and a spec does not.

@@ -168,6 +168,8 @@ def install() -> None:
     """Installs all patches. It may be called again, and then restores any that were removed."""
     for patch in PATCHES:
         patch.install()
+    # A single worker needs the state of a shuffle for its checkpoints.
+    resources.record_handles()
     _patch_shadowed_methods()
     _patch_stop_training(keras.Model)
 

@@ -165,11 +165,11 @@ class SharedFiles:
         return self._session.has_gathered(pb.CHIEF, serial)
 
 
-def _each(callbacks: Any) -> Iterator[keras.callbacks.Callback]:
+def each_callback(callbacks: Any) -> Iterator[keras.callbacks.Callback]:
     """Yields callbacks one by one; lists of them may stand in others."""
     for callback in tf.nest.flatten(callbacks or []):
         if isinstance(callback, keras.callbacks.CallbackList):
-            yield from _each(callback.callbacks)
+            yield from each_callback(callback.callbacks)
         else:
             yield callback
 
@@ -178,7 +178,7 @@ def _files_of(callbacks: Any) -> list[tuple[keras.callbacks.Callback, int]]:
     """Returns the callbacks that write a file, with a fingerprint of that."""
     return [
         (callback, layout_of([file_identity(getattr(callback, attribute))]))
-        for callback in _each(callbacks)
+        for callback in each_callback(callbacks)
         for kind, attribute in _PATHS.items()
         if isinstance(callback, kind) and getattr(callback, attribute, None)
     ]
@@ -194,7 +194,7 @@ def guarding_checkpoints(callbacks: Any, may_save: Callable[[bool], bool]) -> It
 
     savers = (keras.callbacks.ModelCheckpoint, keras.callbacks.BackupAndRestore)
     with contextlib.ExitStack() as stack:
-        for callback in _each(callbacks):
+        for callback in each_callback(callbacks):
             save = getattr(callback, adapter.SAVE_CHECKPOINT, None)
             if isinstance(callback, savers) and save is not None:
                 instead = functools.partial(guarded, save, callback.save_freq == "epoch")

@@ -32,9 +32,15 @@ _HARDLY = 1e-15
 
 
 class EpochExchange:
-    """Keeps what was exchanged, and exchanges when a metric is read and there were runs since."""
+    """Keeps what was exchanged, and exchanges when a metric is read and there were runs since.
+
+    Attributes:
+        lacks_callback_state: Whether this worker has rejoined, and its callbacks have no state.
+        has_newcomer: Whether any worker reported that in the last exchange.
+    """
 
     def __init__(self, session: Session, state: CommonState, controller: RunController) -> None:
+        self.lacks_callback_state = self.has_newcomer = False
         self._session = session
         self._state = state
         self._controller = controller
@@ -164,15 +170,20 @@ class EpochExchange:
             "worker. Adapt layers to the same data in the same order."
         )
 
-    def epoch_of_chief(self, fit: int, epoch: int | None) -> int | None:
-        """Returns the epoch with which worker 0 begins a fit; all workers ask before `begin_fit`.
+    def combines(self, variable: tf.Variable) -> bool:
+        """Returns whether an exchange combines a variable."""
+        is_known = id(variable) in self._metrics or id(variable) in self._kept
+        return is_known and not variables.is_recurrent_state(variable)
 
-        `None` says that it cannot begin. If it has left the job, it is 0.
-        """
-        is_chief = self._session.config.worker == 0
-        mine = [(Combination.SUM, np.array(epoch or 0 if is_chief else 0))]
-        (begin,), _, found = self._gather(pb.START, 5 * fit, mine, stop=is_chief and epoch is None)
-        return None if found.stop else int(begin)
+    def contributions(self, combined: Sequence[tf.Variable]) -> tuple[list[Said], float]:
+        """Returns what this worker would contribute to an exchange now, and with which weight."""
+        weight = max(self._controller.runs_done[1] - self._computed, 1)
+        return [self._said(variable, _values(variable)) for variable in combined], weight
+
+    @property
+    def present(self) -> Sequence[int]:
+        """The workers that took part in the last exchange."""
+        return self._present
 
     def forget_steps(self) -> None:
         """Treats all steps so far as exchanged, after a failed `fit`."""
@@ -240,8 +251,15 @@ class EpochExchange:
         ]
         prints = self._state.fingerprints({*self._kept}) if compares else []
         common, weights, found = self._gather(
-            pb.METRICS, self._done, said, names, self._weight, hashes=_named(prints)
+            pb.METRICS,
+            self._done,
+            said,
+            names,
+            self._weight,
+            hashes=_named(prints),
+            stop=self.lacks_callback_state,
         )
+        self.has_newcomer = found.stop
         self._compare(prints, found)
         self._present = sorted(found.contributors)
         for place, variable in enumerate(metrics):

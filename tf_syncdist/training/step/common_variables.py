@@ -30,6 +30,11 @@ class CommonState:
         self._new: list[tf.Variable] = []
         # Of variables that are the sum of what workers add: what was common, by the identity.
         self._last_common: dict[int, np.ndarray] = {}
+        self._restored: set[int] = set()
+
+    def keep_own(self, restored: Sequence[tf.Variable]) -> None:
+        """Exempts variables that this worker has restored itself from `assign_new`."""
+        self._restored = {id(variable) for variable in restored}
 
     def unsynchronized(self, site: TracedStep) -> list[Spec]:
         for optimizer, _ in site.updates:
@@ -49,7 +54,7 @@ class CommonState:
     def assign_new(self, values: Sequence[np.ndarray | None]) -> None:
         """Takes over another worker's values, but for those that are `None`."""
         for variable, value in zip(self._new, values, strict=True):
-            if value is not None:
+            if value is not None and id(variable) not in self._restored:
                 vars_lib.assign([variable], [value])
 
     def rename_new(self, names: Sequence[str]) -> None:

@@ -156,6 +156,9 @@ APPLY_FINITE = _seam(keras.optimizers.LossScaleOptimizer, "_stateful_handle_fini
 # Keras' checkpoints decide and save in one method, and a worker that leaves the file to another one
 # is to decide all the same.
 SAVE_CHECKPOINT = _seam(keras.callbacks.ModelCheckpoint, "_save_model")
+# What two callbacks remember and offer no public way to restore; they are set on instances.
+CHECKPOINT_COUNTERS = ("_batches_seen_since_last_saving", "_last_batch_seen")
+IS_SWAPPED = "_ema_weights_in_model"
 _DECIDE = _seam(keras.callbacks.ModelCheckpoint, "_should_save_model")
 _FILE_PATH = _seam(keras.callbacks.ModelCheckpoint, "_get_file_path")
 

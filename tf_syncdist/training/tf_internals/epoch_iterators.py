@@ -1,6 +1,7 @@
 """How Keras goes through its epochs and their input, which it tells a strategy nothing of."""
 
 import contextlib
+import itertools
 import types
 import weakref
 from collections.abc import Callable, Iterator
@@ -93,6 +94,24 @@ def set_initial_epoch(model: Any, epoch: int | None) -> None:
             maybe_load_initial_counters_from_ckpt=lambda *_, **__: (epoch, 0)
         )
         model._training_state = None if epoch is None else begin
+
+
+def start_at_step(iterator: Any, step: int) -> None:
+    """Makes Keras' next epoch leave out its first steps; the dataset has to skip their batches.
+
+    Keras has `initial_epoch`, but nothing like it for steps.
+    """
+
+    def remaining_steps() -> Iterator:
+        del iterator._enumerate_iterator
+        return itertools.dropwhile(lambda item: item[0] < step, iterator._enumerate_iterator())
+
+    iterator._enumerate_iterator = remaining_steps
+
+
+def replace_dataset(iterator: Any, dataset: Any) -> None:
+    """Lets the remaining epochs of a `fit` read another distributed dataset of the same length."""
+    iterator._distributed_dataset = dataset
 
 
 def count_batches(original: Callable, iterator: Any, /, *args: Any, **kwargs: Any) -> None:

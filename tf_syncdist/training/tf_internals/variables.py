@@ -211,6 +211,12 @@ def variables_in_training(model: Any) -> list[tuple[tf.Variable, str]]:
     return [(v, v.name) if is_legacy else (v.value, v.path) for v in held]
 
 
+def recurrent_states(model: Any) -> list[tf.Variable]:
+    """Returns the states of stateful recurrent layers, which `model.variables` leaves out."""
+    layers = (layer for layer in adapter.all_layers(model) if isinstance(layer, keras.layers.RNN))
+    return [s.value for rnn in layers if rnn.stateful for s in tf.nest.flatten(rnn.states or ())]
+
+
 def optimizers_of(model: Any) -> dict[str, keras.optimizers.Optimizer]:
     """Returns the optimizers among a model's attributes, by name."""
     return {

@@ -125,6 +125,25 @@ class EndsClient(SessionPart):
             if waits:
                 link.wait(is_decided, "the decision to stop training", gives_state=lambda: True)
 
+    def request_checkpoint(self, fit: int, run: int, waits: bool) -> None:
+        """Asks the service to choose a step for a checkpoint. See `wish_stop` for the arguments."""
+        link, request = self._link, pb.StopRequest(fit=fit, run=run, waits=waits, checkpoint=True)
+
+        def is_decided() -> bool:
+            chosen = link.job_state.run_of(pb.CHECKPOINT_DUE, fit)
+            return chosen is not None and chosen >= run
+
+        with self._changed:
+            link.say("checkpoint", is_decided, stop_request=request)
+            if waits:
+                link.wait(is_decided, "the step of the next checkpoint", gives_state=lambda: True)
+
+    def announce_grace(self, seconds: float) -> None:
+        """Asks all services to outlast a SIGTERM by some seconds, for this worker's checkpoint."""
+        with self._changed:
+            grace = pb.TerminationGrace(seconds=seconds)
+            self._link.say("grace", to_all=True, termination_grace=grace)
+
     def report_failure(self, fit: int, error: pb.RaisedError, waits: bool) -> None:
         """Reports that an exception has left a `fit`; `waits` for the service's answer."""
         link, request = self._link, pb.StopRequest(fit=fit, error=error)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 import tensorflow as tf
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.data.order.input_order import InputOrder, Inputs, OrderState
+from tf_syncdist.training.data.order.input_order import InputOrder, Inputs, OrderState, StoredOrder
 from tf_syncdist.training.data.order.python_code import derive_seed
 from tf_syncdist.training.tf_internals.datasets import nodes
 from tf_syncdist.transport.session.session import Session
@@ -38,9 +38,20 @@ class OrderAgreement:
         self._slices_batches = slices_batches
         self._occurrences: collections.Counter[int] = collections.Counter()
 
-    def for_fit(self, inputs: Inputs, fit: int, is_past: bool) -> InputOrder:
-        """Returns the order of a `fit`; `is_past` says that the other workers have finished it."""
+    def for_fit(
+        self, inputs: Inputs, fit: int, is_past: bool, stored: StoredOrder | None = None
+    ) -> InputOrder:
+        """Returns the order of a `fit`.
+
+        Args:
+            inputs: What it reads.
+            fit: Its number.
+            is_past: Whether the other workers have finished it.
+            stored: Set if it has checkpoints. Only worker 0's value counts.
+        """
         order = self._create(inputs, 2 * fit)
+        if stored is not None:
+            order.make_resumable(stored)
         # Worker 0 cannot know whether the others have state: their validation data may differ.
         is_needed = order.state or (self._is_synchronous and self._session.config.worker == 0)
         order.adopt(self._exchange(order, 2 * fit) if is_needed and not is_past else {})

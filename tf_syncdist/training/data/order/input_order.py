@@ -6,6 +6,7 @@ a worker has read before or meanwhile, nor on its number of cores.
 """
 
 import dataclasses
+import secrets
 from collections.abc import Sequence
 
 import numpy as np
@@ -26,6 +27,7 @@ from tf_syncdist.training.tf_internals.datasets import eager_seeds, nodes
 
 # The state that determines an order, as lists of integers under keys that all workers share.
 OrderState = dict[int, list[int]]
+_SEED, _START = derive_seed("seed"), derive_seed("start")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,6 +47,15 @@ class Inputs:
     is_per_worker: bool = False
 
 
+@dataclasses.dataclass(frozen=True)
+class StoredOrder:
+    """What a checkpoint knows of an input: its `InputOrder.state`, and where to continue."""
+
+    state: OrderState
+    epoch: int
+    step: int
+
+
 class InputOrder:
     """The state that determines the order; `OrderedPipeline` applies it.
 
@@ -62,7 +73,8 @@ class InputOrder:
 
     def __init__(self, inputs: Inputs, key: int, worker: int, slices_batches: bool) -> None:
         global_seed = eager_seeds.global_seed()
-        self.seed = derive_seed(common_seed.seed if global_seed is None else global_seed, key)
+        seed = common_seed.seed if global_seed is None else global_seed
+        self.seed = derive_seed(secrets.randbits(64) if seed is None else seed, key)
         self.key, self.worker = key, worker
         self.slices_batches = slices_batches
         self.state: OrderState = {}
@@ -122,9 +134,35 @@ class InputOrder:
         for place, generator in enumerate(common_seed.generators if self._has_python else ()):
             self.state[derive_seed("python", place)] = python_code.seeded_state(generator)
 
+    def make_resumable(self, stored: StoredOrder) -> None:
+        """Continues a checkpoint's order, and adds to `state` what the next checkpoint needs."""
+        own = self.state | {_SEED: [self.seed]}
+        self.state = {key: stored.state.get(key, value) for key, value in own.items()}
+        self.state[_START] = [stored.epoch, stored.step]
+
+    @property
+    def start(self) -> tuple[int, int] | None:
+        """The epoch and the step at which the job resumed; `None` if it has no checkpoints."""
+        start = self.state.get(_START)
+        return None if start is None else (start[0], start[1])
+
+    @property
+    def is_reproducible(self) -> bool:
+        """Whether `state` determines every shuffle. TensorFlow seeds some of them by itself."""
+        return all(each.reshuffles or any(each.state[:2]) for each in self._shuffles.values())
+
+    def python_states(self) -> dict[tuple, list]:
+        """Returns `GlobalGenerators.journal`."""
+        return dict(self._generators.journal or {}) if self._generators else {}
+
+    def replay_python_states(self, journal: dict[tuple, list]) -> None:
+        if self._generators is not None:
+            self._generators.replay(journal)
+
     def adopt(self, reference: OrderState) -> None:
         """Copies the reference worker's state for every node that both workers have."""
         self.state = state = {key: reference.get(key, own) for key, own in self.state.items()}
+        (self.seed,) = state.get(_SEED, [self.seed])
         for place, node in enumerate(self._nodes):
             if id(node) in self._shuffles:
                 agreed = ShuffleState(*state[derive_seed("shuffle", place)])
@@ -142,6 +180,8 @@ class InputOrder:
                 generators, states, self.seed, self.worker, self._has_threads
             )
             self._generators.adopt()
+            if self.start is not None:
+                self._generators.replay({})
 
     def cycle_length(self, calls: int | None) -> int:
         """Returns the reference worker's default `cycle_length` of an `interleave`."""

@@ -46,6 +46,11 @@ class GlobalGenerators:
         seed: A seed of this input that all workers share.
         worker: The index of this worker.
         has_threads: Whether the code runs in several threads, which draw in an arbitrary order.
+
+    Attributes:
+        journal: The states of the generators that the program has seeded, at the end of every pass
+            and at the start of the last one; `None` unless checkpoints need them. With these, a
+            resumed job repeats the shuffles that a `PyDataset` has done between its epochs.
     """
 
     def __init__(
@@ -61,6 +66,23 @@ class GlobalGenerators:
         self._worker = worker
         self._has_threads = has_threads
         self._has_diverged = False
+        self.journal: dict[tuple, list] | None = None
+        self._replayed: dict[tuple, list] = {}
+
+    def replay(self, journal: dict[tuple, list]) -> None:
+        """Returns to the states of an earlier journal at its boundaries, and records later ones."""
+        self.journal, self._replayed = dict(journal), dict(journal)
+
+    def _at_boundary(self, *key: object) -> None:
+        if self.journal is None or self._has_diverged:
+            return
+        seeded = [generator for generator, state in self._entries if state]
+        if key in self._replayed:
+            for generator, state in zip(seeded, self._replayed[key], strict=False):
+                generator.set_state(state.tolist())
+        elif seeded:
+            self.journal = {k: v for k, v in self.journal.items() if "end" in (k[0], key[0])}
+            self.journal[key] = [np.array(each.get_state(), np.uint32) for each in seeded]
 
     def adopt(self) -> None:
         """Continues with the reference worker's sequences, whatever this worker drew before."""
@@ -78,6 +100,7 @@ class GlobalGenerators:
             includes_seeded: Whether that also applies to generators that the program has seeded.
         """
         self._has_diverged = (is_per_worker and includes_seeded) or self._has_threads
+        self._at_boundary("pass", number)
         if is_per_worker:
             self._reseed("pass", number, self._worker, includes_seeded=includes_seeded)
         else:
@@ -85,6 +108,7 @@ class GlobalGenerators:
 
     def end_pass(self, key: int | str) -> None:
         """Returns the generators to a state that all workers share."""
+        self._at_boundary("end", key)
         self._reseed("end", key, includes_seeded=self._has_diverged)
 
     def _reseed(self, *key: object, includes_seeded: bool) -> None:
@@ -102,15 +126,18 @@ def reaches_seeded_generator(function: Any) -> bool:
     Such a generator, for example `numpy.random.default_rng(0)`, gives every worker the same
     numbers. The search follows closures, global names and attributes.
     """
+    return any(True for _ in seeded_generators(function))
+
+
+def seeded_generators(function: Any) -> Iterator[Any]:
+    """Yields the generators that `reaches_seeded_generator` looks for."""
     seen: dict[int, object] = {}
     level = [function]
     for _ in range(_MAX_DEPTH):
         level = [value for value in level if id(value) not in seen][: _MAX_OBJECTS - len(seen)]
         seen.update((id(value), value) for value in level)
-        if any(map(_is_seeded_generator, level)):
-            return True
+        yield from filter(_is_seeded_generator, level)
         level = [child for value in level for child in _references(value)]
-    return False
 
 
 def _is_seeded_generator(value: object) -> bool:

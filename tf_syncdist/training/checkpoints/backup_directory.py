@@ -1,27 +1,25 @@
-"""Files that hold a model, its optimizer and how far its training has come.
+"""The directory that holds the checkpoints of one training.
 
-A file is an .npz archive of plain arrays. The first of them is JSON, which says what the others
-are; nothing is ever unpickled. Files are written under another name first, so a file with its
-right name is always whole.
+Each file is written under a temporary name and then renamed. Older files are deleted only after
+that, so a crash or a full disk never loses the previous checkpoint.
 """
 
 import contextlib
 import functools
-import json
 import os
 import re
 import shutil
 import tempfile
 import uuid
 import zipfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import IO, Any
+from collections.abc import Iterable, Iterator
+from typing import IO
 
 import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.errors import BackupError
-from tf_syncdist.propagation.variable_names import unnumbered
+from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*):/")
 
@@ -54,8 +52,7 @@ def _as_os_error() -> Iterator[None]:
         raise OSError(e.message) from e
 
 
-_FORMAT = "tf_syncdist backup 1"
-_CONTENTS = "contents"
+_DAMAGE = (OSError, EOFError, ValueError, TypeError, KeyError, AttributeError, zipfile.BadZipFile)
 _NAME = re.compile(r"backup-\d{8}\.npz")
 _UNFINISHED = re.compile(r"backup-.*\.unfinished")
 
@@ -78,26 +75,17 @@ class BackupDirectory:
     def place(self, name: str) -> str:
         return os.path.join(self._path, name)
 
-    def save(self, epoch: int, variables: Sequence[Any]) -> None:
-        """Writes a backup and deletes those that are too many."""
-        values = [np.asarray(v.numpy()) for v in variables]
-        found = [(v.path, a.dtype.name, a.shape) for v, a in zip(variables, values, strict=True)]
-        contents = {"format": _FORMAT, "epoch": epoch, "variables": found}
-        arrays = {
-            _CONTENTS: np.frombuffer(json.dumps(contents).encode(), np.uint8),
-            **{_name(i): _plain(value) for i, value in enumerate(values)},
-        }
+    def save(self, checkpoint: Checkpoint) -> str:
+        """Writes a checkpoint, deletes the surplus ones, and returns its path."""
         last = self.newest
         number = 0 if last is None else 1 + int(last[len("backup-") : -len(".npz")])
-        self._write(f"backup-{number:08d}.npz", arrays)
+        name = f"backup-{number:08d}.npz"
+        self._write(name, checkpoint)
         self._delete(self._names(_NAME)[: -self._keep])
+        return self.place(name)
 
-    def restore(self, name: str, variables: Sequence[Any]) -> int:
-        """Reads a backup into variables, and returns the epoch with which training goes on.
-
-        If the file is damaged or of another model, there is a `BackupError`, and nothing is
-        changed.
-        """
+    def load(self, name: str) -> Checkpoint:
+        """Reads a checkpoint; raises a `BackupError` if the file is damaged."""
         file = self.place(name)
         try:
             with (
@@ -105,27 +93,12 @@ class BackupDirectory:
                 tf.io.gfile.GFile(file, "rb") as stored,
                 np.load(stored, allow_pickle=False) as archive,
             ):
-                contents = json.loads(archive[_CONTENTS].tobytes())
-                if contents["format"] != _FORMAT:
-                    raise ValueError("it has another format")
-                # These are in the order of the arrays.
-                epoch, found = contents["epoch"], contents["variables"]
-                _check(file, found, variables)
-                values = [
-                    archive[_name(i)].view(dtype).reshape(shape)
-                    for i, (_, dtype, shape) in enumerate(found)
-                ]
-        except BackupError:
-            raise
-        except (OSError, EOFError, ValueError, TypeError, KeyError, zipfile.BadZipFile) as e:
+                return Checkpoint.read(archive)
+        except _DAMAGE as e:
             raise BackupError(
-                f"Expected a backup of BackupAndRestore in {file}. Received: a file that cannot be "
-                f"read as one ({type(e).__name__}: {e}). Delete it to go on with an older one of "
-                "the same directory, or else from the beginning."
+                f"The backup {file} cannot be read ({type(e).__name__}: {e}). Delete it to resume "
+                "from an older backup in the same directory, or to start from the beginning."
             ) from e
-        for variable, value in zip(variables, values, strict=True):
-            variable.assign(value)
-        return epoch
 
     def tidy(self) -> None:
         """Deletes what an interrupted `save` has left behind."""
@@ -150,13 +123,13 @@ class BackupDirectory:
             with _as_os_error(), contextlib.suppress(tf.errors.NotFoundError):
                 tf.io.gfile.remove(self.place(name))
 
-    def _write(self, name: str, arrays: Mapping[str, Any]) -> None:
+    def _write(self, name: str, checkpoint: Checkpoint) -> None:
         unfinished = self.place(f"{name}.{uuid.uuid4().hex}.unfinished")
         with _as_os_error():
             tf.io.gfile.makedirs(self._path)
             try:
                 with self._create(unfinished) as file:
-                    np.savez(file, **arrays)
+                    checkpoint.write(file)
                 tf.io.gfile.rename(unfinished, self.place(name), overwrite=True)
             except BaseException:
                 with contextlib.suppress(tf.errors.OpError):
@@ -177,37 +150,8 @@ class BackupDirectory:
                 file.flush()
                 os.fsync(file.fileno())
             return
-        # An archive is not written from its begin to its end, which is all that others can.
+        # Writing an archive needs `seek`, which remote file systems lack.
         with tempfile.TemporaryFile() as whole, tf.io.gfile.GFile(path, "wb") as file:
             yield whole
             whole.seek(0)
             shutil.copyfileobj(whole, file, 2**24)
-
-
-def _name(index: int) -> str:
-    return f"variable_{index}"
-
-
-def _plain(value: np.ndarray) -> np.ndarray:
-    """Returns an array of one of NumPy's own types, which bfloat16 is not."""
-    if value.dtype.isbuiltin == 1:
-        return value
-    return np.ascontiguousarray(value).reshape(-1).view(np.uint8)
-
-
-def _check(file: str, found: Sequence[Sequence], variables: Sequence[Any]) -> None:
-    there = [(path, dtype, tuple(shape)) for path, dtype, shape in found]
-    wanted = [(v.path, np.asarray(v.numpy()).dtype.name, tuple(v.shape)) for v in variables]
-    stored: Any
-    own: Any
-    for stored, own in zip(there, wanted, strict=False):
-        if (unnumbered(stored[0]), *stored[1:]) != (unnumbered(own[0]), *own[1:]):
-            break
-    else:
-        if len(there) == len(wanted):
-            return
-        stored, own = f"{len(there)} variables", f"{len(wanted)} variables"
-    raise BackupError(
-        f"Expected a backup of this model and optimizer in {file}: {own}. Received: {stored}. Use "
-        "a directory of its own for each training, or delete the file to begin anew."
-    )

@@ -1,0 +1,190 @@
+"""Checkpoints and exact resume for custom training loops."""
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
+from tf_syncdist.training.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
+from tf_syncdist.training.checkpoints.checkpointer import Checkpointer
+from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data.order.input_order import Inputs
+from tf_syncdist.training.data.training_input import InputStart
+from tf_syncdist.training.tf_internals import adapter, variables
+
+_HAS_VARIABLES = (keras.Layer, keras.optimizers.Optimizer, keras.metrics.Metric, keras.Variable)
+
+
+class _TrackedObjects:
+    """The `Trainee` of a custom loop."""
+
+    def __init__(self, tracked: Sequence[Any]) -> None:
+        for item in tracked:
+            if not isinstance(item, _HAS_VARIABLES) and not hasattr(item, "get_backup_state"):
+                raise ValueError(
+                    "`tracked` must hold Keras models, optimizers, metrics or variables, or "
+                    f"objects with `get_backup_state` and `set_backup_state`. "
+                    f"Received: {item!r}."
+                )
+            if isinstance(item, keras.Layer | keras.optimizers.Optimizer) and not item.built:
+                raise ValueError(
+                    "Everything in `tracked` must be built, so that its variables can be restored. "
+                    f"Received: {item.name!r}. Call its `build` method in the strategy's scope."
+                )
+        self._tracked = list(tracked)
+
+    def _of_type(self, kind: Any) -> list[Any]:
+        return [item for item in self._tracked if isinstance(item, kind)]
+
+    def variables(self, optimizers: Mapping[str, Sequence[int]]) -> list[Any]:
+        owners = self._of_type(keras.Layer | keras.optimizers.Optimizer)
+        found = [*(v for owner in owners for v in owner.variables), *self._of_type(keras.Variable)]
+        return list({id(variable): variable for variable in found}.values())
+
+    def further_optimizers(self) -> dict[str, list[int]]:
+        return {}
+
+    def metric_variables(self) -> list[Any]:
+        return [v for metric in self._of_type(keras.metrics.Metric) for v in metric.variables]
+
+    def recurrent_states(self) -> list[tf.Variable]:
+        return [
+            v for model in self._of_type(keras.Layer) for v in variables.recurrent_states(model)
+        ]
+
+    def learning_rates(self) -> list[tf.Variable]:
+        return [v.value for v in self.variables({}) if v.name == "learning_rate"]
+
+    def gradient_scale(self) -> int:
+        return 1
+
+    def callbacks(self) -> list[Any]:
+        return self._tracked
+
+
+class ResumableLoop:
+    """Gives a custom training loop what `BackupAndRestore` gives to `fit`.
+
+    `epochs` distributes the dataset, restores the newest backup, and continues at the batch after
+    it. Backups are saved between two batches, and at SIGTERM. Every worker must run the same loop.
+
+    Args:
+        strategy: A `SyncReplicasStrategy`.
+        directory: Where the backups are kept. Use one directory for each training.
+        tracked: What to save: built Keras models, optimizers, metrics and variables, and objects
+            with the methods `get_backup_state()` and `set_backup_state(state)`.
+        save_freq: See `BackupAndRestore`, as for the remaining arguments.
+        keep: How many backups are kept.
+        delete_checkpoint: Whether to delete the backups after the last epoch.
+        save_seconds: Saves whenever this many seconds have passed since the last backup.
+        grace_seconds: How long a worker may take to save after SIGTERM.
+
+    Raises:
+        ValueError: If an argument is invalid.
+
+    Example:
+
+    >>> import keras, tempfile, tensorflow as tf
+    >>> strategy = SyncReplicasStrategy()
+    >>> with strategy.scope():
+    ...     seen = keras.metrics.Sum()
+    >>> loop = ResumableLoop(strategy, tempfile.mkdtemp(), tracked=[seen])
+    >>> for epoch, batches in loop.epochs(tf.data.Dataset.range(8).batch(4), 2):
+    ...     for batch in batches:
+    ...         _ = strategy.run(seen.update_state, args=(batch,))
+    """
+
+    def __init__(
+        self,
+        strategy: SyncReplicasStrategy,
+        directory: str | os.PathLike,
+        tracked: Sequence[Any],
+        save_freq: str | int = "epoch",
+        keep: int = 1,
+        delete_checkpoint: bool = True,
+        save_seconds: float | None = None,
+        grace_seconds: float = GRACE_SECONDS,
+    ) -> None:
+        if not isinstance(strategy, SyncReplicasStrategy):
+            raise ValueError(
+                "`strategy` must be a `SyncReplicasStrategy`. Received: "
+                f"strategy={type(strategy).__name__}."
+            )
+        self._strategy, self._worker = strategy, strategy._worker
+        self._tracked = _TrackedObjects(tracked)
+        self._options = BackupOptions(
+            directory, save_freq, keep, delete_checkpoint, save_seconds, grace_seconds
+        )
+
+    def epochs(self, dataset: tf.data.Dataset, count: int) -> Iterator[tuple[int, Iterator[Any]]]:
+        """Yields the number and the distributed batches of each epoch that is not complete yet.
+
+        Take one training step for each batch. After an epoch's last batch, the metrics and the
+        statistics of layers are combined, as by `strategy.synchronize()`. If the program leaves
+        the loop early, the backups are kept.
+
+        Args:
+            dataset: The global batches of one epoch, not yet distributed.
+            count: The total number of epochs.
+
+        Raises:
+            BackupError: If the backup is damaged or belongs to another training.
+        """
+        worker = self._worker
+        if worker.has_rounds:
+            worker.recover()
+            worker.stopping.begin_fit()
+        if worker.is_past_fit():
+            return
+        checkpointer = Checkpointer(self._options, self._strategy._hooks.setting, self._tracked)
+        first = self._restore(checkpointer, dataset, count)
+        assert checkpointer.order is not None and checkpointer.order.start is not None
+        epoch_of_backup, steps = checkpointer.order.start
+        steps *= epoch_of_backup == first
+        start = InputStart(lambda: first, lambda: steps, is_resumed=bool(first or steps))
+        distributed = self._strategy._resumable_input(dataset, checkpointer.order, start)
+        checkpointer.begin()
+        try:
+            for epoch in range(first, count):
+                if worker.has_rounds:
+                    worker.session.begin_epoch(worker.stopping.fit, epoch, worker.controller.run)
+                yield (
+                    epoch,
+                    self._batches(checkpointer, distributed, epoch, steps * (epoch == first)),
+                )
+                checkpointer.after_epoch(epoch + 1 >= count, count)
+            checkpointer.finish()
+        finally:
+            checkpointer.close()
+
+    def _restore(self, checkpointer: Checkpointer, dataset: tf.data.Dataset, count: int) -> int:
+        """Restores the backup, unless this worker joins a running job; returns the first epoch."""
+        worker, is_late = self._worker, self._worker.is_late_for_fit()
+        if not is_late:
+            checkpointer.load()
+        inputs = Inputs([dataset], is_per_worker=sharding.is_per_worker(dataset))
+        checkpointer.order = self._strategy._hooks.order_of(inputs, checkpointer.stored_order)
+        checkpointer.settings = {
+            "batch size": adapter.static_batch_size(dataset),
+            "number of batches": max(int(dataset.cardinality()), 0) or None,
+        }
+        if is_late:
+            epoch = worker.session.wait_started().epoch
+            worker.controller.start_at(epoch.run)
+            return int(epoch.epoch)
+        stored = checkpointer.restore(count)
+        return 0 if stored is None else stored.epoch
+
+    def _batches(
+        self, checkpointer: Checkpointer, distributed: Any, epoch: int, steps: int
+    ) -> Iterator[Any]:
+        checkpointer.begin_epoch(epoch, steps)
+        for step, batch in enumerate(distributed, start=steps + 1):
+            yield batch
+            checkpointer.after_step(step)
+        self._strategy.synchronize()
+        checkpointer.finish_without_steps()
+        checkpointer.after_last_step()

@@ -1,0 +1,91 @@
+"""The contents of a checkpoint, and its file formats."""
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import IO, Any
+
+import numpy as np
+
+from tf_syncdist.propagation.variable_names import unnumbered
+from tf_syncdist.training.checkpoints import state_tree
+
+_FORMAT_1, _FORMAT_2 = "tf_syncdist backup 1", "tf_syncdist backup 2"
+
+
+@dataclasses.dataclass
+class Checkpoint:
+    """Everything that is needed to continue training.
+
+    Attributes:
+        epoch: The epoch in which training continues.
+        step: How many steps of that epoch are complete.
+        variables: The path and the value of each variable, as one process would hold it.
+        first_epoch: The epoch in which training originally started; `None` in format 1.
+        settings: The batch size and other numbers on which the meaning of `step` depends.
+        data_sums: Checksums of the training arrays.
+        order: The state that determines the order of the input; see `InputOrder`.
+        python_states: The states of the global random generators between passes over the input.
+        optimizers: For a model's further optimizers, the indices of the variables they train.
+        rates: The learning rates.
+        callbacks: The state of each stateful callback, or of the objects of a custom loop.
+        logs: The logs of the last step.
+        metrics: By key, each metric variable combined over all workers, and whether it is a sum.
+        num_workers: The size of the job.
+        local: By worker and key, the values that differ between workers; see `worker_state.py`.
+    """
+
+    epoch: int
+    step: int = 0
+    variables: list[tuple[str, Any]] = dataclasses.field(default_factory=list)
+    first_epoch: int | None = None
+    settings: dict[str, int | None] = dataclasses.field(default_factory=dict)
+    data_sums: dict[str, str] = dataclasses.field(default_factory=dict)
+    order: dict[int, list[int]] = dataclasses.field(default_factory=dict)
+    python_states: dict[tuple, list] = dataclasses.field(default_factory=dict)
+    optimizers: dict[str, list[int]] = dataclasses.field(default_factory=dict)
+    rates: list[np.ndarray] = dataclasses.field(default_factory=list)
+    callbacks: dict[str, Any] = dataclasses.field(default_factory=dict)
+    logs: dict[str, Any] = dataclasses.field(default_factory=dict)
+    metrics: dict[str, tuple[np.ndarray, bool]] = dataclasses.field(default_factory=dict)
+    num_workers: int = 1
+    local: dict[int, dict[str, np.ndarray]] = dataclasses.field(default_factory=dict)
+
+    def write(self, file: IO[bytes]) -> None:
+        state_tree.write(file, {"format": _FORMAT_2, **vars(self)})
+
+    @classmethod
+    def read(cls, archive: Mapping[str, np.ndarray]) -> "Checkpoint":
+        """Reads any format. A damaged archive raises whichever error the damage leads to."""
+        document = state_tree.document_of(archive)
+        if document.get("format") == _FORMAT_1:
+            return _from_format_1(document, archive)
+        fields = state_tree.read(archive) if "dict" in document else {}
+        if fields.pop("format", None) != _FORMAT_2:
+            raise ValueError("it has an unknown format")
+        return cls(**fields)
+
+    def difference_from(self, variables: Sequence[Any]) -> str:
+        """Describes the first Keras variable that does not match the stored one; or returns ""."""
+        for (path, value), variable in zip(self.variables, variables, strict=False):
+            stored = (path, value.dtype.name, value.shape)
+            own = (variable.path, variable.value.dtype.name, tuple(variable.shape))
+            if stored[1:] != own[1:] or not _is_same_path(path, variable.path):
+                return f"this program has the variable {own} where the backup has {stored}"
+        if len(variables) != len(self.variables):
+            return f"this program has {len(variables)} variables, the backup {len(self.variables)}"
+        return ""
+
+
+def _is_same_path(first: str, second: str) -> bool:
+    """An optimizer's variables get a prefix that depends on where it was built."""
+    shorter, longer = sorted((unnumbered(first), unnumbered(second)), key=len)
+    return longer == shorter or longer.endswith(f"/{shorter}")
+
+
+def _from_format_1(document: Mapping[str, Any], archive: Mapping[str, np.ndarray]) -> Checkpoint:
+    """Format 1 holds only the epoch and the variables of the model and its optimizer."""
+    variables = [
+        (path, archive[f"variable_{index}"].view(dtype).reshape(shape))
+        for index, (path, dtype, shape) in enumerate(document["variables"])
+    ]
+    return Checkpoint(int(document["epoch"]), variables=variables)

@@ -1,0 +1,439 @@
+"""Saves and restores one training, which is a `fit` or a custom loop.
+
+All workers take part in a checkpoint, at the same step, and the chief writes it. A checkpoint after
+a number of steps needs no agreement. For a timer or SIGTERM, the service chooses the step.
+
+SIGTERM is deferred until a checkpoint has been written. Between an epoch's last step and its end,
+for example during validation, a snapshot is held in memory, so that SIGTERM can be served at once.
+"""
+
+import dataclasses
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.cluster.deferred_termination import DeferredTermination
+from tf_syncdist.errors import BackupError
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.checkpoints import callback_state, state_tree
+from tf_syncdist.training.checkpoints.background_writer import BackgroundWriter
+from tf_syncdist.training.checkpoints.backup_directory import BackupDirectory
+from tf_syncdist.training.checkpoints.backup_schedule import BackupOptions, BackupSchedule
+from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
+from tf_syncdist.training.checkpoints.collectives import Collectives
+from tf_syncdist.training.checkpoints.worker_state import Snapshot, WorkerState
+from tf_syncdist.training.data.order.input_order import InputOrder, StoredOrder
+from tf_syncdist.training.job.membership import say
+from tf_syncdist.training.job.worker import Worker
+
+# Training waits this long for a small checkpoint, so that it survives a crash right afterwards.
+_SMALL_BYTES, _SMALL_SECONDS = 2**20, 0.5
+# The limit for the last write when training ends.
+_FLUSH_SECONDS = 3600.0
+
+
+class Trainee(Protocol):
+    """What is being trained."""
+
+    def variables(self, optimizers: Mapping[str, Sequence[int]]) -> list[Any]:
+        """Returns the Keras variables, after building the further `optimizers` if necessary."""
+
+    def further_optimizers(self) -> dict[str, list[int]]:
+        """Returns the value of `Checkpoint.optimizers`."""
+
+    def metric_variables(self) -> list[Any]: ...
+
+    def recurrent_states(self) -> list[tf.Variable]: ...
+
+    def learning_rates(self) -> list[tf.Variable]: ...
+
+    def gradient_scale(self) -> int:
+        """Returns the argument of `WorkerState`."""
+
+    def callbacks(self) -> list[Any]: ...
+
+
+@dataclasses.dataclass(frozen=True)
+class Setting:
+    """How a strategy trains.
+
+    Attributes:
+        worker: This worker; `None` under a strategy of another package, or under none.
+        is_data_parallel: Whether all workers hold one model, so that an exact resume is possible.
+        needs_all: Whether every step waits for all workers.
+        is_elastic: Whether the workers that are present share each batch.
+        writes: Without a `worker`, whether this process reads and writes the files.
+    """
+
+    worker: Worker | None = None
+    is_data_parallel: bool = False
+    needs_all: bool = False
+    is_elastic: bool = False
+    writes: bool = True
+
+
+class Checkpointer:
+    """The checkpoints of one training. Its methods are listed in the order of their use.
+
+    Attributes:
+        restored: The checkpoint from which training resumes, until its first step.
+        settings: See `Checkpoint`; the caller sets it before `restore`, like the next three.
+        data_sums: See `Checkpoint`.
+        first_epoch: See `Checkpoint`.
+        order: The order of the input, if it can be reproduced.
+    """
+
+    def __init__(self, options: BackupOptions, setting: Setting, trainee: Trainee) -> None:
+        self.restored: Checkpoint | None = None
+        self.settings: dict[str, int | None] = {}
+        self.data_sums: dict[str, str] = {}
+        self.first_epoch = 0
+        self.order: InputOrder | None = None
+        self._options, self._setting, self._trainee = options, setting, trainee
+        worker = self._worker = setting.worker
+        # This worker, if it takes its steps together with others.
+        self._peer = worker if worker is not None and worker.has_rounds else None
+        self._directory = BackupDirectory(options.directory, options.keep)
+        self._writer = BackgroundWriter(self._directory, say)
+        needs_all = setting.needs_all and not setting.is_elastic
+        self._schedule = BackupSchedule(options, time.monotonic(), needs_all)
+        self._termination: DeferredTermination | None = None
+        self._path, self._error = "", ""
+        self._epoch = self._step = 0
+        # Checkpoints that the service has scheduled up to this step of the job need no action.
+        self._handled_request = -1
+        self._is_requested = False
+
+    @property
+    def _is_chief(self) -> bool:
+        return self._setting.writes if self._worker is None else self._worker.is_chief
+
+    # The start.
+
+    def load(self) -> None:
+        """Reads the newest checkpoint on the chief. `restore` reports an error to all workers."""
+        if self._is_chief:
+            try:
+                self._directory.tidy()
+                if (name := self._directory.newest) is not None:
+                    self._path = self._directory.place(name)
+                    self.restored = self._directory.load(name)
+            except (BackupError, OSError) as error:
+                self._error = str(error)
+
+    @property
+    def stored_order(self) -> StoredOrder:
+        """Where the input continues, as far as this worker knows after `load`."""
+        stored = self.restored or Checkpoint(epoch=0)
+        return StoredOrder(stored.order, stored.epoch, stored.step)
+
+    def restore(self, epochs: int) -> Checkpoint | None:
+        """Restores the chief's variables, and sends the rest of its checkpoint to all workers."""
+        # This builds the optimizer, at the same point on all workers and in every start.
+        self._trainee.variables({})
+        if self.restored is not None:
+            self._error = self._why_not_usable(self.restored)
+        if self._peer is not None:
+            self._share_checkpoint(self._peer)
+        if self._error:
+            raise BackupError(self._error)
+        restored = self.restored
+        if restored is None:
+            return None
+        if self._is_chief:
+            self._assign_variables(restored)
+            where = f"epoch {restored.epoch + 1}" + f", after step {restored.step}," * bool(
+                restored.step
+            )
+            say(f"resuming in {where} from {self._path}")
+            self._warn_of_other_data(restored)
+        self._assign_rates(restored)
+        if restored.first_epoch is not None:
+            self.first_epoch = restored.first_epoch
+        if self.order is not None:
+            self.order.replay_python_states(restored.python_states)
+        if restored.epoch >= epochs:
+            self._broadcast_variables(restored)
+        return restored
+
+    def _why_not_usable(self, checkpoint: Checkpoint) -> str:
+        try:
+            difference = checkpoint.difference_from(self._trainee.variables(checkpoint.optimizers))
+        except LookupError:
+            difference = f"its optimizers {sorted(checkpoint.optimizers)} do not fit this model"
+        if checkpoint.step:
+            difference = difference or self._changed_setting(checkpoint)
+        if not difference:
+            return ""
+        return (
+            f"The backup {self._path} belongs to another training: {difference}. Use a separate "
+            "directory for each training, or delete the file to start from the beginning."
+        )
+
+    def _changed_setting(self, checkpoint: Checkpoint) -> str:
+        for name, own in self.settings.items():
+            stored = checkpoint.settings.get(name)
+            if None not in (own, stored) and own != stored:
+                return f"the {name} is {own} in this program and {stored} in the backup"
+        return ""
+
+    def _warn_of_other_data(self, checkpoint: Checkpoint) -> None:
+        if difference := self._changed_setting(checkpoint):
+            say(f"{difference}, so the result will differ from that of the original training")
+        elif any(checkpoint.data_sums.get(k, v) != v for k, v in self.data_sums.items()):
+            say(
+                "the training arrays differ from those of the backup, or are in another order, so "
+                "the result will differ from that of the original training. If the program "
+                "shuffles or splits them at random, give it a seed"
+            )
+
+    def _share_checkpoint(self, worker: Worker) -> None:
+        message = None
+        if self._is_chief:
+            fields = self.restored and vars(dataclasses.replace(self.restored, variables=[]))
+            message = state_tree.to_bytes((self._error, fields))
+        received = Collectives(worker, "restore").broadcast(message)
+        if received is not None and not self._is_chief:
+            error, fields = state_tree.from_bytes(received)
+            self._error = error and f"On worker 0: {error}"
+            self.restored = fields and Checkpoint(**fields)
+
+    def _assign_variables(self, checkpoint: Checkpoint) -> None:
+        variables = self._trainee.variables(checkpoint.optimizers)
+        for variable, (_, value) in zip(variables, checkpoint.variables, strict=True):
+            variable.assign(value)
+
+    def _assign_rates(self, checkpoint: Checkpoint) -> None:
+        for variable, value in zip(self._trainee.learning_rates(), checkpoint.rates, strict=False):
+            variable.assign(value)
+
+    def _broadcast_variables(self, checkpoint: Checkpoint) -> None:
+        """Gives the stored variables to all workers. Usually the first step does that."""
+        if self._peer is not None:
+            own = state_tree.to_bytes(checkpoint.variables) if self._is_chief else None
+            received = Collectives(self._peer, "variables").broadcast(own)
+            if received is not None:
+                checkpoint.variables = state_tree.from_bytes(received)
+                self._assign_variables(checkpoint)
+
+    def begin(self) -> None:
+        """Restores the callbacks, and starts to defer SIGTERM."""
+        if self.restored is not None:
+            callback_state.restore_states(self._trainee.callbacks(), self.restored.callbacks)
+        seconds = self._options.grace_seconds
+        if self._worker is not None and seconds:
+            self._termination = DeferredTermination(seconds, self._warn_of_timeout)
+            if self._peer is not None:
+                self._peer.session.ends.announce_grace(seconds)
+
+    def _warn_of_timeout(self) -> None:
+        say(
+            f"no backup was completed within {self._options.grace_seconds:g} s of SIGTERM, so the "
+            "job will resume from the previous one. If a step or a write takes longer, raise "
+            "`grace_seconds` and the scheduler's grace period"
+        )
+
+    # An epoch.
+
+    def begin_epoch(self, epoch: int, step: int) -> None:
+        """Call this before the epoch's first step, after metrics have been reset."""
+        self._epoch, self._step = epoch, step
+        self._ignore_past_request()
+        restored = self.restored
+        if restored is None:
+            return
+        if step:
+            # The program has already handled the beginning of this epoch before the interruption.
+            self._assign_rates(restored)
+            callback_state.restore_states(self._trainee.callbacks(), restored.callbacks)
+        if (state := self._worker_state(restored.optimizers)) is not None:
+            own = state.restore(restored, is_within_epoch=step > 0)
+            if self._peer is not None:
+                self._peer.common_state.keep_own(own)
+
+    def after_step(
+        self, step: int, logs: Mapping[str, Any] | None = None, stops: bool = False
+    ) -> None:
+        """Saves if that is due, unless training `stops`. `step` counts the steps of the epoch."""
+        self._forget_restored()
+        previous, self._step = self._step, step
+        is_due = self._schedule.is_due_by_steps(previous, step)
+        if self._peer is not None and self._peer.controller.is_ahead:
+            # This worker is skipping steps to catch up, and has nothing to contribute.
+            self._ignore_past_request()
+            self._exit_if_terminated()
+        elif not stops and (self._is_due_on_request(is_due) or is_due):
+            self._save(self._take("step", logs))
+
+    def _ignore_past_request(self) -> None:
+        if self._peer is not None:
+            self._handled_request, self._is_requested = self._peer.controller.run, False
+
+    def _is_due_on_request(self, is_due_anyway: bool) -> bool:
+        """Returns whether a timer or SIGTERM, on any worker, calls for a checkpoint now."""
+        is_overdue = self._is_chief and self._schedule.is_due_by_time(time.monotonic())
+        if self._peer is None:
+            return is_overdue or self._is_terminated
+        session, fit, step = self._peer.session, self._peer.stopping.fit, self._peer.controller.run
+        chosen = session.job_state.run_of(pb.CHECKPOINT_DUE, fit)
+        is_planned = is_due_anyway or (chosen is not None and chosen > self._handled_request)
+        if not is_planned and (self._is_terminated or (is_overdue and not self._is_requested)):
+            self._is_requested = True
+            session.ends.request_checkpoint(fit, step, waits=self._is_terminated)
+            chosen = session.job_state.run_of(pb.CHECKPOINT_DUE, fit)
+        if chosen is None or not self._handled_request < chosen <= step:
+            return False
+        self._handled_request, self._is_requested = step, False
+        return True
+
+    def finish_without_steps(self) -> dict[str, Any] | None:
+        """Completes a resumed epoch that had no steps left, and returns its logs; else `None`."""
+        restored = self.restored
+        if restored is None or not self._step:
+            return None
+        if (state := self._worker_state(restored.optimizers)) is not None:
+            if self._peer is not None:
+                self._broadcast_variables(restored)
+                state.restore(restored, is_within_epoch=False)
+            state.restore_metrics(restored, holds_sums=True)
+        self._forget_restored()
+        return restored.logs
+
+    def _forget_restored(self) -> None:
+        if self.restored is not None and self._peer is not None:
+            self._peer.common_state.keep_own([])
+        self.restored = None
+
+    def after_last_step(self, logs: Mapping[str, Any] | None = None) -> None:
+        """Takes the snapshot that SIGTERM saves until the epoch ends."""
+        is_ahead = self._peer is not None and self._peer.controller.is_ahead
+        if self._termination is not None and self._setting.is_data_parallel and not is_ahead:
+            submit = self._take("last step", logs)
+            self._termination.hold(lambda: self._submit_last(submit))
+
+    def after_epoch(self, is_final: bool, epochs: int) -> None:
+        """Saves at the end of an epoch; `is_final` says that no other epoch follows."""
+        if self._peer is not None and self._peer.controller.is_ahead:
+            self._exit_if_terminated()
+            return
+        is_obsolete = is_final and self._options.delete_checkpoint
+        # After early stopping, a resumed job must not train the remaining epochs.
+        self._epoch, self._step = epochs if is_obsolete else self._epoch + 1, 0
+        submit = self._take("epoch", None)
+        if self._termination is not None:
+            self._termination.hold(None)
+        if not is_obsolete or self._is_terminated:
+            self._save(submit)
+
+    # The end.
+
+    def finish(self) -> None:
+        """Call this when training is complete."""
+        self.close()
+        if self._is_chief and self._options.delete_checkpoint:
+            self._directory.clear()
+
+    def close(self) -> None:
+        """Waits for the last write, and lets a deferred SIGTERM end the program."""
+        if not self._writer.wait(_FLUSH_SECONDS):
+            say(f"a backup is still being written after {_FLUSH_SECONDS:g} s; check the disk")
+        termination, self._termination = self._termination, None
+        if termination is not None:
+            termination.close()
+            if self._peer is not None:
+                self._peer.session.ends.announce_grace(0.0)
+
+    # Saving.
+
+    @property
+    def _is_terminated(self) -> bool:
+        return self._termination is not None and self._termination.is_pending
+
+    def _exit_if_terminated(self) -> None:
+        if self._is_terminated:
+            self.close()
+
+    def _worker_state(self, optimizers: Mapping[str, Sequence[int]]) -> WorkerState | None:
+        if self._worker is None or not self._setting.is_data_parallel:
+            return None
+        trainee = self._trainee
+        variables, metrics = trainee.variables(optimizers), trainee.metric_variables()
+        recurrent, is_elastic = trainee.recurrent_states(), self._setting.is_elastic
+        return WorkerState(
+            self._worker, variables, metrics, recurrent, is_elastic, trainee.gradient_scale()
+        )
+
+    def _take(self, point: str, logs: Mapping[str, Any] | None) -> Callable[[], bool]:
+        """Takes a snapshot together with the other workers.
+
+        Returns:
+            A function that starts writing it, and returns whether this worker does write it.
+        """
+        worker, collectives = self._worker, None
+        if self._peer is not None:
+            self._peer.controller.settle()
+            collectives = Collectives(self._peer, self._epoch, point)
+        # The commit needs the other workers, and they may leave once the snapshot is complete.
+        writes = self._is_chief and (worker is None or worker.may_save(point != "step"))
+        optimizers = self._trainee.further_optimizers()
+        state = self._worker_state(optimizers)
+        snapshot = Snapshot() if state is None else state.collect(collectives)
+        if not writes:
+            return lambda: False
+        checkpoint = self._checkpoint(snapshot, optimizers, logs)
+
+        def submit() -> bool:
+            if not self._schedule.admit(time.monotonic(), snapshot.local.keys()):
+                return False
+            self._writer.submit(checkpoint)
+            size = sum(np.prod(value.shape) * 4 for _, value in checkpoint.variables)
+            if worker is None or size <= _SMALL_BYTES:
+                # Without a strategy of this package, nothing waits for the write if `fit` fails.
+                self._writer.wait(_FLUSH_SECONDS if worker is None else _SMALL_SECONDS)
+            return True
+
+        return submit
+
+    def _checkpoint(
+        self, snapshot: Snapshot, optimizers: dict[str, list[int]], logs: Mapping[str, Any] | None
+    ) -> Checkpoint:
+        # Reading a variable copies nothing; TensorFlow copies it when the next step writes it.
+        is_lazy = self._setting.is_data_parallel
+        variables = [
+            (v.path, snapshot.combined.get(i, v.value.read_value() if is_lazy else v.numpy()))
+            for i, v in enumerate(self._trainee.variables(optimizers))
+        ]
+        return Checkpoint(
+            self._epoch,
+            self._step,
+            variables,
+            self.first_epoch,
+            self.settings,
+            self.data_sums,
+            order={} if self.order is None else self.order.state,
+            python_states={} if self.order is None else self.order.python_states(),
+            optimizers=optimizers,
+            rates=[rate.numpy() for rate in self._trainee.learning_rates()],
+            callbacks=callback_state.read_states(self._trainee.callbacks()),
+            logs=callback_state.storable(logs),
+            metrics=snapshot.metrics,
+            num_workers=1 if self._worker is None else self._worker.role.num_workers,
+            local=snapshot.local,
+        )
+
+    def _save(self, submit: Callable[[], bool]) -> None:
+        if self._is_terminated:
+            self._submit_last(submit)
+        else:
+            submit()
+        self._exit_if_terminated()
+
+    def _submit_last(self, submit: Callable[[], bool]) -> None:
+        """Writes the checkpoint for SIGTERM, and waits for it."""
+        is_written = submit()
+        self._writer.wait(_FLUSH_SECONDS)
+        if is_written and self._writer.last_path is not None:
+            say(f"received SIGTERM and saved {self._writer.last_path}")

@@ -1,0 +1,88 @@
+"""Broadcast, all-gather and sum for checkpoints, built on the service's gathers."""
+
+from collections.abc import Hashable, Sequence
+
+import numpy as np
+
+from tf_syncdist.propagation.slices import layout_of
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.training.metrics import combining
+from tf_syncdist.training.metrics.combining import Combination, Said
+from tf_syncdist.transport.session.session import Gathered
+
+# The limit for the payload of one gather.
+_CHUNK_BYTES = 32 * 2**20
+
+
+class Collectives:
+    """The collectives of one point in training. All workers must call the same ones in order.
+
+    Args:
+        worker: This worker, in a synchronous job of several workers.
+        point: Distinguishes this point from others at the same step of the same `fit`.
+    """
+
+    def __init__(self, worker: Worker, *point: Hashable) -> None:
+        self._worker = worker
+        self._name = (worker.stopping.fit, worker.controller.run, *point)
+        self._count = 0
+
+    def combine(
+        self, values: Sequence[Said], weight: float = 1.0
+    ) -> tuple[list[np.ndarray], float, Gathered]:
+        """Combines values as `combining.gather` does."""
+        self._count += 1
+        serial, step = layout_of([*self._name, self._count]), self._worker.controller.run
+        return combining.gather(
+            self._worker.session, pb.CHECKPOINT, serial, step, values, (), weight
+        )
+
+    def broadcast(self, data: bytes | None) -> bytes | None:
+        """Returns the data of the lowest worker that has some; `None` if no such worker is left."""
+        index = self._worker.role.task_index
+        header = np.array([index, len(data or b"")])
+        ((source, size),), sources, _ = self.combine([(Combination.ONE, header)], data is not None)
+        if not sources:
+            return None
+        is_source = data is not None and source == index
+        buffer = np.frombuffer(data or b"", np.uint8) if is_source else np.zeros(size, np.uint8)
+        chunks = []
+        for start in range(0, size, _CHUNK_BYTES):
+            own = buffer[start : start + _CHUNK_BYTES]
+            (chunk,), sources, _ = self.combine([(Combination.ONE, own)], is_source)
+            if not sources:
+                return None
+            chunks.append(chunk.tobytes())
+        return b"".join(chunks)
+
+    def can_all_gather(self, nbytes: int) -> bool:
+        """Returns whether an all-gather is affordable: each worker sends a row for all."""
+        return 2 * nbytes * self._worker.role.num_workers <= _CHUNK_BYTES
+
+    def all_gather(self, arrays: Sequence[np.ndarray]) -> dict[int, list[np.ndarray]]:
+        """Returns the arrays of each worker that is in time, bit for bit."""
+        role, data = self._worker.role, b"".join(array.tobytes() for array in arrays)
+        words = np.frombuffer(data + bytes(-len(data) % 4), np.uint32)
+        # Each worker fills its own row, and float64 represents every 32-bit word exactly.
+        table = np.zeros((role.num_workers, words.size))
+        table[role.task_index] = words
+        (table,), _, found = self.combine([(Combination.SUM, table)])
+        return {w: _split(table[w].astype(np.uint32).tobytes(), arrays) for w in found.contributors}
+
+    def sum(self, array: np.ndarray) -> np.ndarray:
+        """Returns the sum of an array of any size over the workers that are in time."""
+        flat, size = np.ravel(array), _CHUNK_BYTES // 8
+        total = np.empty_like(flat)
+        for start in range(0, flat.size, size):
+            (chunk,), *_ = self.combine([(Combination.SUM, flat[start : start + size])])
+            total[start : start + size] = chunk
+        return total.reshape(array.shape)
+
+
+def _split(data: bytes, like: Sequence[np.ndarray]) -> list[np.ndarray]:
+    arrays, offset = [], 0
+    for array in like:
+        arrays.append(np.frombuffer(data, array.dtype, array.size, offset).reshape(array.shape))
+        offset += array.nbytes
+    return arrays

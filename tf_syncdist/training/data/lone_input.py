@@ -1,0 +1,42 @@
+"""Lets a single worker read its input in an order that a checkpoint can reproduce.
+
+It is the order that a job of several workers has, so either can resume the other's checkpoint.
+"""
+
+from collections.abc import Callable
+
+import tensorflow as tf
+
+from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data.batches import rows
+from tf_syncdist.training.data.iterators import WorkerDataset
+from tf_syncdist.training.data.order.input_order import InputOrder
+from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
+from tf_syncdist.training.data.passes import Passes
+from tf_syncdist.training.data.training_input import FitInput, InputStart, position_after
+
+
+def lone_input(
+    dataset: tf.data.Dataset,
+    order: InputOrder,
+    fit: FitInput | None,
+    start: InputStart,
+    count_steps: Callable[[], int],
+    devices: int = 1,
+) -> WorkerDataset:
+    """Returns the input of the only worker. The arguments are those of `ReplicaInput`."""
+    array_batches = fit.array_batches if fit else None
+    batches = int(dataset.cardinality()) if array_batches is None else array_batches
+    dataset = sharding.in_order(dataset if array_batches is None else dataset.repeat())
+    spare_iterators = fit.spare_iterators(batches) if fit else 0
+    reads_single_steps = fit is not None and fit.reads_single_steps
+    return WorkerDataset(
+        rows.split(dataset, devices),
+        array_batches,
+        on_iter=lambda: None,
+        counts_steps=not reads_single_steps,
+        is_for_fit=reads_single_steps,
+        missed=lambda: position_after(start.epochs(), fit, batches),
+        resumed_steps=start.steps,
+        passes=Passes(OrderedPipeline(order, dataset, spare_iterators), count_steps),
+    )

@@ -1,0 +1,208 @@
+"""Connects a `Checkpointer` to one call of `fit`."""
+
+import sys
+import types
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.training.checkpoints.backup_schedule import BackupOptions
+from tf_syncdist.training.checkpoints.checkpointer import Checkpointer, Setting
+from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data.py_datasets import OrderedPyDataset
+from tf_syncdist.training.job.membership import say
+from tf_syncdist.training.keras_hooks import training_settings
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
+from tf_syncdist.training.keras_hooks.shared_files import each_callback
+from tf_syncdist.training.tf_internals import adapter, epoch_iterators, variables
+
+
+class BackupCallback(keras.callbacks.Callback):
+    """The base class by which the hooks recognize the public `BackupAndRestore`.
+
+    Attributes:
+        options: Its arguments.
+        fit: Set by the hooks during a `fit` under a strategy of this package.
+    """
+
+    options: BackupOptions
+    fit: "ResumableFit | None" = None
+
+
+class _TrainedModel:
+    """The `Trainee` of a `fit`."""
+
+    def __init__(self, model: keras.Model, call: KerasCall | None) -> None:
+        self._model, self._call = model, call
+
+    def variables(self, optimizers: Mapping[str, Sequence[int]]) -> list[Any]:
+        model = self._model
+        weights, known = model.variables, variables.optimizers_of(model)
+        trained = [(model.optimizer, model.trainable_variables)] if model.optimizer else []
+        trained += [(known[name], [weights[i] for i in own]) for name, own in optimizers.items()]
+        for optimizer, own in trained:
+            if not optimizer.built:
+                with model.distribute_strategy.scope():
+                    optimizer.build(own)
+        return [*weights, *(v for optimizer, _ in trained for v in optimizer.variables)]
+
+    def further_optimizers(self) -> dict[str, list[int]]:
+        model, found = self._model, {}
+        indices = {id(variable): index for index, variable in enumerate(model.variables)}
+        for name, optimizer in variables.optimizers_of(model).items():
+            if optimizer is not model.optimizer and optimizer.built:
+                trained = [id(variable) for variable in adapter.trained_by(optimizer)]
+                if indices.keys() >= set(trained):
+                    found[name] = [indices[key] for key in trained]
+        return found
+
+    def metric_variables(self) -> list[Any]:
+        return list(self._model.metrics_variables)
+
+    def recurrent_states(self) -> list[tf.Variable]:
+        return variables.recurrent_states(self._model)
+
+    def learning_rates(self) -> list[tf.Variable]:
+        return variables.learning_rates(self._model)
+
+    def gradient_scale(self) -> int:
+        # In `fit`, the all-reduce averages the accumulated gradients.
+        return int(self._model.distribute_strategy.num_replicas_in_sync)
+
+    def callbacks(self) -> list[Any]:
+        return [*each_callback(self._call and self._call.arguments.get("callbacks"))]
+
+
+class ResumableFit(keras.callbacks.Callback):
+    """Is called after all other callbacks, so that a checkpoint includes their effects.
+
+    Args:
+        options: The arguments of `BackupAndRestore`.
+        setting: How the strategy trains.
+        model: The model.
+        call: The `fit`; `None` without a strategy of this package.
+        is_late: Whether this worker joins a running `fit`, and so copies its state from a peer.
+    """
+
+    def __init__(
+        self,
+        options: BackupOptions,
+        setting: Setting,
+        model: keras.Model,
+        call: KerasCall | None = None,
+        is_late: bool = False,
+    ) -> None:
+        super().__init__()
+        self.set_model(model)
+        self.checkpointer = Checkpointer(options, setting, _TrainedModel(model, call))
+        self._setting, self._call, self._is_late = setting, call, is_late
+        self._steps_at_end = 0
+        if not is_late:
+            self.checkpointer.load()
+
+    def restore(self, params: Mapping[str, Any]) -> None:
+        """Restores the variables, and tells Keras the first epoch."""
+        self.set_params(params)
+        model, call, checkpointer = self.model, self._call, self.checkpointer
+        if not model.built:
+            raise ValueError(
+                "`BackupAndRestore` needs a model whose variables exist. Received: "
+                f"{model.name!r}, which is not built. Give it a `keras.Input`, or call it on a "
+                "batch before `fit`."
+            )
+        checkpointer.settings = {"number of steps per epoch": params.get("steps")}
+        if call is not None:
+            checkpointer.settings = _settings_of(call) | checkpointer.settings
+            checkpointer.data_sums = training_settings.of_arrays(call.arguments, compares=True)
+            checkpointer.first_epoch = call.first_epoch
+            checkpointer.order = call.order if self._setting.is_data_parallel else None
+        restored = None if self._is_late else checkpointer.restore(self._epochs)
+        # Keras would otherwise keep the epoch of an earlier `fit`.
+        epoch_iterators.set_initial_epoch(model, restored and restored.epoch or None)
+        if restored is None:
+            return
+        if call is not None and call.can_seek:
+            call.first_epoch = checkpointer.first_epoch
+        worker = self._setting.worker
+        if restored.epoch < self._epochs and (worker is None or worker.is_chief):
+            if doubt := self._why_inexact(restored.step, restored.num_workers):
+                say(doubt)
+
+    def _why_inexact(self, step: int, num_workers: int) -> str:
+        call, worker = self._call, self._setting.worker
+        if call is None or worker is None or not call.can_seek:
+            return bool(step) * (
+                f"the epoch starts again from its first batch, so {step} steps are repeated. Only "
+                "`SyncReplicasStrategy` can skip batches, and only of an input that `fit` "
+                "distributes itself"
+            )
+        is_own = isinstance(call.data, tf.data.Dataset) and sharding.is_per_worker(call.data)
+        if isinstance(call.data, types.GeneratorType):
+            why = "the input is a generator, which may yield other batches than before"
+        elif is_own and num_workers != worker.role.num_workers:
+            why = "each worker reads its own data, and the number of workers has changed"
+        elif call.order is not None and not call.order.is_reproducible:
+            why = "a `shuffle` with `reshuffle_each_iteration=False` has no seed"
+        else:
+            return ""
+        return (
+            f"the position in the input may not be exact, because {why}. As many batches are "
+            "skipped as were trained on, but some examples may be repeated or left out"
+        )
+
+    @property
+    def _epochs(self) -> int:
+        return int(self.params.get("epochs", sys.maxsize))
+
+    def on_train_begin(self, logs: dict | None = None) -> None:
+        self.checkpointer.begin()
+
+    def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
+        call = self._call
+        step = call.resumed_steps(epoch) if call is not None else 0
+        if call is not None and step:
+            epoch_iterators.start_at_step(call.epoch_iterator, step)
+        self.checkpointer.begin_epoch(epoch, step)
+
+    def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
+        # Versions of Keras differ in which step of an execution they report at its end.
+        steps = batch + int(self.model.steps_per_execution)
+        # Keras completes the last execution if the input continues into the next epoch.
+        continues = self._call is not None and self._call.arguments.get("steps_per_epoch")
+        self._steps_at_end = steps if continues else min(steps, self.params.get("steps") or steps)
+
+    def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
+        data = self._call and self._call.arguments.get("x")
+        if isinstance(data, OrderedPyDataset) and self._steps_at_end == data.total_batches:
+            data.record_end_of_pass()
+        self.checkpointer.after_step(self._steps_at_end, logs, self.model.stop_training)
+
+    def after_last_step(self, read_logs: Callable[[Any], Any], logs: Any) -> Any:
+        """Returns the training logs of the epoch, which `read_logs` makes of the last step's."""
+        stored = self.checkpointer.finish_without_steps()
+        found = read_logs(logs if stored is None else stored)
+        if not self.model.stop_training:
+            self.checkpointer.after_last_step(found)
+        return found
+
+    def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
+        is_final = epoch + 1 >= self._epochs or self.model.stop_training
+        self.checkpointer.after_epoch(is_final, self._epochs)
+
+    def on_train_end(self, logs: dict | None = None) -> None:
+        epoch_iterators.set_initial_epoch(self.model, None)
+        self.checkpointer.finish()
+
+
+def _settings_of(call: KerasCall) -> dict[str, int | None]:
+    batch_size, batches = call.batch_size, None
+    if isinstance(call.data, tf.data.Dataset):
+        batch_size, batches = adapter.static_batch_size(call.data), int(call.data.cardinality())
+    return {
+        "batch size": batch_size,
+        "number of examples": call.examples,
+        "number of batches": batches if batches is not None and batches >= 0 else None,
+        "value of `steps_per_execution`": int(call.model.steps_per_execution),
+    }
