@@ -87,6 +87,9 @@ flags.DEFINE_integer(
 flags.DEFINE_string(
     "record_trace", None, "File in which it is recorded how long each worker takes for each round."
 )
+flags.DEFINE_string(
+    "backup_dir", None, "Directory for the checkpoints of a job that may be preempted."
+)
 flags.DEFINE_string("summary_dir", None, "Directory in which worker I writes worker-I.json.")
 
 # Each optimizer with a learning rate that suits the models below.
@@ -329,6 +332,9 @@ def main(argv: list[str]) -> None:
             loss=keras.losses.SparseCategoricalCrossentropy(from_logits=True),
             metrics=["accuracy"],
         )
+    callbacks = []
+    if FLAGS.backup_dir:
+        callbacks.append(tf_syncdist.callbacks.BackupAndRestore(FLAGS.backup_dir, save_seconds=600))
     history = model.fit(
         training_batches(data, slow_input),
         shuffle=False,  # The dataset does that.
@@ -336,6 +342,7 @@ def main(argv: list[str]) -> None:
         steps_per_epoch=FLAGS.steps_per_epoch,
         validation_data=(data.x_test, data.y_test),
         validation_batch_size=batch_size(),
+        callbacks=callbacks,
     )
     tested = model.evaluate(
         data.x_test, data.y_test, batch_size=batch_size(), verbose=0, return_dict=True

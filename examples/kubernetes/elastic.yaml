@@ -26,6 +26,8 @@ spec:
     spec:
       subdomain: digits
       restartPolicy: OnFailure
+      # Time to save a checkpoint after SIGTERM; more than `grace_seconds` of BackupAndRestore.
+      terminationGracePeriodSeconds: 40
       containers:
         - name: worker
           image: registry.example/digits

@@ -10,6 +10,8 @@ spec:
       restartPolicy: OnFailure
       template:
         spec:
+          # Time to save a checkpoint after SIGTERM; more than `grace_seconds` of BackupAndRestore.
+          terminationGracePeriodSeconds: 40
           containers:
             - name: tensorflow
               image: registry.example/digits

@@ -24,4 +24,4 @@ TF_SYNCDIST_JOIN=$(scontrol show hostnames "$nodes" | sed "s/$/:$port/" | paste 
 export TF_SYNCDIST_JOIN
 
 srun --no-kill --kill-on-bad-exit=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
-  .venv/bin/python examples/train_mnist.py "$@"
+  .venv/bin/python examples/train_mnist.py --backup_dir="digits-$job-backup" "$@"

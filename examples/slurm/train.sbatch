@@ -7,6 +7,10 @@
 #SBATCH --output=digits-%j.log
 # Training goes on without a node that fails.
 #SBATCH --no-kill
+# A minute before the time limit, Slurm sends USR1 to this script.
+#SBATCH --signal=B:USR1@60
+#SBATCH --requeue
+#SBATCH --open-mode=append
 set -euo pipefail
 
 # One certificate for this job's nodes. Only you can read its key.
@@ -17,7 +21,19 @@ names=$(scontrol show hostnames | sed 's/^/DNS:/' | paste -sd,)
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 -subj "/CN=$SLURM_JOB_ID" \
   -addext "subjectAltName=$names" -keyout "$TF_SYNCDIST_TLS_KEY" -out "$TF_SYNCDIST_TLS_CERT"
 
+# The workers then save a checkpoint and exit.
+is_preempted=false
+trap 'is_preempted=true; scancel --signal=TERM "$SLURM_JOB_ID"' USR1
+
 # A worker that fails is started again, twice at most, and copies the state of the others.
 srun --no-kill --kill-on-bad-exit=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   bash -c 'trap "exit 143" TERM; for start in 1 2 3; do "$@" && exit; done; exit 1' worker \
-  .venv/bin/python examples/train_mnist.py "$@"
+  .venv/bin/python examples/train_mnist.py --backup_dir="digits-$SLURM_JOB_ID-backup" "$@" &
+status=0
+wait $! || status=$?
+# The signal has interrupted the first wait. The next run resumes, unless training has just ended.
+if $is_preempted; then
+  status=0
+  wait $! || scontrol requeue "$SLURM_JOB_ID"
+fi
+exit "$status"

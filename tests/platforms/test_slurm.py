@@ -88,6 +88,19 @@ def test_a_job_trains_on_all_nodes(slurm: slurm_cluster.Slurm, tmp_path: Path) -
     assert [path.name for path in where.glob(f"digits-{job}.*")] == [f"digits-{job}.log"]
 
 
+def test_a_job_requeues_itself_before_its_time_limit(
+    slurm: slurm_cluster.Slurm, tmp_path: Path
+) -> None:
+    where = checkout(tmp_path / "job")
+    told = progress.Progress(tmp_path / "progress", where)
+    job = submit(slurm, where, TRAIN, PROGRESS=str(told.directory))
+    progress.wait_until(lambda: all(pids(where, worker) for worker in range(3)), "the start", where)
+    slurm.run("scancel", "--batch", "--signal=USR1", job)
+    progress.wait_until(lambda: state(slurm, job) == "PENDING", "the requeue", where)
+    assert "Restarts=1" in slurm.run("scontrol", "show", "job", job)
+    slurm.run("scancel", job)
+
+
 def test_a_job_takes_in_a_node_and_outlives_others_until_it_is_cancelled(
     slurm: slurm_cluster.Slurm, tmp_path: Path
 ) -> None:

@@ -15,7 +15,7 @@ directory = Path(os.environ["PROGRESS"])
 parser = argparse.ArgumentParser()
 parser.add_argument("--min_workers", type=int)
 parser.add_argument("--max_workers", type=int)
-given = {name: value for name, value in vars(parser.parse_args()).items() if value}
+given = {name: value for name, value in vars(parser.parse_known_args()[0]).items() if value}
 strategy = tf_syncdist.SyncReplicasStrategy(elastic=bool(given), **given)
 index = strategy.worker_index
 # Each start has its own file, so that a test can tell them apart.
