@@ -17,7 +17,6 @@ import tensorflow as tf
 
 from tf_syncdist.cluster.deferred_termination import DeferredTermination
 from tf_syncdist.errors import BackupError
-from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.checkpoints import callback_state, state_tree
 from tf_syncdist.training.checkpoints.background_writer import BackgroundWriter
 from tf_syncdist.training.checkpoints.backup_directory import BackupDirectory
@@ -26,6 +25,7 @@ from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.training.checkpoints.collectives import Collectives
 from tf_syncdist.training.checkpoints.worker_state import Snapshot, WorkerState
 from tf_syncdist.training.data.order.input_order import InputOrder, StoredOrder
+from tf_syncdist.training.job.checkpoint_requests import CheckpointRequests
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.job.worker import Worker
 
@@ -103,9 +103,9 @@ class Checkpointer:
         self._termination: DeferredTermination | None = None
         self._path, self._error = "", ""
         self._epoch = self._step = 0
-        # Checkpoints that the service has scheduled up to this step of the job need no action.
-        self._handled_request = -1
-        self._is_requested = False
+        self._requests: CheckpointRequests | None = None
+        if (peer := self._peer) is not None:
+            self._requests = CheckpointRequests(peer.session, peer.controller, peer.stopping.fit)
 
     @property
     def _is_chief(self) -> bool:
@@ -269,25 +269,16 @@ class Checkpointer:
             self._save(self._take("step", logs))
 
     def _ignore_past_request(self) -> None:
-        if self._peer is not None:
-            self._handled_request, self._is_requested = self._peer.controller.run, False
+        if self._requests is not None:
+            self._requests.ignore_past()
 
     def _is_due_on_request(self, is_due_anyway: bool) -> bool:
         """Returns whether a timer or SIGTERM, on any worker, calls for a checkpoint now."""
         is_overdue = self._is_chief and self._schedule.is_due_by_time(time.monotonic())
-        if self._peer is None:
+        if self._requests is None:
             return is_overdue or self._is_terminated
-        session, fit, step = self._peer.session, self._peer.stopping.fit, self._peer.controller.run
-        chosen = session.job_state.run_of(pb.CHECKPOINT_DUE, fit)
-        is_planned = is_due_anyway or (chosen is not None and chosen > self._handled_request)
-        if not is_planned and (self._is_terminated or (is_overdue and not self._is_requested)):
-            self._is_requested = True
-            session.ends.request_checkpoint(fit, step, waits=self._is_terminated)
-            chosen = session.job_state.run_of(pb.CHECKPOINT_DUE, fit)
-        if chosen is None or not self._handled_request < chosen <= step:
-            return False
-        self._handled_request, self._is_requested = step, False
-        return True
+        asks = not is_due_anyway
+        return self._requests.is_due(asks and is_overdue, asks and self._is_terminated)
 
     def finish_without_steps(self) -> dict[str, Any] | None:
         """Completes a resumed epoch that had no steps left, and returns its logs; else `None`."""
