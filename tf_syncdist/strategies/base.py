@@ -28,6 +28,7 @@ from tf_syncdist.training.step.common_variables import CommonState, optimizer_va
 from tf_syncdist.training.step.step_tracing import StepTracer, TracerHost
 from tf_syncdist.training.step.traced_step import TracedStep
 from tf_syncdist.training.tf_internals import adapter, replicas, versions
+from tf_syncdist.training.tf_internals.datasets.lifetime import LocalInput
 from tf_syncdist.transport.session.session import SessionConfig
 
 _LIBRARIES = ("keras", "tensorflow", "tf_keras", "tf_syncdist")
@@ -220,7 +221,7 @@ class KerasStrategy(tf.distribute.Strategy):
             return super().experimental_distribute_dataset(dataset, options)
         if call.method == "fit" and not is_shared and self._hooks.validation is not None:
             self._hooks.validation.data = dataset
-        return self.extended.read_alone(dataset, options)
+        return LocalInput(self.extended.read_alone(dataset, options))
 
     def distribute_datasets_from_function(
         self,

@@ -28,6 +28,7 @@ from tf_syncdist.training.metrics.epoch_exchange import EpochExchange
 from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators, subgraphs, update_rules
 from tf_syncdist.training.tf_internals import variables as vars_lib
+from tf_syncdist.training.tf_internals.datasets.lifetime import LocalInput
 
 # States that parts of the data can be put together from, whatever their order.
 _TOGETHER: dict[Combination, Callable] = {
@@ -221,14 +222,17 @@ class Validation:
                 found = divider.divide(rules, request).dataset.prefetch(1)
             self._parts[count, part] = found
         ordered = pipeline.for_pass(self._parts[count, part], self.epoch)
-        return epoch_iterators.validating(model, self._strategy.extended.read_alone(ordered))
+        return epoch_iterators.validating(model, self._local(ordered))
 
     def _reading_all(self, model: keras.Model) -> contextlib.AbstractContextManager:
         """Lets Keras read all the data as usual, but in the common order."""
         ordered = OrderedPipeline(self._order, self.data).for_pass(self.data, self.epoch)
         if ordered is self.data:
             return contextlib.nullcontext()
-        return epoch_iterators.validating_with(model, self._strategy.extended.read_alone(ordered))
+        return epoch_iterators.validating_with(model, self._local(ordered))
+
+    def _local(self, dataset: tf.data.Dataset) -> LocalInput:
+        return LocalInput(self._strategy.extended.read_alone(dataset))
 
     def _probe(self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None) -> tf.Tensor:
         """Emits the fingerprinting of the first batch."""

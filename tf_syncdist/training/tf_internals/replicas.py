@@ -11,7 +11,6 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.training.tf_internals import adapter, number_variables
-from tf_syncdist.training.tf_internals.datasets.lifetime import LocalInput
 from tf_syncdist.training.tf_internals.variables import BATCH_STATISTICS
 
 # With one device these options lead to tf.data's own iterator. MultiDeviceIterator, the default,
@@ -254,9 +253,9 @@ class WorkerExtended(adapter.MirroredExtended):
         """Returns a dataset that this worker's devices read completely."""
         if len(self.worker_devices) == 1:
             # Keras then reads it as without a strategy; a distributed one has no optional parts.
-            return LocalInput(dataset)
-        distribute = tf.distribute.Strategy.experimental_distribute_dataset
-        return LocalInput(distribute(self._container_strategy(), dataset, options))
+            return dataset
+        strategy = self._container_strategy()
+        return tf.distribute.Strategy.experimental_distribute_dataset(strategy, dataset, options)
 
     def _use_merge_call(self) -> bool:
         # Where XLA compiles for GPUs, MirroredStrategy does without. With one device it is inline,
