@@ -186,7 +186,7 @@ class _Watch:
         raised in there may be lost, printed and forgotten, turned into another error, or crash the
         process. TensorFlow's do so, and everything that is called where an object is destroyed.
         """
-        if number not in self._polite_until or number in self._raised:
+        if number not in self._polite_until or number in self._raised or _is_destructor(frame):
             return
         now, place = time.monotonic(), innermost_of_program(frame)
         # Before the main thread takes notice, it may have been in a step for long.
@@ -201,6 +201,16 @@ class _Watch:
             raise KeyboardInterrupt from None
         self.is_ending = True
         raise SystemExit(exit_status(number)) from None
+
+
+def _is_destructor(frame: FrameType | None) -> bool:
+    """Returns whether this package's `__del__` is running, which would swallow an exception."""
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        if frame.f_code.co_name == "__del__" and module.startswith("tf_syncdist."):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def innermost_of_program(frame: FrameType | None) -> FrameType | None:
