@@ -35,7 +35,9 @@ def main(argv: list[str]) -> None:
         model.compile("adam", "mse")
     ends: list[float] = []
     # It is called before the checkpoint of the same step is taken.
-    clock = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_: ends.append(time.time()))
+    clock = keras.callbacks.LambdaCallback(
+        on_train_batch_end=lambda batch, logs: ends.append(time.time())
+    )
     x = np.ones((2 * 2 * _STRETCH * (_REPEATS.value + 1), _INPUTS), "float32")
     with tempfile.TemporaryDirectory() as scratch:
         backup = tf_syncdist.callbacks.BackupAndRestore(f"{scratch}/backups", 2 * _STRETCH)

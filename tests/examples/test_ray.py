@@ -57,8 +57,9 @@ def test_the_job_goes_on_from_its_backup_when_a_worker_is_killed(tmp_path: Path)
     assert job.returncode == 0, output
     assert death.exists()
     # Ray shows what workers print, sometimes twice.
-    (epoch,) = set(re.findall(r"resuming in epoch (\d+) from \S+backup-\d+\.npz", output))
-    assert 3 <= int(epoch) <= 21
+    resumed = r"(?:resuming in epoch (\d+)|restoring its result) from \S+backup-\d+\.npz"
+    (epoch,) = set(re.findall(resumed, output))
+    assert 3 <= int(epoch or 21) <= 21
     assert float(re.search(r"^accuracy: (\S+)$", output, re.M)[1]) > 0.9
     assert Path(re.search(r"^model: (\S+)$", output, re.M)[1]).exists()
 

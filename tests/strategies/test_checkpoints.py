@@ -54,14 +54,14 @@ class TwoOptimizers(keras.Sequential):
         return {"loss": loss}
 
 
-def fit(folder, *callbacks, kind=keras.Sequential, x=X, batch_size=4, save_freq=1):
+def fit(folder, *callbacks, kind=keras.Sequential, x=X, batch_size=4, save_freq=1, **options):
     keras.utils.set_random_seed(0)
     with tf_syncdist.SyncReplicasStrategy().scope():
         model = kind([keras.Input((3,)), keras.layers.Dense(1)])
         model.second = keras.optimizers.Adam(0.1)
         model.compile("sgd", "mse")
         model.optimizer.build(model.trainable_variables[: 1 if kind is TwoOptimizers else 2])
-    callbacks = [BackupAndRestore(folder, save_freq), *callbacks]
+    callbacks = [BackupAndRestore(folder, save_freq, **options), *callbacks]
     model.fit(x, x[:, :1], batch_size=batch_size, epochs=3, verbose=0, callbacks=callbacks)
     return model
 
@@ -75,6 +75,14 @@ def test_a_second_optimizer_is_restored(tmp_path):
     expected = fit(tmp_path, kind=TwoOptimizers).get_weights()
     interrupted(tmp_path, kind=TwoOptimizers)
     np.testing.assert_equal(fit(tmp_path, kind=TwoOptimizers).get_weights(), expected)
+
+
+def test_a_fit_that_has_stopped_early_is_not_continued(tmp_path):
+    for _ in range(2):
+        stopper = keras.callbacks.EarlyStopping("loss", min_delta=100.0, patience=1)
+        model = fit(tmp_path, stopper, delete_checkpoint=False)
+        assert model.history.epoch == [0, 1]
+        assert int(model.optimizer.iterations.numpy()) == 10
 
 
 def test_other_data_is_refused_within_an_epoch(tmp_path):

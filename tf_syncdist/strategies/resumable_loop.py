@@ -8,6 +8,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
+from tf_syncdist.training.checkpoints import callback_state
 from tf_syncdist.training.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
 from tf_syncdist.training.checkpoints.checkpointer import Checkpointer
 from tf_syncdist.training.data import sharding
@@ -174,6 +175,7 @@ class ResumableLoop:
         if is_late:
             epoch = worker.session.wait_started().epoch
             worker.controller.start_at(epoch.run)
+            worker.epochs.lacks_callback_state = callback_state.has_state(self._tracked.callbacks())
             return int(epoch.epoch)
         stored = checkpointer.restore(count)
         return 0 if stored is None else stored.epoch

@@ -2,12 +2,14 @@
 
 import collections
 import copy
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import keras
 
 from tf_syncdist.training.checkpoints import state_tree
+from tf_syncdist.training.checkpoints.collectives import Collectives
+from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.tf_internals import adapter
 
 _ATTRIBUTES = {
@@ -48,6 +50,15 @@ def restore_states(callbacks: Iterable[Any], states: Mapping[str, Any]) -> None:
                 setattr(callback, name, copy.deepcopy(value))
         if "own" in state and hasattr(callback, "set_backup_state"):
             callback.set_backup_state(copy.deepcopy(state["own"]))
+
+
+def share_states(worker: Worker, collectives: Collectives, callbacks: Sequence[Any]) -> None:
+    """Sends the states to the workers that have rejoined without them. All workers must call it."""
+    lacks = worker.epochs.lacks_callback_state
+    received = collectives.broadcast(None if lacks else state_tree.to_bytes(read_states(callbacks)))
+    if lacks and received is not None:
+        restore_states(callbacks, state_tree.from_bytes(received))
+    worker.epochs.lacks_callback_state = worker.epochs.has_newcomer = False
 
 
 def storable(logs: Mapping[str, Any] | None) -> dict[str, Any]:

@@ -28,6 +28,8 @@ from tf_syncdist.training.data.order.input_order import InputOrder, StoredOrder
 from tf_syncdist.training.job.checkpoint_requests import CheckpointRequests
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.training.metrics.combining import Combination
+from tf_syncdist.training.tf_internals.variables import read
 
 # Training waits this long for a small checkpoint, so that it survives a crash right afterwards.
 _SMALL_BYTES, _SMALL_SECONDS = 2**20, 0.5
@@ -145,17 +147,15 @@ class Checkpointer:
             return None
         if self._is_chief:
             self._assign_variables(restored)
-            where = f"epoch {restored.epoch + 1}" + f", after step {restored.step}," * bool(
-                restored.step
-            )
-            say(f"resuming in {where} from {self._path}")
+            say(f"{_describe(restored, epochs)} from {self._path}")
             self._warn_of_other_data(restored)
         self._assign_rates(restored)
         if restored.first_epoch is not None:
             self.first_epoch = restored.first_epoch
         if self.order is not None:
             self.order.replay_python_states(restored.python_states)
-        if restored.epoch >= epochs:
+        # The first step of a job sends the chief's variables to all workers, but no later one does.
+        if restored.epoch >= epochs or (self._peer is not None and self._peer.controller.run):
             self._broadcast_variables(restored)
         return restored
 
@@ -211,7 +211,7 @@ class Checkpointer:
             variable.assign(value)
 
     def _broadcast_variables(self, checkpoint: Checkpoint) -> None:
-        """Gives the stored variables to all workers. Usually the first step does that."""
+        """Gives the stored variables to all workers."""
         if self._peer is not None:
             own = state_tree.to_bytes(checkpoint.variables) if self._is_chief else None
             received = Collectives(self._peer, "variables").broadcast(own)
@@ -305,14 +305,20 @@ class Checkpointer:
             submit = self._take("last step", logs)
             self._termination.hold(lambda: self._submit_last(submit))
 
-    def after_epoch(self, is_final: bool, epochs: int) -> None:
-        """Saves at the end of an epoch; `is_final` says that no other epoch follows."""
+    def after_epoch(self, is_final: bool, epochs: int, has_converged: bool = False) -> None:
+        """Saves at the end of an epoch.
+
+        Args:
+            is_final: Whether no other epoch follows.
+            epochs: The number of epochs that the program has asked for.
+            has_converged: Whether early stopping has ended training.
+        """
         if self._peer is not None and self._peer.controller.is_ahead:
             self._exit_if_terminated()
             return
         is_obsolete = is_final and self._options.delete_checkpoint
         # After early stopping, a resumed job must not train the remaining epochs.
-        self._epoch, self._step = epochs if is_obsolete else self._epoch + 1, 0
+        self._epoch, self._step = epochs if is_obsolete or has_converged else self._epoch + 1, 0
         submit = self._take("epoch", None)
         if self._termination is not None:
             self._termination.hold(None)
@@ -367,6 +373,8 @@ class Checkpointer:
         if self._peer is not None:
             self._peer.controller.settle()
             collectives = Collectives(self._peer, self._epoch, point)
+            if self._setting.is_data_parallel:
+                self._complete_callbacks(self._peer, collectives)
         # The commit needs the other workers, and they may leave once the snapshot is complete.
         writes = self._is_chief and (worker is None or worker.may_save(point != "step"))
         optimizers = self._trainee.further_optimizers()
@@ -380,7 +388,7 @@ class Checkpointer:
             if not self._schedule.admit(time.monotonic(), snapshot.local.keys()):
                 return False
             self._writer.submit(checkpoint)
-            size = sum(np.prod(value.shape) * 4 for _, value in checkpoint.variables)
+            size = sum(value.nbytes for _, value in checkpoint.variables)
             if worker is None or size <= _SMALL_BYTES:
                 # Without a strategy of this package, nothing waits for the write if `fit` fails.
                 self._writer.wait(_FLUSH_SECONDS if worker is None else _SMALL_SECONDS)
@@ -388,13 +396,20 @@ class Checkpointer:
 
         return submit
 
+    def _complete_callbacks(self, worker: Worker, collectives: Collectives) -> None:
+        """A chief that has rejoined must not save callbacks that know nothing of earlier epochs."""
+        own = np.array(float(worker.epochs.lacks_callback_state))
+        (any_lacks,), *_ = collectives.combine([(Combination.LARGEST, own)])
+        if any_lacks:
+            callback_state.share_states(worker, collectives, self._trainee.callbacks())
+
     def _checkpoint(
         self, snapshot: Snapshot, optimizers: dict[str, list[int]], logs: Mapping[str, Any] | None
     ) -> Checkpoint:
         # Reading a variable copies nothing; TensorFlow copies it when the next step writes it.
         is_lazy = self._setting.is_data_parallel
         variables = [
-            (v.path, snapshot.combined.get(i, v.value.read_value() if is_lazy else v.numpy()))
+            (v.path, snapshot.combined.get(i, read([v.value])[0] if is_lazy else v.numpy()))
             for i, v in enumerate(self._trainee.variables(optimizers))
         ]
         return Checkpoint(
@@ -428,3 +443,10 @@ class Checkpointer:
         self._writer.wait(_FLUSH_SECONDS)
         if is_written and self._writer.last_path is not None:
             say(f"received SIGTERM and saved {self._writer.last_path}")
+
+
+def _describe(restored: Checkpoint, epochs: int) -> str:
+    if restored.epoch >= epochs:
+        return "this training is already complete; restoring its result"
+    within = f", after step {restored.step}," if restored.step else ""
+    return f"resuming in epoch {restored.epoch + 1}{within}"

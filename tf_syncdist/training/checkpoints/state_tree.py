@@ -2,6 +2,7 @@
 
 import io
 import json
+import zipfile
 from collections.abc import Callable, Mapping
 from typing import IO, Any
 
@@ -23,7 +24,16 @@ def write(file: IO[bytes], tree: Any) -> None:
         return {"name": name, "dtype": dtype, "shape": array.shape}
 
     document = json.dumps(_encode(tree, store))
-    np.savez(file, contents=np.frombuffer(document.encode(), np.uint8), **arrays)
+    arrays[_CONTENTS] = np.frombuffer(document.encode(), np.uint8)
+    # `np.savez` would copy every array, on cores that training needs.
+    with zipfile.ZipFile(file, "w") as archive:
+        for name, array in arrays.items():
+            flat = np.ravel(array)
+            with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
+                np.lib.format.write_array_header_1_0(
+                    member, np.lib.format.header_data_from_array_1_0(flat)
+                )
+                member.write(flat.view(np.uint8).data)
 
 
 def document_of(archive: Mapping[str, np.ndarray]) -> Any:

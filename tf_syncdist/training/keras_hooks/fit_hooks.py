@@ -20,7 +20,7 @@ from tf_syncdist.errors import (
     WaitTimeoutError,
 )
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.checkpoints import callback_state, state_tree
+from tf_syncdist.training.checkpoints import callback_state
 from tf_syncdist.training.checkpoints.checkpointer import Setting
 from tf_syncdist.training.checkpoints.collectives import Collectives
 from tf_syncdist.training.data.batches import rows
@@ -272,18 +272,11 @@ class FitHooks:
 
     def _before_epoch_end(self, call: KerasCall) -> None:
         """Combines the metrics, and sends the callbacks' state to a worker that has rejoined."""
-        epochs = self.worker.epochs
-        epochs.synchronize()
-        if self.worker.is_synchronous and epochs.has_newcomer:
-            callbacks, lacks = (
-                [*each_callback(call.arguments.get("callbacks"))],
-                epochs.lacks_callback_state,
-            )
-            own = None if lacks else state_tree.to_bytes(callback_state.read_states(callbacks))
-            received = Collectives(self.worker, "callbacks").broadcast(own)
-            if lacks and received is not None:
-                callback_state.restore_states(callbacks, state_tree.from_bytes(received))
-            epochs.lacks_callback_state = epochs.has_newcomer = False
+        worker = self.worker
+        worker.epochs.synchronize()
+        if worker.is_synchronous and worker.epochs.has_newcomer:
+            callbacks = [*each_callback(call.arguments.get("callbacks"))]
+            callback_state.share_states(worker, Collectives(worker, "callbacks"), callbacks)
 
     def _wait_for_all_to_succeed(self) -> None:
         """Keeps this worker in `fit` for as long as another worker's callback can still fail it."""

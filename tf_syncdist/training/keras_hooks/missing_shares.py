@@ -35,7 +35,7 @@ class MissingShares:
         self._worker, self._call, self._rotated = worker, call, rotated
         self._has_own_batches = has_own_batches
         self._absent: list[int] = []
-        self._is_rotating = False
+        self._rotation = 0
 
     def end_epoch(self) -> None:
         worker, before = self._worker, self._absent
@@ -57,10 +57,10 @@ class MissingShares:
         )
 
     def begin_epoch(self, epoch: int) -> None:
-        # The input that has been replaced is at an outdated position, so it is never used again.
-        self._is_rotating |= bool(self._absent) and not self._is_shuffled and self._can_rotate
-        if self._is_rotating:
-            rotation = epoch if self._absent else 0
+        rotates = self._absent and not self._is_shuffled and self._can_rotate
+        rotation = epoch % self._worker.role.num_workers if rotates else 0
+        if rotation != self._rotation:
+            self._rotation = rotation
             dataset = self._rotated(rotation, epoch - self._call.first_epoch)
             epoch_iterators.replace_dataset(self._call.epoch_iterator, dataset)
 

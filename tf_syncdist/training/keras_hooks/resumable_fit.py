@@ -189,7 +189,10 @@ class ResumableFit(keras.callbacks.Callback):
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
         is_final = epoch + 1 >= self._epochs or self.model.stop_training
-        self.checkpointer.after_epoch(is_final, self._epochs)
+        callbacks = each_callback(self._call and self._call.arguments.get("callbacks"))
+        stoppers = (c for c in callbacks if isinstance(c, keras.callbacks.EarlyStopping))
+        has_converged = is_final and any(stopper.stopped_epoch for stopper in stoppers)
+        self.checkpointer.after_epoch(is_final, self._epochs, has_converged)
 
     def on_train_end(self, logs: dict | None = None) -> None:
         epoch_iterators.set_initial_epoch(self.model, None)
