@@ -1,4 +1,4 @@
-"""Serializes nested Python values and arrays as JSON and an .npz archive, without pickle."""
+"""Serializes nested Python values and arrays as JSON and an .npz archive, which hold no code."""
 
 import io
 import json

@@ -1,6 +1,5 @@
 """Gives a `keras.utils.PyDataset` the same order on all workers."""
 
-import pickle
 from collections.abc import Callable
 from typing import Any
 
@@ -8,7 +7,7 @@ import keras
 import numpy as np
 
 from tf_syncdist.cluster.common_seed import common_seed
-from tf_syncdist.training.data.order.python_code import seeded_generators
+from tf_syncdist.training.data.order.python_code import seeded_generators, state_of
 
 
 class OrderedPyDataset(keras.utils.PyDataset):
@@ -70,7 +69,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
         own = list(seeded_generators(self._dataset))
 
         def states() -> tuple:
-            return pickle.dumps(own), [each.get_state() for each in common_seed.generators]
+            return [*map(state_of, own)], [each.get_state() for each in common_seed.generators]
 
         before, batch = states(), self._dataset[int(self._order[0])]
         after = states()

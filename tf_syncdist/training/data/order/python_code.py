@@ -140,6 +140,15 @@ def seeded_generators(function: Any) -> Iterator[Any]:
         level = [child for value in level for child in _references(value)]
 
 
+def state_of(generator: Any) -> str:
+    """Returns a text that changes whenever one of `seeded_generators` draws a number."""
+    if isinstance(generator, random.Random):
+        return repr(generator.getstate())
+    if isinstance(generator, np.random.Generator):
+        return repr(generator.bit_generator.state)
+    return repr(generator.get_state())
+
+
 def _is_seeded_generator(value: object) -> bool:
     if isinstance(value, np.random.Generator):
         entropy = getattr(value.bit_generator.seed_seq, "entropy", None)
