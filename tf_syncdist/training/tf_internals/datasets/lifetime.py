@@ -1,7 +1,9 @@
 """Creates tf.data iterators that end quickly, and that report when they end."""
 
-import sys
+import atexit
+import ctypes
 import threading
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +14,17 @@ from tf_syncdist.training.tf_internals import adapter
 # The threads of a dropped iterator usually end within a millisecond.
 _END_SECONDS = 0.2
 
+_alive: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+
+
+@atexit.register
+def _leak_remaining() -> None:
+    """Keeps iterators from being destroyed while Python shuts down.
+
+    Their threads may be calling Python code, which ends them in a way that aborts the process.
+    """
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(list(_alive.values())))
+
 
 def _free_on_thread(iterator: Any) -> None:
     """Frees the resources of an iterator that is being destroyed, without waiting for long.
@@ -20,8 +33,6 @@ def _free_on_thread(iterator: Any) -> None:
     waits for up to a minute, and so would all other workers. A `weakref.finalize` cannot prevent
     that: the garbage collector calls it while the iterator still holds its resources.
     """
-    if sys.is_finalizing():
-        return
     # A list is cleared from its end, so the dataset, which was stored last, must come first: it
     # holds the Python functions that finalize the iterator's generators.
     held = [*reversed(vars(iterator).values())]
@@ -53,8 +64,7 @@ class _ObservedIterator(adapter.OwnedIterator):  # type: ignore[name-defined]
     def __del__(self) -> None:
         on_dropped = self.on_dropped
         _free_on_thread(self)
-        if not sys.is_finalizing():
-            on_dropped()
+        on_dropped()
 
 
 class _DevicesIterator(adapter.DistributedIterator):  # type: ignore[name-defined]
@@ -84,6 +94,7 @@ def iterate(
         iterator.why_no_checkpoint = why_no_checkpoint
         iterator.source = dataset
         iterator.__class__ = _ObservedIterator
+        _alive[id(iterator)] = iterator
     return iterator
 
 
@@ -104,4 +115,5 @@ class LocalInput:
         iterator = iter(self._dataset)
         iterator.source = self._dataset
         iterator.__class__ = _DevicesIterator
+        _alive[id(iterator)] = iterator
         return iterator
