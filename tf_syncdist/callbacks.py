@@ -103,6 +103,8 @@ class BackupAndRestore(BackupCallback):
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
         """Is called by Keras."""
         self._standalone.on_epoch_end(epoch, logs)
+        if self.fit is not None:
+            self.fit.checkpointer.during_epoch_end()
 
     def on_train_end(self, logs: dict | None = None) -> None:
         """Is called by Keras."""

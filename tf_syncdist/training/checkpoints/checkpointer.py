@@ -105,6 +105,8 @@ class Checkpointer:
         self._termination: DeferredTermination | None = None
         self._path, self._error = "", ""
         self._epoch = self._step = 0
+        # Is written if an exception keeps the current epoch from ending.
+        self._fallback: Callable[[], bool] | None = None
         self._requests: CheckpointRequests | None = None
         if (peer := self._peer) is not None:
             self._requests = CheckpointRequests(peer.session, peer.controller, peer.stopping.fit)
@@ -302,8 +304,16 @@ class Checkpointer:
         """Takes the snapshot that SIGTERM saves until the epoch ends."""
         is_ahead = self._peer is not None and self._peer.controller.is_ahead
         if self._termination is not None and self._setting.is_data_parallel and not is_ahead:
-            submit = self._take("last step", logs)
+            submit = self._fallback = self._take("last step", logs)
             self._termination.hold(lambda: self._submit_last(submit))
+
+    def during_epoch_end(self) -> None:
+        """Keeps a completed epoch from being lost if a later callback raises an exception."""
+        if not self._setting.is_data_parallel:
+            epoch, step = self._epoch, self._step
+            self._epoch, self._step = epoch + 1, 0
+            self._fallback = self._take("callbacks", None)
+            self._epoch, self._step = epoch, step
 
     def after_epoch(self, is_final: bool, epochs: int, has_converged: bool = False) -> None:
         """Saves at the end of an epoch.
@@ -313,6 +323,7 @@ class Checkpointer:
             epochs: The number of epochs that the program has asked for.
             has_converged: Whether early stopping has ended training.
         """
+        self._fallback = None
         if self._peer is not None and self._peer.controller.is_ahead:
             self._exit_if_terminated()
             return
@@ -335,6 +346,9 @@ class Checkpointer:
 
     def close(self) -> None:
         """Waits for the last write, and lets a deferred SIGTERM end the program."""
+        fallback, self._fallback = self._fallback, None
+        if fallback is not None and not self._is_terminated:
+            fallback()
         if not self._writer.wait(_FLUSH_SECONDS):
             say(f"a backup is still being written after {_FLUSH_SECONDS:g} s; check the disk")
         termination, self._termination = self._termination, None
