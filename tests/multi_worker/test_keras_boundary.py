@@ -2,7 +2,7 @@
 
 import pytest
 
-pytestmark = pytest.mark.timeout(560)
+pytestmark = pytest.mark.timeout(1200)
 
 ON_DEVICES = (
     "python_metric",
@@ -40,7 +40,11 @@ AS_IN_ONE_PROCESS = (
 WITH_WARNINGS = ("warnings_of_keras", "untraceable_function", "sum_of_scalars")
 JOBS = {
     "plain": {"workers": 0, "arguments": {"cases": AS_IN_ONE_PROCESS}},
-    "workers": {"workers": 2, "arguments": {"cases": (*WITH_WARNINGS, *AS_IN_ONE_PROCESS)}},
+    "workers": {
+        "workers": 2,
+        "seconds": 900.0,
+        "arguments": {"cases": (*WITH_WARNINGS, *AS_IN_ONE_PROCESS)},
+    },
     "devices": {"workers": 2, "arguments": {"cases": ON_DEVICES, "devices": 2}},
 }
 

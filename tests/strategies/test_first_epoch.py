@@ -25,7 +25,7 @@ def test_later_fits_begin_as_they_are_told(begin: int | None, expected: list[int
         )
         stopping = types.SimpleNamespace(stopped=False, request=lambda stops: None)
         call = KerasCall("fit", model)
-        callbacks = keras.callbacks.Callback(), fit_callbacks.FitCallback(events, call)
-        with fit_callbacks.surrounding(call, stopping, *callbacks):
+        last = [fit_callbacks.FitCallback(events, call)]
+        with fit_callbacks.added(call, [], last), fit_callbacks.stopping_together(model, stopping):
             model.fit(x, x[:, :1], epochs=4, verbose=0, **call.arguments)
         assert seen == epochs

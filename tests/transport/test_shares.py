@@ -117,6 +117,7 @@ def test_the_first_shard_leaves_a_thin_link_and_comes_back(
         service.until(lambda w=worker: w.session.idle_hosts == names)
         # One part for each machine.
         assert worker.session.shares.last_idle.shards == [1, 2]  # noqa: SLF001
+    service.until(lambda: view_of(service.servers[0].job).has_moved_on)
     old, new = (view_of(service.servers[host].job) for host in (0, 2))
     assert (old.has_moved_on, old.moved_to) == (True, (2,))
     assert [worker.part for worker in new.workers] == [0, 0, 0.5, 0.5]

@@ -2,7 +2,9 @@
 
 Creating a strategy installs `PATCHES`. For models of other strategies, and for none, they call the
 original. `IMPORT_PATCHES` are installed earlier, when a worker of a multi-worker job imports
-TensorFlow. Two other changes are not functions: `Model.stop_training` becomes a descriptor (see
+TensorFlow; a single worker gets those of `resources.py` with its strategy.
+
+Two other changes are not functions: `Model.stop_training` becomes a descriptor (see
 `StopTraining`), and `warnings.showwarning` is wrapped (see `common_warnings.py`). Replacements that
 last only while a step is traced are made with `replacing.replaced_here`.
 """
