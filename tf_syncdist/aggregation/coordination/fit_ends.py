@@ -86,7 +86,7 @@ class FitEnds(JobPart):
         if kind in self._votes and self._votes[kind].fit == fit:
             del self._votes[kind]
         if kind == pb.FIT_STOPS:
-            self._log(f"worker {worker} stops training {fit} after {step} run(s)")
+            self._log(f"worker {worker} requested a stop; fit {fit} ends after step {step}")
         self._write(pb.FromRun(kind=kind, about=fit, run=step, worker=worker))
 
     def _fail(self, worker: int, request: pb.StopRequest) -> None:

@@ -53,7 +53,7 @@ class Trainee(Protocol):
     def learning_rates(self) -> list[tf.Variable]: ...
 
     def gradient_scale(self) -> int:
-        """Returns the argument of `WorkerState`."""
+        """Returns the factor by which the all-reduce divides accumulated gradients."""
 
     def callbacks(self) -> list[Any]: ...
 

@@ -72,7 +72,7 @@ class InputStart:
 
 
 def position_after(epochs: int, fit: FitInput | None, batches: int) -> tuple[int, int]:
-    """Returns how many passes of so many `batches`, and further batches, some epochs read."""
+    """Returns the input position after `epochs`: whole passes, and batches of the next pass."""
     if fit is None:
         return epochs, 0
     length = batches if fit.py_dataset is None else fit.py_dataset.total_batches

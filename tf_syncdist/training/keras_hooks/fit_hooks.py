@@ -258,7 +258,7 @@ class FitHooks:
             return
         is_late = worker.is_past_fit() or worker.is_late_for_fit()
         resumable = ResumableFit(backup.options, self.setting, call.model, call, is_late)
-        # Keras would append its own `History`, which a checkpoint would miss the last epoch of.
+        # Keras would call its own `History` after the checkpoint, which would then lack an epoch.
         has_history = isinstance(given, keras.callbacks.CallbackList) or any(
             isinstance(callback, keras.callbacks.History) for callback in each_callback(given)
         )
