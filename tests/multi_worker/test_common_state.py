@@ -58,13 +58,13 @@ def test_metrics_are_combined_as_they_are_updated(all_needed: JobResult) -> None
 
 def test_the_user_is_told_once_of_metrics_that_are_no_sums(jobs: Jobs) -> None:
     # Only with backup workers; otherwise such metrics get the whole batch.
-    assert "of a metric is no sum" not in jobs["all_needed"].logs["worker 0"]
+    assert "is not updated as a sum" not in jobs["all_needed"].logs["worker 0"]
     logs = jobs["one_more"].logs
-    lines = [line for line in logs["worker 0"].splitlines() if "of a metric is no sum" in line]
+    lines = [line for line in logs["worker 0"].splitlines() if "is not updated as a sum" in line]
     assert len(lines) == 2
     for name, line in zip(("last/state", "moving/state"), sorted(lines), strict=True):
         assert name in line and "add_variable" in line
-    assert "of a metric is no sum" not in logs["worker 1"]
+    assert "is not updated as a sum" not in logs["worker 1"]
 
 
 def test_layer_state_that_covers_one_workers_examples_is_named_once(all_needed: JobResult) -> None:

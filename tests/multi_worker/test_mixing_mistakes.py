@@ -27,8 +27,8 @@ ARGUMENTS = {
     "partner_timeout": r"`partner_timeout_seconds` must be above 0.*=0\.",
     "staleness_negative": r"`max_staleness`.*from 0, or None.*Received: max_staleness=-1",
     "staleness_half": r"`max_staleness`.*Received: max_staleness=1\.5",
-    "no_run": r"function that `strategy\.run` calls.*Received: an update by the optimizer 'sgd",
-    "jit_compile_in_loop": r"tf\.function\(jit_compile=True\)\. Leave jit_compile out",
+    "no_run": r"applied inside `strategy\.run`.*Received: an update by the optimizer 'sgd",
+    "jit_compile_in_loop": r"tf\.function\(jit_compile=True\)\. Remove jit_compile",
 }
 SAME = r"Expected every worker to be given the same `strategy`: \"GossipStrategy"
 OTHERS = {
