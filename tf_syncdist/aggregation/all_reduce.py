@@ -211,8 +211,9 @@ class AllReduce(JobPart):
 
         if not self._turned.wait_for(is_due, _TURN_SECONDS):
             raise invalid(
-                f"Expected the workers before worker {worker} to contribute to run {key.run} "
-                f"within {_TURN_SECONDS:g} s. Received: nothing from one of them."
+                "Deterministic aggregation timed out: a worker with a lower index than worker "
+                f"{worker} sent no gradients for step {key.run} within {_TURN_SECONDS:g} s. Check "
+                "the logs of the other workers."
             )
 
     # What else workers say about rounds.
@@ -233,12 +234,12 @@ class AllReduce(JobPart):
         memory = self._members[worker].memory
         if memory is None or self._streams[worker].opened is None:
             raise invalid(
-                "Expected memory from workers of the service's own host only. Received: segment "
-                f"{message.id} from worker {worker}, which has not said that it is one."
+                "Only workers on the service's own host can use shared memory. Received: segment "
+                f"{message.id} from worker {worker}, which did not connect as a local worker."
             )
         answer = memory.open(message)
         if answer.error:
-            self._log(f"worker {worker} sends over gRPC: {answer.error}")
+            self._log(f"worker {worker} sends over gRPC instead of shared memory: {answer.error}")
         self._streams.tell(worker, pb.ToWorker(segment_answer=answer))
 
 

@@ -118,9 +118,9 @@ class Leadership(JobPart):
         """Describes the job to a process that has connected to it by mistake."""
         began = time.gmtime(self._quorum.state.message.began_at or self._created_at)
         return (
-            f"A job of {self._hello.num_workers} workers runs here since "
-            f"{time.strftime('%Y-%m-%d %H:%M:%S', began)} UTC. To run another one beside it, give "
-            "its tasks other ports in TF_CONFIG."
+            f"A job of {self._hello.num_workers} workers has been running at this address since "
+            f"{time.strftime('%Y-%m-%d %H:%M:%S', began)} UTC. To run a second job, assign its "
+            "tasks other ports in TF_CONFIG."
         )
 
     @property
@@ -265,7 +265,10 @@ class Leadership(JobPart):
         last_started = step + (step == self.lifecycle.recovered_at) + self._rounds.runs_ahead
         if history := self.placement.rebalance(last_started + 1, self._rounds.kept_from):
             idle = history[-1]
-            self._log(f"shards without gradients from round {idle.run} on: {list(idle.shards)}")
+            self._log(
+                f"shards excluded from gradient aggregation starting at round {idle.run}: "
+                f"{list(idle.shards)}"
+            )
             self._quorum.write(idle_shards=history)
 
     def check_placement(self, may_migrate: bool) -> None:

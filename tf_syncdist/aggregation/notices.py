@@ -22,17 +22,20 @@ class Notices(JobPart):
             self._streams.tell_all(pb.ToWorker(notice=pb.Notice(text=text)))
 
     def describe(self, worker: int) -> str:
+        return f"worker {worker} ({self.last_seen(worker)})"
+
+    def last_seen(self, worker: int) -> str:
         """Returns a worker's address and when it was last heard from, for a log line."""
         member = self._members.get(worker)
         if member is None:
-            return f"worker {worker} (never seen)"
+            return "never seen"
         seconds = max(0.0, self._clock() - self._detector.last_heard.get(worker, self._clock()))
         address = f"{member.address}, " if member.address else ""
-        return f"worker {worker} ({address}last seen {seconds:.0f} s ago)"
+        return f"{address}last seen {seconds:.0f} s ago"
 
     def gone(self, worker: int, why: str) -> None:
         left, total = len(self._roster.present - {worker}), self._hello.num_workers
-        text = f"worker {worker} {why}; going on without it ({left} of {total})"
+        text = f"worker {worker} {why}; continuing with {left} of {total} workers"
         self._log(text)
         if left:
             self.tell(text)
@@ -51,7 +54,7 @@ class Notices(JobPart):
             needed = rounds.plan.count if rounds.plan else rounds.replicas_to_aggregate
             detail = f": {count} of {needed} contributions"
             if not self._quorum.allows(self._roster.voting):
-                detail = ": most of the workers have to be there, and are not"
+                detail = ": no quorum"
             waits.append((f"round {run}", detail, missing))
         before, self._waits = self._waits, {}
         for what, detail, workers in waits:

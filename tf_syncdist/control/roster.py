@@ -5,11 +5,11 @@ from collections.abc import Collection
 
 
 class Presence(enum.Enum):
-    EXPECTED = "It has not come yet, and is waited for."
-    HERE = "It takes part."
-    AWAY = "Its stream broke, and it may come back to where it was."
-    DONE = "It has said goodbye, and can still be asked for its state."
-    LEFT = "It comes back as a new process, if at all."
+    EXPECTED = "The job is waiting for the worker's first connection."
+    HERE = "The worker is connected."
+    AWAY = "The worker's stream broke; it may reconnect and resume at its step."
+    DONE = "The worker has left gracefully, but can still serve its training state."
+    LEFT = "The worker can rejoin only as a new process."
 
 
 class Roster:

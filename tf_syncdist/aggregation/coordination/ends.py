@@ -5,9 +5,9 @@ from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 _SAID = {
-    pb.RATES_AGREED: "workers agree on learning rates in training {about} after {run} run(s)",
-    pb.PASS_ENDS: "input pass {about} ends at run {run}",
-    pb.RUNS_END: "the job ends with worker {worker}'s program, after {run} run(s)",
+    pb.RATES_AGREED: "workers synchronize their learning rates in fit {about} after {run} steps",
+    pb.PASS_ENDS: "input pass {about} ends at step {run}",
+    pb.RUNS_END: "the job ends after {run} steps because worker {worker}'s script finished",
 }
 
 

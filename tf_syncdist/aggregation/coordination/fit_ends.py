@@ -102,7 +102,7 @@ class FitEnds(JobPart):
         # With backup workers, the others may have completed the `fit` without this worker.
         is_too_late = state.epoch.fit > fit or self._gathers.has_closed(pb.FIT_END, fit)
         error = None if is_too_late else request.error
-        self._log(f"an exception has left training {fit} on worker {worker}")
+        self._log(f"worker {worker} raised an exception in fit {fit}")
         self._write(pb.FromRun(kind=pb.FIT_FAILS, about=fit, worker=worker, error=error))
 
     def _write(self, entry: pb.FromRun) -> None:

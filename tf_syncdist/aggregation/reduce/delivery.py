@@ -56,7 +56,7 @@ class Delivery(JobPart):
         slot = self._slots.get(key)
         if slot is not None and slot.row_elements not in (0, row_elements):
             raise RoundError(
-                f"Expected rows of {slot.row_elements} elements in slice {key.slice} of run "
+                f"Expected rows of {slot.row_elements} elements in slice {key.slice} of step "
                 f"{key.run}, as another worker sent. Received: rows of {row_elements} from worker "
                 f"{worker}. Build the same model on every worker."
             )

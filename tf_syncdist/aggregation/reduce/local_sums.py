@@ -100,9 +100,9 @@ class LocalSums(JobPart):
         check_seconds(message.elapsed_seconds, worker)
         if message.dtype not in sums.DTYPES or not message.HasField("memory"):
             raise invalid(
-                "Expected values of a known dtype in the memory of their worker. Received: "
-                f"dtype={message.dtype} for slice {message.slice} of run {message.run} from worker "
-                f"{worker}."
+                "Expected an offer for host-local aggregation to have a known dtype and a "
+                f"shared-memory segment. Received: dtype={message.dtype} for slice {message.slice} "
+                f"of step {message.run} from worker {worker}."
             )
         key, spec = slice_of(message)
         elapsed, now = message.elapsed_seconds, self._clock()

@@ -21,9 +21,12 @@ class WorkerMemory:
     def open(self, message: pb.Segment) -> pb.SegmentAnswer:
         try:
             if message.id in self._segments:
-                raise SegmentError(f"segment {message.id} is there already")
+                raise SegmentError(f"shared-memory segment {message.id} is already open")
             if len(self._segments) >= _MOST_SEGMENTS:
-                raise SegmentError(f"{_MOST_SEGMENTS} segments are there already")
+                raise SegmentError(
+                    f"the limit of {_MOST_SEGMENTS} shared-memory segments per worker has been "
+                    "reached"
+                )
             self._segments[message.id] = Segment.open(message)
         except SegmentError as e:
             return pb.SegmentAnswer(id=message.id, error=str(e))

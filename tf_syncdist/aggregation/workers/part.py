@@ -64,8 +64,9 @@ class Shard:
             self.center_policy = center_policies.deserialize(hello.center) if hello.center else None
             if hello.deterministic and not self.waits_for_all:
                 raise ValueError(
-                    "Expected a policy that waits for all workers, because sums are to be made in "
-                    f"their order. Received: cutoff={hello.cutoff}."
+                    "`deterministic=True` requires a cutoff policy that waits for all workers, "
+                    "because gradients are summed in worker order. Received: "
+                    f"cutoff={hello.cutoff}. Use FullSync(), or remove `deterministic`."
                 )
             self.quorum = Quorum(
                 hello.num_workers,

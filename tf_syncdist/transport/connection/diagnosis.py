@@ -36,8 +36,8 @@ class Cause(NamedTuple):
     """Whether waiting is in vain, unless something is changed."""
 
 
-_OTHER_PROGRAM = "End that, or give the job another port in TF_CONFIG."
-_SAME_OPTIONS = "Give all tasks the same TLS options; docs/security.md says which."
+_OTHER_PROGRAM = "Stop that program, or assign the job another port in TF_CONFIG."
+_SAME_OPTIONS = "Use the same TLS options on all tasks; see docs/security.md."
 
 
 class Diagnosis:
@@ -70,8 +70,10 @@ def diagnose(address: str, credentials: Credentials) -> Cause | None:
             return _with_tls(host, port, credentials)
         answer = _answer(host, port)
     except TimeoutError:
-        what = "no answer, as from a firewall that drops what comes, or a machine that is off"
-        return Cause(what, f"Let all tasks reach port {port} of {host}.", is_lasting=False)
+        what = "no answer (a firewall may be dropping packets, or the machine may be down)"
+        return Cause(
+            what, f"Make sure that all tasks can reach port {port} of {host}.", is_lasting=False
+        )
     except OSError:
         # Nobody may listen yet.
         return None
@@ -92,21 +94,26 @@ def _with_tls(host: str, port: int, credentials: Credentials) -> Cause | None:
             if encrypted.recv(1):
                 return None
             if not credentials.tls_cert:
-                return Cause("a service that wants to see a certificate", _SAME_OPTIONS)
-            what = f"a service that does not accept this worker's {credentials.tls_cert}"
-            return Cause(what, "Make another one, which has not expired, with the CA of the job.")
+                return Cause("a service that requires a client certificate", _SAME_OPTIONS)
+            what = (
+                f"a service that does not accept this worker's certificate {credentials.tls_cert}"
+            )
+            return Cause(what, "Use an unexpired certificate that is signed by the job's CA.")
     except ssl.SSLCertVerificationError as error:
         what = f"a certificate that cannot be trusted ({error.verify_message.rstrip('.')})"
         if error.verify_code in _OTHER_NAME:
             kind = "IP" if host.replace(".", "").isdigit() or ":" in host else "DNS"
-            mend = f"Make one there with {kind}:{host} in `subjectAltName`; see docs/security.md."
+            mend = (
+                f"Reissue the service's certificate with {kind}:{host} in `subjectAltName`; see "
+                "docs/security.md."
+            )
             return Cause(what, mend)
         return Cause(what, _SAME_OPTIONS)
     except ssl.SSLError:
         with contextlib.suppress(OSError):
             answer = _answer(host, port)
             if _is_http2(answer):
-                return Cause("a service without TLS, which this worker has", _SAME_OPTIONS)
+                return Cause("a service without TLS, while this worker uses TLS", _SAME_OPTIONS)
             return _of_other_program(answer)
     except TimeoutError:
         # It may be busy.
@@ -140,4 +147,4 @@ def _of_other_program(answer: bytes) -> Cause | None:
     if not answer or _is_http2(answer):
         return None
     said = answer.splitlines()[0][:40]
-    return Cause(f"another program, which says {said!r}", _OTHER_PROGRAM)
+    return Cause(f"another program, which replied {said!r}", _OTHER_PROGRAM)

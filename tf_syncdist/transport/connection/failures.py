@@ -25,21 +25,21 @@ class Failures:
         if len(self._errors) < times:
             return None
         return ServiceError(
-            f"Expected the aggregation service to work. Received: {len(self._errors)} errors "
-            f"within a minute. {self._errors[-1][1]} This is an error of tf_syncdist; the "
-            "service's log has more."
+            f"The aggregation service failed {len(self._errors)} times within a minute. Last "
+            f"error: {self._errors[-1][1]} This is a bug in tf_syncdist; see the service log for "
+            "details."
         )
 
 
 def went_away(address: str, how: str, task: str, may_move: bool) -> ServiceError:
     """Returns the error of a worker that has waited in vain for the service of a task."""
-    hint = f"Look at the log of {task}; if its machine is lost, give it another address."
+    hint = f"Check the log of {task}; if its machine is lost, assign the task another address."
     if may_move:
-        hint = "Another machine takes over while more than half of the workers are left."
+        hint = "Failover to another machine requires more than half of the workers."
     elif task == "worker 0":
-        hint = "Without a `ps` task it lives and dies with worker 0; look at that task's log."
+        hint = "Without a `ps` task, the service exits with worker 0; check that worker's log."
     return ServiceError(
-        f"The aggregation service at {address} went away: {how}. {hint} Start the job again "
-        "from its last backup, and raise `connect_timeout_seconds` if a task takes longer to "
-        "be started again."
+        f"Lost the connection to the aggregation service at {address}: {how}. {hint} Restart the "
+        "job from its last backup. If tasks need longer to restart, increase "
+        "`connect_timeout_seconds`."
     )

@@ -52,9 +52,10 @@ def ask_for_seat(
             continue
         if time.monotonic() > deadline:
             raise AggregatorUnreachableError(
-                f"Expected a running job at {', '.join(addresses)} within {timeout_seconds:g} s. "
-                "Received: no place in one. Is the job over, or as large as `max_workers` allows? "
-                "Name worker 0 or a `ps` task in TF_SYNCDIST_JOIN."
+                f"Could not join a running job at {', '.join(addresses)}: no worker slot was "
+                f"offered within {timeout_seconds:g} s. The job may have ended or reached "
+                "`max_workers`. Check that TF_SYNCDIST_JOIN is the address of worker 0 or a `ps` "
+                "task."
             )
         time.sleep(_DICE.uniform(0.5, 1.5) * _PAUSE_SECONDS)
 
@@ -68,13 +69,11 @@ def _is_free(found: pb.Cluster, credentials: Credentials) -> bool:
 def _check(found: pb.Cluster, address: str) -> None:
     """Raises a `ServiceError` if a job is never going to have a seat."""
     if found.is_over:
-        raise ServiceError(
-            f"Expected a running job at {address}. Received: one that is over. Start a new one."
-        )
+        raise ServiceError(f"Cannot join the job at {address}: it has ended. Start a new job.")
     if found.num_workers and not found.elastic:
         raise ServiceError(
-            f"Expected a job at {address} that takes in workers. Received: one that does not. "
-            "Start it with SyncReplicasStrategy(elastic=True, max_workers=...)."
+            f"Cannot join the job at {address}: it is not elastic. Start it with "
+            "SyncReplicasStrategy(elastic=True, max_workers=...)."
         )
 
 
@@ -123,7 +122,7 @@ def _ask(
     except grpc.RpcError as e:
         if e.code() in _REFUSED:
             raise CredentialsError(
-                f"Expected the token of the job at {address}. Received: another one, or none. Set "
-                "TF_SYNCDIST_TOKEN to the same text as on the other workers."
+                f"The job at {address} rejected this worker because its token is missing or wrong. "
+                "Set TF_SYNCDIST_TOKEN to the same value as on the other workers."
             ) from None
         return None

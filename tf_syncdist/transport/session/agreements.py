@@ -52,7 +52,7 @@ class GathersClient(SessionPart):
                 self._link.say("gather", payload=vector.data.cast("B"), gather=body)
             self._awaited = (kind, serial)
             name = pb.GatherKind.Name(kind).lower()
-            what = f"the other workers' part in gather {serial} ({name}) after run {run}"
+            what = f"the other workers' values for gather {serial} ({name}) after step {run}"
             while (gathered := self._find(kind, serial)) is None:
                 self._link.wait(lambda: self.has_gathered(kind, serial), what, lambda: True)
             self._awaited = None
@@ -181,7 +181,7 @@ class EndsClient(SessionPart):
             if state.run_of(pb.PASS_ENDS, before) is not None:
                 self._link.wait(
                     lambda: state.message.entered_pass > before or state.job_over is not None,
-                    "most workers to end their pass over the input",
+                    "a majority of the workers to finish their pass over the input",
                     gives_state=lambda: run <= self._link.exchanges.finished,
                 )
             input_pass, last = run, before
@@ -224,7 +224,10 @@ class EndsClient(SessionPart):
             return is_over or self._has_ended(input_pass, run)
 
         with self._changed:
-            what = f"the end of round {run}, for which it has no input, or of the others' input"
+            what = (
+                f"the other workers to complete round {run} or run out of input (this worker has "
+                "no input left)"
+            )
             # Not while a run is in progress: its thread answers for itself.
             self._link.wait(is_settled, what, lambda: run <= exchanges.finished)
             return self._has_ended(input_pass, run) or not exchanges.is_over(run)

@@ -106,7 +106,10 @@ class LocalSumsClient(SessionPart):
                 self._close_free()
                 available = available_bytes()
                 if available is not None and available < _SPARE * nbytes:
-                    raise SegmentError(f"no more than {available} bytes of memory are available")
+                    raise SegmentError(
+                        f"too little memory for host-local aggregation ({available} bytes are "
+                        "available)"
+                    )
                 segment = Segment.create(nbytes)
             self._used[use] = (segment, set())
         return self._used[use][0]
@@ -177,7 +180,10 @@ class LocalSumsClient(SessionPart):
         """Returns bytes of another worker's segment without copying them."""
         values = self._opened(memory.SerializeToString()).data[offset : offset + nbytes]
         if values.nbytes != nbytes:
-            raise SegmentError(f"{nbytes} bytes at {offset} of {memory.size} cannot be read")
+            raise SegmentError(
+                f"cannot read {nbytes} bytes at offset {offset} of a shared-memory segment of "
+                f"{memory.size} bytes"
+            )
         return values
 
     def fetch(self, shard: ShardLink, result: pb.Result, payload: Payload) -> Payload | None:

@@ -134,7 +134,7 @@ def copy_result(
         packing.copy_out(part, payload, flat, but)
     else:
         raise ServiceError(
-            f"Expected {part.nbytes} bytes for slice {part.index} of an exchange. Received: "
+            f"Expected {part.nbytes} bytes for slice {part.index} of an all-reduce. Received: "
             f"{len(payload)}. Every worker must run the same program with the same versions."
         )
 

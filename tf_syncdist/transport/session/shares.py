@@ -148,9 +148,11 @@ class SharesClient(SessionPart):
         now, run = frozenset(self.last_idle.thin), self.last_idle.run
         before, self._said_thin = self._said_thin, now
         for standby in sorted(before ^ now):
-            what = "no gradients" if standby in now else "gradients again"
-            why = ", because they come much more slowly from there" if standby in now else ""
-            self._link.on_notice(f"{self.host(standby)} adds up {what} from round {run} on{why}")
+            what = "is excluded from" if standby in now else "resumes"
+            why = ": its network link is slow" if standby in now else ""
+            self._link.on_notice(
+                f"{self.host(standby)} {what} gradient aggregation starting at round {run}{why}"
+            )
 
     def host(self, standby: int) -> str:
         """Returns what people call a place, such as "ps 2" or "the machine of worker 3"."""

@@ -88,7 +88,7 @@ class TlsSocket:
             # However often it says something.
             self.plain.settimeout(max(0.001, give_up_at - time.monotonic()))
             if not self._fill():
-                raise ConnectionResetError("the connection ended before it was encrypted")
+                raise ConnectionResetError("the connection closed during the TLS handshake")
         self.plain.settimeout(timeout)
         self._flush()
 
