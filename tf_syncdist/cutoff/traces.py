@@ -103,15 +103,15 @@ def save(path: str | os.PathLike, trace: Trace) -> None:
 
 
 def load(path: str | os.PathLike, num_workers: int | None = None) -> Trace:
-    """Reads a trace from a file.
+    """Loads a trace of step times.
 
     Args:
-        path: The file.
-        num_workers: Of how many workers it has to be; `None` if that does not matter.
+        path: File written by a job with `record_trace`.
+        num_workers: Required number of workers, or `None` to accept any.
 
     Raises:
-        TraceError: If the file is missing, damaged, something else or of another version, or if the
-            trace makes no sense, see `checked`.
+        TraceError: If the file is missing, corrupt, not a trace or in an unsupported format
+            version, or if it has invalid times or a different number of workers.
     """
     arrays = files.load(path, _KIND, (_VERSION,), Trace._fields, TraceError)
     trace = Trace(*(arrays[name] for name in Trace._fields))
