@@ -1,7 +1,7 @@
-"""Runs the aggregation service, which adds up the workers' gradients, until the job is over.
+"""Runs the aggregation service, which sums the workers' gradients, until the job ends.
 
-You seldom need it: workers start the service themselves, and so does a `ps` task that runs the
-training script. Use it for a `ps` task that is to have no TensorFlow or no script.
+Most jobs do not need this command: workers start the service themselves, and so does a `ps` task
+that runs the training script. Use it for a `ps` task without TensorFlow or without the script.
 
 Example, for the `ps` task "10.0.0.1:5001" of TF_CONFIG on a network that you trust:
 

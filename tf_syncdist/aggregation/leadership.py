@@ -110,7 +110,7 @@ class Leadership(JobPart):
 
     @property
     def history(self) -> ShardHistory:
-        """What the next life cycle of this shard inherits."""
+        """The state that this shard keeps when it is reset in the same process."""
         return ShardHistory(self._standby_since, self.lifecycle.awaited, self._arbiter.newest_start)
 
     @property
@@ -129,9 +129,10 @@ class Leadership(JobPart):
         return HostedJob(lifecycle.job_state, lifecycle.has_served, bool(self._streams), is_new)
 
     def advertised_term(self, job_seed: int) -> tuple[int, bool] | None:
-        """Answers a probe with the term, and whether the shard is served or only expected here.
+        """Returns `(term, is_serving)` for a worker's leader-discovery probe.
 
-        Returns `None` if a worker should not come here. Takes the lock itself.
+        `is_serving` is false while this service is still waiting for workers. Returns `None` if the
+        worker should not connect to this service. Acquires the lock.
         """
         with self._lock:
             lifecycle = self.lifecycle
@@ -272,7 +273,7 @@ class Leadership(JobPart):
             self._quorum.write(idle_shards=history)
 
     def check_placement(self, may_migrate: bool) -> None:
-        """Reminds misplaced workers of the shards' terms, and leaves a slow link."""
+        """Redirects workers that use the wrong service; moves the coordinator off a slow link."""
         for worker in self.placement.misplaced_workers(self._clock()):
             self._streams.tell(worker, pb.ToWorker(state=self._quorum.state.message))
         term = self.placement.better_coordinator_term(self.lifecycle.term) if may_migrate else None

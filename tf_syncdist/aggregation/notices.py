@@ -1,4 +1,4 @@
-"""What users are told of workers that are waited for, or not any more."""
+"""Log lines for users about lost workers and about workers that block the job."""
 
 from collections.abc import Collection, Mapping
 
@@ -13,11 +13,11 @@ class Notices(JobPart):
     def __init__(self, shard: Shard, detector: FailureDetector) -> None:
         super().__init__(shard)
         self._detector = detector
-        # Since when something is waited for, and when that was said last.
+        # For each pending wait: when it started, and when it was last reported.
         self._waits: dict[str, tuple[float, float]] = {}
 
     def tell(self, text: str) -> None:
-        """Tells users something that all shards notice; the first one says it."""
+        """Sends a log line to all workers. Only shard 0 sends, to avoid duplicates."""
         if not self._hello.shard:
             self._streams.tell_all(pb.ToWorker(notice=pb.Notice(text=text)))
 
@@ -41,10 +41,11 @@ class Notices(JobPart):
             self.tell(text)
 
     def look(self, others: Mapping[str, Collection[int]]) -> None:
-        """Says for whom the job waits, every ten seconds for each wait.
+        """Reports which workers the job is waiting for, every ten seconds per blocked operation.
 
         Args:
-            others: What is waited for besides the round, and for whom.
+            others: Maps the description of each pending operation, other than the current round, to
+                the workers that it is waiting for.
         """
         rounds, now = self._rounds, self._clock()
         run = rounds.runs_over

@@ -96,7 +96,7 @@ class Shards:
             self.failure = f"{_MAX_FAILURES} errors within a minute; last error: {why}"
 
     def beat(self, beat: pb.BeatRequest) -> dict[int, float]:
-        """Records a heartbeat; returns when each shard that knows the process wants the next."""
+        """Records a heartbeat; returns the heartbeat interval of each shard that accepts it."""
         intervals, known = {}, self._incarnations.get(beat.worker, _Incarnation())
         for shard, job in list(self._jobs.items()):
             seconds = job.beat(beat.worker, beat.incarnation, beat.lost[:MAX_WORKERS])

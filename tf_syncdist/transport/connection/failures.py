@@ -1,26 +1,27 @@
-"""How often services have failed, and what a worker says when it gives them up. Pure."""
+"""Counts internal service errors, and builds the errors that a worker raises when it gives up."""
 
 from tf_syncdist.errors import ServiceError
 
-# A service ends after so many errors within a minute. If the next one fails as often, the job does.
+# A service exits after `END_FAILURES` errors within a minute. If its replacement fails as often,
+# the job fails.
 END_FAILURES, MOST_FAILURES, _MINUTE = 3, 6, 60.0
-# So long another service is waited for after one has ended by its errors.
+# How long a worker waits for a replacement after a service has exited because of errors.
 FAILED_SECONDS = 5.0
 
 
 class Failures:
-    """The errors of services within the last minute, of which a worker was told."""
+    """The internal errors that services have reported to this worker within the last minute."""
 
     def __init__(self) -> None:
         self._errors: list[tuple[float, ServiceError]] = []
 
     def add(self, error: ServiceError, now: float) -> bool:
-        """Takes note of an error; returns whether its service ends after it."""
+        """Records a service error; returns whether the service has now reached its error limit."""
         self._errors.append((now, error))
         return len(self._errors) % END_FAILURES == 0
 
     def as_often_as(self, times: int, now: float) -> ServiceError | None:
-        """Returns an error if services have failed so often."""
+        """Returns an error to raise if services failed at least `times` times in a minute."""
         self._errors = [(when, error) for when, error in self._errors if when > now - _MINUTE]
         if len(self._errors) < times:
             return None
@@ -32,7 +33,7 @@ class Failures:
 
 
 def went_away(address: str, how: str, task: str, may_move: bool) -> ServiceError:
-    """Returns the error of a worker that has waited in vain for the service of a task."""
+    """Returns the error for a worker that lost the service at `address` and cannot reconnect."""
     hint = f"Check the log of {task}; if its machine is lost, assign the task another address."
     if may_move:
         hint = "Failover to another machine requires more than half of the workers."
