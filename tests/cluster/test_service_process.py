@@ -146,9 +146,9 @@ def test_the_service_ends_with_its_job_and_says_who_came_and_went() -> None:
         lines = process.stdout.read().splitlines()
         assert all(line.startswith("tf_syncdist aggregator: ") for line in lines)
         text = "\n".join(lines)
-        for part in ("worker 0 joined", "worker 1 joined (2 of 2)", "worker 1 is gone"):
+        for part in ("worker 0 joined", "worker 1 joined (2 of 2)", "worker 1 disconnected"):
             assert part in text
-        assert "worker 0 left after 7 run(s): finished" in text
+        assert "worker 0 left after 7 steps: finished" in text
 
 
 def test_a_service_whose_workers_all_fail_does_not_say_that_the_job_is_done() -> None:

@@ -95,7 +95,7 @@ def test_what_layers_keep_is_one_workers_unless_they_say_otherwise(all_needed: J
 
 
 def test_nobody_is_told_that_what_layers_keep_differs(all_needed: JobResult) -> None:
-    assert "differs from worker" not in "".join(all_needed.logs.values())
+    assert "diverged from worker" not in "".join(all_needed.logs.values())
 
 
 def test_recurrent_layers_keep_the_states_of_their_rows(all_needed: JobResult) -> None:
@@ -105,8 +105,8 @@ def test_recurrent_layers_keep_the_states_of_their_rows(all_needed: JobResult) -
 
 def test_recurrent_states_are_refused_if_rows_move(jobs: Jobs) -> None:
     error = jobs["one_more"].common("error")
-    assert "with backup workers, the pieces of a batch go to other workers each time" in error
-    assert "Use backup_workers=0, or leave `stateful` out" in error
+    assert "with backup workers, the assignment of batch pieces to workers changes" in error
+    assert "Use backup_workers=0, or remove `stateful=True`" in error
 
 
 def test_masked_words_weigh_the_same_if_losses_are_summed(all_needed: JobResult) -> None:

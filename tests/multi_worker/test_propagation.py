@@ -119,7 +119,7 @@ def _check_equal(fifo: JobResult, priority: JobResult, case: str) -> None:
     for job in (fifo, priority):
         assert job.common(case, "moved") > 1e-2
         assert not job.results[0][case]["replayed"]
-        assert "takes over" not in "\n".join(job.logs.values())
+        assert "resynchronizing from" not in "\n".join(job.logs.values())
 
 
 def _said(job: JobResult) -> dict[str, list[str]]:

@@ -78,4 +78,4 @@ def test_an_unequal_number_of_exchanges_is_refused(jobs: Jobs) -> None:
     # alone, unless the service has gone with worker 0.
     told = [e for e in job.each("error") if "Every worker must" in e]
     assert told, job.each("error")
-    assert all(re.search(r"Expected .*\d.* in run 0", error) for error in told), told
+    assert all(re.search(r"Expected \d.* all-reduce.* in step 0", error) for error in told), told

@@ -88,7 +88,7 @@ def train_alone(make: Callable, monkeypatch: pytest.MonkeyPatch) -> list[float]:
             lambda: keras.optimizers.LossScaleOptimizer(
                 keras.optimizers.SGD(0.1, gradient_accumulation_steps=2)
             ),
-            "without loss scaling",
+            "cannot be combined with loss scaling",
         ),
     ],
 )

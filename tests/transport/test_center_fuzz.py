@@ -142,7 +142,7 @@ def test_nobody_gives_the_center_who_was_not_asked() -> None:
     "text", ["", "[]", '{"class_name": "Center", "config": {}}', "[" * 5000, '{"config": 1}']
 )
 def test_unknown_rules(text: str) -> None:
-    with pytest.raises(ValueError, match="Expected a policy of a center as JSON"):
+    with pytest.raises(ValueError, match="central model's update policy as JSON"):
         deserialize(text)
 
 

@@ -93,7 +93,7 @@ def test_a_deadline_closes_rounds_although_nothing_arrives(serve: Serve, shards:
     assert np.diff(began).min() >= 0.15
     for shard in range(shards):
         assert in_time(service, shard, 6) == [6, 0, 0]
-    assert "are over with 1 of 3" in workers[0].session.report().cutoff.reason
+    assert "expired with 1 of 3" in workers[0].session.report().cutoff.reason
 
 
 @pytest.mark.parametrize("shards", [1, 2])

@@ -41,8 +41,8 @@ _log = logging.getLogger("tf_syncdist")
 
 @unfailing
 def say(text: str) -> None:
-    """Prints a line for the user on stderr."""
-    print(f"tf_syncdist: {text}", file=sys.stderr, flush=True)
+    """Logs a warning for the user, which appears on stderr by default."""
+    _log.warning(text)
 
 
 def _fields_of(message: Any, kind: Any) -> Any:
