@@ -319,6 +319,9 @@ class StateTransfer(SessionPart):
             snapshot.variables.extend(self._common)
 
     def resend(self, shard: ShardLink, welcome: pb.Welcome, is_new: bool) -> None:
+        if is_new:
+            # A recovery keeps few results, so even a fast worker may now need a state transfer.
+            self._asked_at = -_STATE_PAUSE_SECONDS
         if shard.is_first:
             self._link.state_requests.clear()
             self._incoming.clear()
