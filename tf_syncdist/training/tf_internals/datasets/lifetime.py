@@ -2,7 +2,9 @@
 
 import atexit
 import ctypes
+import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -13,17 +15,28 @@ from tf_syncdist.training.tf_internals import adapter
 
 # The threads of a dropped iterator usually end within a millisecond.
 _END_SECONDS = 0.2
+# tf.data's autotuning thread sleeps for at most a minute; see `_free_on_thread`.
+_EXIT_SECONDS = 70.0
+_THREAD_NAME = "tf_syncdist_input"
 
 _alive: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
 
 @atexit.register
-def _leak_remaining() -> None:
-    """Keeps iterators from being destroyed while Python shuts down.
+def _prepare_for_shutdown() -> None:
+    """Ensures that no iterator is being destroyed while Python shuts down.
 
-    Their threads may be calling Python code, which ends them in a way that aborts the process.
+    Python then terminates every thread that asks for the interpreter lock, which aborts the process
+    if the thread is in TensorFlow's C++ code. So live iterators are leaked, and destructions that
+    have already begun are awaited.
     """
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(list(_alive.values())))
+    if getattr(sys, "last_type", None) is KeyboardInterrupt:
+        return  # Ctrl-C must end the process at once.
+    deadline = time.monotonic() + _EXIT_SECONDS
+    for thread in threading.enumerate():
+        if thread.name == _THREAD_NAME and thread.is_alive():
+            thread.join(max(0.0, deadline - time.monotonic()))
 
 
 def _free_on_thread(iterator: Any) -> None:
@@ -37,7 +50,7 @@ def _free_on_thread(iterator: Any) -> None:
     # holds the Python functions that finalize the iterator's generators.
     held = [*reversed(vars(iterator).values())]
     vars(iterator).clear()
-    thread = threading.Thread(target=held.clear, name="tf_syncdist_input", daemon=True)
+    thread = threading.Thread(target=held.clear, name=_THREAD_NAME, daemon=True)
     thread.start()
     thread.join(_END_SECONDS)
 
