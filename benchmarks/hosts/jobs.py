@@ -27,7 +27,7 @@ _WARMUP_ROUNDS = 2
 # They go on until they are ended.
 _ENDLESS_ROUNDS = 10**9
 _POLL_SECONDS = 0.01
-# A process that is held up stands still for so long at a time.
+# Length of each pause of a throttled process.
 _HELD_SECONDS = 0.09
 _LOG_TAIL_LINES = 30
 _ENVIRONMENT = {
@@ -159,7 +159,7 @@ class _Job:
         return [max(each) for each in zip(*seconds, strict=True)]
 
     def lose(self, lost: int, most_seconds: float) -> Loss:
-        """Kills a host for good and returns what becomes of the others."""
+        """Kills a host permanently and returns the outcome for the other workers."""
         lost_at = time.time()
         self._hosts.kill(lost)
         left = {host: process for host, process in self._workers.items() if host != lost}
@@ -187,7 +187,7 @@ class _Job:
             most_seconds: How long to wait.
 
         Returns:
-            What came of it, and how long as many exchanges have taken in the end.
+            The outcome, and the duration of the final all-reduces.
         """
         thinned_at, usual = time.time(), statistics.median(before)
         found = None

@@ -16,6 +16,7 @@ ADDED = {
     "python -c ": "",
     "python examples/ray/": "",
     "python script.py": "",
+    "python train.py": "",
     "python -m benchmarks.": "--quick",
     "python -m benchmarks.cutoffs": "--quick --json_out=cutoffs.json",
     "python -m benchmarks.fill": "",
@@ -72,6 +73,8 @@ OBSTACLES = {
 # directories are there under these names.
 PLACEHOLDERS = {
     "--hosts=10.0.0.1,10.0.0.2,10.0.0.3": "--hosts=localhost:3",
+    # Reordered so that OBSTACLES does not skip README.md's block.
+    "--hosts=node1,node2 --copy train.py": "--copy --hosts=localhost:2 hello.py",
     "--hosts=10.0.0.1,10.0.0.2:4": "--hosts=localhost:2",
     '["10.0.0.1:5000", "10.0.0.2:5000", "10.0.0.3:5000"]': '["127.0.0.1:5000"]',
     "=K": "=1",

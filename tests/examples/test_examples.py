@@ -36,7 +36,7 @@ def _run(directory: Path, num_workers: int, script: str, *flags: str) -> list[di
 
 def _had_a_stall(directory: Path) -> bool:
     """Returns whether rounds went on without a worker that had had no turn for seconds."""
-    return "is silent;" in (directory / "output.txt").read_text()
+    return "missed its heartbeats (" in (directory / "output.txt").read_text()
 
 
 def _check_in_step(found: list[dict[str, Any]]) -> None:

@@ -122,7 +122,7 @@ def test_others_need_the_token_and_a_certificate() -> None:
 
 def test_workers_of_another_job_or_with_other_variables_are_refused() -> None:
     others = {
-        "Expected a worker of the same job": ModelFormat(SPECS, SEED + 1, 1),
+        "of another job": ModelFormat(SPECS, SEED + 1, 1),
         "Expected a message of at most": ModelFormat(SPECS[:1], SEED, 1),
     }
     for why, models in others.items():

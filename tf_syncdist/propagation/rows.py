@@ -62,8 +62,8 @@ def unpack(data: np.ndarray, dtype: np.dtype, row_elements: int, num_rows: int) 
     in_order = bool(np.all(indices[1:] > indices[:-1]))
     if not in_order or (count and not 0 <= indices[0] <= indices[-1] < num_rows):
         raise ValueError(
-            f"Expected numbers of rows from 0 to {num_rows - 1} in ascending order. Received: "
-            f"{count} others."
+            f"Expected row indices in ascending order, from 0 to {num_rows - 1}. Received: {count} "
+            "indices that violate this rule."
         )
     values = np.frombuffer(data[split:], dtype).reshape(count, row_elements)
     return Rows(indices, values)

@@ -79,7 +79,8 @@ class GuardedCutoff:
             if close or wait_until is None or view.now < wait_until < math.inf:
                 return decision
             raise ValueError(
-                f"Expected a time after {view.now} to wait until. Received: {wait_until}."
+                f"The cutoff policy must return a deadline after the current time, {view.now}. "
+                f"Received: wait_until={wait_until}."
             )
         except Exception as e:  # noqa: BLE001 - no policy is worth a job
             self.fail("decide", e)

@@ -146,13 +146,12 @@ class RunExchanges:
         self.nonfinite = True
         if self._raises:
             name = self.site.name_of(self.count, tensor)
-            variable = f", that of {name!r}," if name else ""
+            variable = f" (variable {name!r})" if name else ""
             raise NonFiniteGradientError(
-                'Expected finite gradients, because nonfinite="error" was given. Received: NaN or '
-                f"Inf in tensor {tensor}{variable} of exchange {self.count} in run {self.run} on "
-                f"worker {self._session.config.worker}. Look at this worker's input of that run "
-                'and at the learning rate, or use nonfinite="drop" to go on without such '
-                "contributions."
+                f"The gradients contain NaN or Inf in tensor {tensor}{variable} of all-reduce "
+                f"{self.count} in step {self.run} on worker {self._session.config.worker}, and "
+                'nonfinite="error" is set. Check the input of that step and the learning rate, or '
+                'use nonfinite="drop" to discard such gradients and continue.'
             )
         self.withhold()
 

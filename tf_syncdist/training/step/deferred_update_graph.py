@@ -63,11 +63,11 @@ class DeferredUpdate:
         exchange has to be made now.
         """
         if self._held:
-            self.refuse("it has several exchanges")
+            self.refuse("the step has several all-reduces")
         if nested:
-            self.refuse("its update is in a condition, a loop or a function of its own")
+            self.refuse("the update is in a condition, a loop or a nested tf.function")
         if reduce_op != tf.distribute.ReduceOp.SUM:
-            self.refuse("it reduces a mean")
+            self.refuse("the step's all-reduce computes a mean")
         if not all(v.shape.is_fully_defined() for v in wire):
             self.refuse("the shape of a gradient is not known")
         if self.why_not:
@@ -119,16 +119,16 @@ class DeferredUpdate:
         Returns whether the trace can be used, also without deferring anything.
         """
         if not self._held:
-            self.refuse("it has no exchange of a Keras optimizer")
+            self.refuse("the step has no all-reduce from a Keras optimizer")
         elif not self._pushed:
-            self.refuse("its gradients are not applied by a Keras optimizer as they come")
+            self.refuse("the reduced gradients are not applied unchanged by a Keras optimizer")
         if self.why_not:
             return not self._held
         if any(map(_is_used, self._held)):
-            self.refuse("it computes with the reduced gradients")
+            self.refuse("the step computes with the reduced gradients")
         used = graph_effects.first_used(graph, self._pushed, self.variables.values())
         if used:
-            self.refuse(f"it uses the variable {used!r} after the update")
+            self.refuse(f"the step uses the variable {used!r} after the update")
         return not self.why_not
 
     def begin_trace(self) -> None:

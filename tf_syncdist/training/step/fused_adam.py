@@ -1,8 +1,8 @@
-"""Adam's update in one pass over memory, in place of some fifteen of Keras'.
+"""A fused Adam update: one pass over memory instead of about fifteen in Keras.
 
-Every worker makes the update of all weights, however small its part of a batch is. TensorFlow's
-operation computes the same formula. It rounds 1 - beta to other last bits than Keras, but to the
-same ones on all workers, which compilers of different machines would not promise.
+Every worker updates all weights, however small its part of the batch is. TensorFlow's fused kernel
+computes the same formula as Keras. It rounds 1 - beta differently, but identically on all workers,
+which a compiler would not guarantee across machines.
 """
 
 from collections.abc import Callable, Iterable
@@ -16,7 +16,7 @@ from tf_syncdist.training.tf_internals import adapter
 _CLASSES = (keras.optimizers.Adam, keras.optimizers.AdamW)
 _UPDATE_METHODS = ("update_step", "assign", "assign_add", "assign_sub")
 
-# Smaller variables stay in the processor's cache between passes, and keep the bits of plain Keras.
+# Smaller variables stay in the CPU cache between passes, so they use Keras' own update.
 _LEAST_ELEMENTS = 2**14
 
 
@@ -26,7 +26,7 @@ def update(
     pairs: Iterable[tuple[Any, tf.Variable]],
     learning_rate: Any,
 ) -> list[tuple[Any, tf.Variable]]:
-    """Updates variables with their gradients as far as possible, and returns the other pairs."""
+    """Applies the fused update where possible; returns the remaining gradient-variable pairs."""
     if not _has_keras_rule(optimizer) or optimizer.amsgrad:
         return list(pairs)
     others = []
@@ -41,7 +41,7 @@ def update(
 
 
 def _has_keras_rule(optimizer: Any) -> bool:
-    """A subclass may have another rule, and a program may replace a method of the update."""
+    """Returns whether an optimizer uses Keras' Adam update, with no method overridden."""
     methods = (getattr(optimizer, name, None) for name in _UPDATE_METHODS)
     return type(optimizer) in _CLASSES and all(
         getattr(method, "__self__", None) is optimizer

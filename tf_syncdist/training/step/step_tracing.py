@@ -315,11 +315,10 @@ class StepTracer:
     def on_gradient_of_exchange(self) -> None:
         if not self.needs_all:
             raise ValueError(
-                "Expected no exchange between workers inside of what is differentiated, because "
-                "with backup workers, or another cutoff than FullSync(), a round goes on without "
-                "some of the workers. Received: for "
-                "instance BatchNormalization(synchronized=True). Leave `synchronized` out, or use "
-                "backup_workers=0, and no `cutoff`."
+                "An all-reduce in the forward pass, as in BatchNormalization(synchronized=True), "
+                "requires all workers, so it cannot be used with backup workers or a cutoff other "
+                "than FullSync(). Remove `synchronized=True`, or use backup_workers=0 without "
+                "`cutoff`."
             )
 
     def on_variable(self, variable: tf.Variable) -> None:
@@ -360,8 +359,8 @@ class StepTracer:
     def _as_sent(self, value: tf.Tensor) -> tf.Tensor:
         if value.dtype not in graph_effects.SUM_DTYPES:
             raise TypeError(
-                f"Expected all_reduce of floats or integers. Received: a tensor of dtype "
-                f"{value.dtype.name} ({value}). Cast it before the exchange."
+                "`all_reduce` supports only floats or integers. Received: a tensor of dtype "
+                f"{value.dtype.name} ({value}). Cast the tensor first."
             )
         if isinstance(value, tf.IndexedSlices):
             return tf.IndexedSlices(self._as_sent(value.values), value.indices, value.dense_shape)
@@ -442,9 +441,9 @@ class StepTracer:
             if not self._active_controller.is_running:
                 self.was_outside = True
                 raise RuntimeError(
-                    "Expected exchanges within `strategy.run` only. Received: an exchange outside "
-                    "of it, in a tf.function that was traced within. Call that function in the "
-                    "one that is given to strategy.run."
+                    "A tf.function that contains an all-reduce was traced inside `strategy.run` "
+                    "and then called outside of it. Call it only from the function passed to "
+                    "`strategy.run`."
                 )
             return send([np.asarray(array) for array in arrays]) or []
 

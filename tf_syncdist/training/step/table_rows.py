@@ -1,4 +1,4 @@
-"""Gradients of tables, such as word embeddings, of which few rows are not zero."""
+"""Keeps the gradients of embedding tables sparse for the all-reduce."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -7,15 +7,15 @@ import tensorflow as tf
 
 
 def which_are_rows(gradients: Iterable[Any]) -> list[bool]:
-    """Returns for each gradient that there is whether it is some rows of a table."""
+    """Returns for each gradient other than `None` whether it is sparse (`tf.IndexedSlices`)."""
     return [isinstance(g, tf.IndexedSlices) for g in gradients if g is not None]
 
 
 def in_rows(values: Sequence[Any], were_rows: Sequence[bool]) -> list[Any]:
-    """Returns values, as rows that are not zero where gradients were rows before.
+    """Converts gradients that were originally sparse back to `tf.IndexedSlices` of non-zero rows.
 
-    Keras makes whole tables of them when it clips by norm or accumulates. The others stay, and what
-    follows the gradients does.
+    Keras makes them dense when it clips by norm or accumulates. Other gradients, and any values
+    after the gradients, are returned unchanged.
     """
     if tf.executing_eagerly() or len(values) < len(were_rows):
         return list(values)

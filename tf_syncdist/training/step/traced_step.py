@@ -35,7 +35,7 @@ def foreign_change(updates: Updates, before: Sequence[tuple[tf.Variable, np.ndar
     for variable, value in before:
         # Bits, because a variable that is not a number is not equal to itself.
         if id(variable) not in owned and value.tobytes() != variable.numpy().tobytes():
-            return f"it writes the variable {variable.name.split(':')[0]!r} besides"
+            return f"the step also writes the variable {variable.name.split(':')[0]!r}"
     return ""
 
 

@@ -27,7 +27,7 @@ from tf_syncdist.training.tf_internals import adapter
 
 
 class UpdateHost(Protocol):
-    """What an update needs of the tracer that it belongs to; see `StepTracer`."""
+    """The part of `StepTracer` that `UpdateSequence` uses."""
 
     context: StepContext
     has_learners: bool
@@ -38,7 +38,7 @@ class UpdateHost(Protocol):
         """Whether an update combines the gradients of several workers."""
 
     def count_if_alone(self) -> None:
-        """Counts a step if this worker has no service that does so."""
+        """Counts a step locally if there is no aggregation service to count it."""
 
     def emit_buckets(self, site: TracedStep, *args: Any, **kwargs: Any) -> list[tf.Tensor]:
         """Emits an all-reduce in buckets."""
@@ -125,7 +125,7 @@ class UpdateSequence:
         return reduce(scale.parts(values, 1 / scale.replicas if progress.is_weighed else None))
 
     def restore_sparsity(self, values: Sequence[Any]) -> list[Any]:
-        """Returns the values of an all-reduce, with rows where Keras has made gradients dense."""
+        """Converts gradients that Keras has made dense back to sparse ones for the all-reduce."""
         were_sparse, self._progress.were_sparse = self._progress.were_sparse, ()
         return table_rows.in_rows(values, were_sparse)
 

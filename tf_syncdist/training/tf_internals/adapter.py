@@ -35,7 +35,7 @@ def changed(owner: object, attributes: Mapping[str, Any]) -> Iterator[None]:
 
 if keras.config.backend() != "tensorflow":
     raise UnsupportedVersionError(
-        "Expected Keras with the backend 'tensorflow', because the strategies are those of "
+        "tf_syncdist requires the Keras backend 'tensorflow', because it is built on "
         f"tf.distribute. Received: the backend {keras.config.backend()!r}. Set the environment "
         'variable KERAS_BACKEND=tensorflow on every task, or "backend" in ~/.keras/keras.json.'
     )
