@@ -12,7 +12,7 @@
 
 Each table is between the lines `<!-- table: NAME -->` and `<!-- end of table -->`, where NAME is
 allreduce, fit_overhead, hosts, propagation, cutoffs, cutoff_decisions, cutoff_jobs, papers,
-paper_checks, mixing_learners or mixing_jobs.
+paper_checks, mixing_learners, mixing_jobs, peers, embeddings or hosts_tls.
 """
 
 from __future__ import annotations
@@ -26,8 +26,13 @@ from typing import Any
 from absl import app, flags
 
 from benchmarks.hosts import cases
+from benchmarks.peers import plot as peers_plot
+from benchmarks.peers import tables as peers_tables
 
 _ROWS = flags.DEFINE_list("rows", None, "Files that --json_out has written.", required=True)
+_PEERS_PLOT = flags.DEFINE_string(
+    "peers_plot", None, "Image file for the plot of benchmarks.peers."
+)
 
 _SYSTEMS = {
     "ours-shared_memory": "shared memory",
@@ -58,6 +63,7 @@ _SYSTEMS_OF_HOSTS = {
     "ring": "MWMS RING",
     "gloo": "Gloo",
 }
+_SYSTEMS_OF_TLS = {"ours": "without TLS", "ours-tls": "with TLS"}
 _END = "<!-- end of table -->"
 
 Row = dict[str, Any]
@@ -115,18 +121,23 @@ def _fit_overhead(rows: Sequence[Row]) -> str:
     return f"Steps of `fit` per second, medians.\n\n{_markdown(lines)}"
 
 
-def _hosts(rows: Sequence[Row]) -> str:
+def _step_times(rows: Sequence[Row]) -> str:
+    """Returns milliseconds per step, one line per model and one column per system."""
+    return f"Median milliseconds per step.\n\n{_markdown(peers_tables.cells(rows))}"
+
+
+def _hosts(rows: Sequence[Row], systems: dict[str, str]) -> str:
     """Returns seconds per all-reduce, or the outcome of a fault, one line per case."""
     found: dict[tuple, dict[str, Row]] = {}
     for row in rows:
         key = (row["case"], row["hosts"], row["gbps"], row["megabytes"])
         found.setdefault(key, {})[row["system"]] = row
-    lines = [["hosts", "scenario", "Gb/s", "MB", "bound", *_SYSTEMS_OF_HOSTS.values()]]
+    lines = [["hosts", "scenario", "Gb/s", "MB", "bound", *systems.values()]]
     for (case, hosts, gbps, megabytes), by_system in found.items():
         bound = next(iter(by_system.values()))["bound_seconds"]
         cells = [str(hosts), _HOSTS[case], f"{gbps:g}" if gbps else "no limit", f"{megabytes:g}"]
         cells.append(f"{bound:.2f}" if bound else "")
-        lines.append([*cells, *(_host_cell(by_system.get(name)) for name in _SYSTEMS_OF_HOSTS)])
+        lines.append([*cells, *(_host_cell(by_system.get(name)) for name in systems)])
     note = "Median seconds per all-reduce, with link utilization in parentheses."
     return f"{note}\n\n{_markdown(lines)}"
 
@@ -285,9 +296,23 @@ def _milliseconds(seconds: float | None) -> str:
 def main(argv: Sequence[str]) -> None:
     """Fills the tables of the files that are named."""
     rows = [row for path in _ROWS.value for row in json.loads(pathlib.Path(path).read_text())]
+    peers = [row for row in rows if row.get("benchmark") == "peers"]
+    if _PEERS_PLOT.value:
+        trained = [row for row in peers if not row["predicts"]]
+        if not trained:
+            raise app.UsageError(
+                "--peers_plot needs training results of benchmarks.peers in --rows."
+            )
+        peers_plot.plot(trained, _PEERS_PLOT.value)
+    hosts = [row for row in rows if "case" in row]
+    measured = {row["system"] for row in hosts}
     tables = {
+        "peers": _step_times(peers),
+        "embeddings": _step_times([row for row in rows if row.get("benchmark") == "embeddings"]),
         "allreduce": _allreduce([r for r in rows if "median_seconds" in r and "case" not in r]),
-        "hosts": _hosts([row for row in rows if "case" in row]),
+        # A run that only measures the cost of TLS must not replace the comparison with the peers.
+        "hosts": _hosts([] if measured == set(_SYSTEMS_OF_TLS) else hosts, _SYSTEMS_OF_HOSTS),
+        "hosts_tls": _hosts(hosts if "ours-tls" in measured else [], _SYSTEMS_OF_TLS),
         "fit_overhead": _fit_overhead([row for row in rows if "ratio_to_plain" in row]),
         "propagation": _propagation([row for row in rows if "exchange_seconds" in row]),
         "cutoffs": _cutoffs([row for row in rows if "decision_seconds" in row]),

@@ -18,8 +18,9 @@ from typing import NoReturn
 from benchmarks.common.processes import ClusterFailedError
 from benchmarks.hosts import cases, namespaces
 from benchmarks.hosts.cases import Case, Exchange, Loss, Recovery, Row
+from tf_syncdist.cluster.remote import certificates
 
-SYSTEMS = ("ours", "ours-ps", "ring", "gloo")
+SYSTEMS = ("ours", "ours-ps", "ours-tls", "ring", "gloo")
 
 _ROOT = pathlib.Path(__file__).resolve().parents[2]
 # Connections begin slowly, and functions are traced.
@@ -95,6 +96,7 @@ class _Job:
         self._deadline = time.monotonic() + timeout_seconds
         self._workers: dict[int, subprocess.Popen[bytes]] = {}
         self._services: dict[int, subprocess.Popen[bytes]] = {}
+        self._credentials = _credentials(hosts, directory) if system == "ours-tls" else {}
         has_ps = system == "ours-ps"
         for host, address in enumerate(hosts.addresses if has_ps else ()):
             port = namespaces.PORTS["ps"]
@@ -117,7 +119,7 @@ class _Job:
     def _start(
         self, host: int, command: Sequence[str], task: str, index: int, config: str
     ) -> subprocess.Popen[bytes]:
-        environment = _ENVIRONMENT | {"TF_CONFIG": config}
+        environment = _ENVIRONMENT | self._credentials | {"TF_CONFIG": config}
         command = [sys.executable, "-m", *command]
         return self._hosts.start(host, command, self._log_file(task, index), environment, _ROOT)
 
@@ -232,6 +234,16 @@ class _Job:
         """Returns the last error that a worker has printed, or else its last line."""
         lines = self._log_file("worker", host).read_text(errors="replace").splitlines() or [""]
         return next((line for line in reversed(lines) if "Error:" in line), lines[-1])
+
+
+def _credentials(hosts: namespaces.Hosts, directory: pathlib.Path) -> dict[str, str]:
+    """Writes a job's TLS files; returns the environment variables for them and for a token."""
+    environment = {"TF_SYNCDIST_TOKEN": certificates.token()}
+    for variable, content in certificates.make(hosts.addresses).items():
+        path = directory / variable
+        path.write_bytes(content)
+        environment[variable] = str(path)
+    return environment
 
 
 def _hold_up(pids: Sequence[int], over: threading.Event) -> None:

@@ -121,6 +121,20 @@ def hosts(directory: Path, output: str) -> None:
     assert row["next_round_seconds"] > 0
 
 
+def peers(directory: Path, output: str) -> None:
+    """A job and the baseline have step times, and their ratio is printed."""
+    rows = json.loads((directory / "peers.json").read_text())
+    assert [row["system"] for row in rows] == ["ours", "baseline+single"]
+    assert all(row["step_seconds"] > 0 for row in rows)
+    assert "times as long" in output
+
+
+def embeddings(directory: Path, output: str) -> None:
+    """A job has trained the small table."""
+    (row,) = json.loads((directory / "embeddings.json").read_text())
+    assert row["table_rows"] == 10_000 and row["step_seconds"] > 0
+
+
 def mixing(directory: Path, output: str) -> None:
     """There are rows of learners and of jobs with a slow worker."""
     assert "steps/s" in output

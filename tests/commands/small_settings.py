@@ -43,11 +43,13 @@ ADDED = {
 SLOW = (
     "python -m benchmarks.cutoff_jobs",
     "python -m benchmarks.elastic",
+    "python -m benchmarks.embeddings",
     "python -m benchmarks.fit_overhead",
     "python -m benchmarks.fit_workers",
     "python -m benchmarks.hosts",
     "python -m benchmarks.mixing",
     "python -m benchmarks.partial",
+    "python -m benchmarks.peers",
     "python -m benchmarks.propagation",
     "python -m benchmarks.recovery",
     "python -m benchmarks.scale",

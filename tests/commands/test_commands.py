@@ -115,10 +115,12 @@ def test_flags_of_examples_are_those_that_the_tests_of_the_examples_give() -> No
 
 CHECKS: dict[str, Callable[[Path, str], None]] = {
     "benchmarks.cutoffs": checks.cutoffs,
+    "benchmarks.embeddings --json_out": checks.embeddings,
     "benchmarks.hosts": checks.hosts,
     "benchmarks.mixing": checks.mixing,
     "benchmarks.fill --rows=mixing.json": checks.filled,
     "benchmarks.papers": checks.papers,
+    "benchmarks.peers --json_out": checks.peers,
     "tf_syncdist.aggregator": checks.aggregator,
     "tf_syncdist.launch": checks.launch,
     "tf_syncdist.simulate --workers": checks.simulation,
