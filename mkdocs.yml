@@ -49,6 +49,8 @@ nav:
   - "How-to: train":
       - Input pipelines: input.md
       - Checkpoints: checkpoints.md
+      - Evaluation and prediction: evaluation.md
+      - Embeddings: embeddings.md
       - Scaling: scaling.md
       - Stragglers: cutoffs.md
       - Elastic training: elastic.md
