@@ -66,8 +66,8 @@ class Steps(keras.callbacks.Callback):
         self.seen[-1] += 1
 
 
-def fit(model: keras.Model, dataset: tf.data.Dataset) -> dict[str, Any]:
-    steps = Steps()
+def fit(model: keras.Model, dataset: tf.data.Dataset, counter: type = Steps) -> dict[str, Any]:
+    steps = counter()
     read.clear()
     counts = task.Counts(strategy)
     history = model.fit(dataset, epochs=3, verbose=0, shuffle=False, callbacks=[steps])
@@ -156,28 +156,33 @@ def with_policy(dataset: tf.data.Dataset, name: str) -> tf.data.Dataset:
     return dataset.with_options(options)
 
 
-def wait_for_reads(directory: pathlib.Path, count: int) -> None:
-    """Waits until worker 0 has read so many batches, or all."""
+class AnnouncedSteps(Steps):
+    """Creates a file for each step that worker 0 completes."""
+
+    def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
+        super().on_train_batch_end(batch, logs)
+        if not worker:
+            pathlib.Path(arguments["directory"], f"step-{sum(self.seen)}").touch()
+
+
+def wait_for_steps(count: int) -> None:
+    """Waits until worker 0 has completed so many steps, or all."""
     deadline = time.monotonic() + 100
-    while not (directory / f"read-{min(count, 60)}").exists():
+    while not pathlib.Path(arguments["directory"], f"step-{min(count, 60)}").exists():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"worker 0 has not read {count} batches within 100 s")
+            raise TimeoutError(f"worker 0 has not completed {count} steps within 100 s")
         time.sleep(0.02)
 
 
 def slow_to_read() -> tf.data.Dataset:
-    directory = pathlib.Path(arguments["directory"])
-
     def batches() -> Iterator[tuple[np.ndarray, np.ndarray]]:
         for number in range(20):
             if worker == arguments["slow"]:
                 time.sleep(arguments["read_seconds"])
                 # The first batches of a pass come before all have begun it.
                 if arguments["read_seconds"] and number > 2:
-                    wait_for_reads(directory, 3 * len(read))
+                    wait_for_steps(6 * len(read))
             read.append(number)
-            if not worker:
-                (directory / f"read-{len(read)}").touch()
             rows = features[number * BATCH_SIZE : (number + 1) * BATCH_SIZE]
             yield rows, rows[:, :1]
 
@@ -198,7 +203,7 @@ def main() -> None:
         "files": lambda: fit(make(pause), with_policy(files(), "FILE")),
         "cached": lambda: fit(make(pause), known.cache()),
         "off": lambda: fit(make(pause), with_policy(unshared, "OFF")),
-        "slow_to_read": lambda: fit(make(), slow_to_read()),
+        "slow_to_read": lambda: fit(make(), slow_to_read(), AnnouncedSteps),
     }
     task.write(worker, {name: cases[name]() for name in arguments["only"]})
 
