@@ -119,6 +119,8 @@ class Delivery(JobPart):
         served: Collection[int] = ()
         if isinstance(slot, DenseSlice):
             served = self._local_sums.publish(slot.closed.key, slot)
+        elif isinstance(slot, SparseSlice):
+            self._rounds.set_sparse_size(slot.closed.key, len(slot.result(())))
         # Those on this machine are the last ones, so that they are behind the others' results.
         for worker, outbox in sorted(self._streams.items(), key=lambda item: item[1].is_own):
             if outbox.opened:

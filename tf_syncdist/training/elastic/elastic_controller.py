@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from tf_syncdist.training.elastic import stage_sums
 from tf_syncdist.training.runtime.controller import Mode, RunController, remember_first_error
 from tf_syncdist.training.runtime.interfaces import StepSite
 from tf_syncdist.transport.session.session import Session
@@ -239,7 +240,9 @@ class ElasticController(RunController):
                 self.share += len(own) / filled
             return np.array(own, np.int32)
 
-    def exchange_share(self, sums: Sequence[np.ndarray]) -> bool:
+    def exchange_share(
+        self, sums: Sequence[np.ndarray], tables: stage_sums.Tables = stage_sums.NO_TABLES
+    ) -> bool:
         """All-reduces the sums over this worker's pieces; returns whether pieces are still missing.
 
         If so, the caller must call `take_share` again and compute the reassigned pieces.
@@ -248,7 +251,10 @@ class ElasticController(RunController):
             seconds = 0.0 if self._since is None else max(self._clock() - self._since, 1e-6)
             waited = self.input.times.last_seconds if self.run <= self._prepared_until else 0.0
             record = self._pieces.give(self._computes, seconds, waited)
-            self._add(self.exchange([*sums, record]))
+            specs, parts = stage_sums.by_tensor([*sums, record], tables)
+            plan = self.plan(specs)
+            sent = [part for bucket in plan.buckets for t in bucket.tensors for part in parts[t]]
+            self._add(self.exchange_last(plan, 0, sent), tables)
             return bool(self._pieces.missing) and not self._exchanges.lost
 
     def take_total(self) -> list[np.ndarray]:
@@ -257,7 +263,7 @@ class ElasticController(RunController):
         self._pieces.begin_stage()
         return total
 
-    def _add(self, results: Sequence[np.ndarray]) -> None:
+    def _add(self, results: Sequence[np.ndarray], tables: stage_sums.Tables) -> None:
         """Adds an all-reduce result to the running totals, bit-identically on all workers."""
         *sums, record = results
         factor = self._pieces.take(record, self._session.exchanges.is_even)
@@ -266,7 +272,5 @@ class ElasticController(RunController):
             # The values do not matter: this worker will restore its training state from a peer.
             self._total = wide
         elif factor:
-            parts = [w if factor == 1 else w * w.dtype.type(factor) for w in wide]
-            pairs = zip(self._total, parts, strict=True)
-            # Arithmetic on 0-d arrays returns NumPy scalars, so convert the results back.
-            self._total = [*map(np.asarray, [a + b for a, b in pairs] if self._total else parts)]
+            parts = stage_sums.scaled(wide, factor, tables)
+            self._total = stage_sums.added(self._total, parts, tables) if self._total else parts

@@ -23,6 +23,7 @@ from tf_syncdist.training.elastic import staged_step
 from tf_syncdist.training.elastic.elastic_controller import ElasticController
 from tf_syncdist.training.elastic.staged_step import Known, PieceStage, StagedStep, Summand
 from tf_syncdist.training.losses.loss_scale import LossScale
+from tf_syncdist.training.step import sparse_updates
 from tf_syncdist.training.step.common_variables import optimizer_variables
 from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.tf_internals import adapter, graph_effects, variables
@@ -119,17 +120,20 @@ class ElasticTracer(StepTracer):
         places = [n for n, gradient in enumerate(grads) if gradient is not None]
         own, scale = [grads[n] for n in places], self.loss_scale
         shapes = [tf.TensorShape(trained[n].shape) for n in places]
-        totals = self._add_up(own if scale is None else scale.parts(own), shapes)
+        keeps_sparse = sparse_updates.supports(optimizer)
+        totals = self._add_up(own if scale is None else scale.parts(own), shapes, keeps_sparse)
         for place, total in zip(places, totals, strict=True):
             grads[place] = total
-        with self.scaling(None), self.updates.of_reduced_gradients():
+        with self.scaling(None), self.updates.of_reduced_gradients(unique_rows=True):
             return original(optimizer, grads, trainable_variables)
 
-    def _add_up(self, values: Sequence[Any], shapes: Sequence[tf.TensorShape]) -> list[tf.Tensor]:
+    def _add_up(
+        self, values: Sequence[Any], shapes: Sequence[tf.TensorShape], keeps_sparse: bool = False
+    ) -> list[Any]:
         assert self._trace is not None
         if tf.compat.v1.get_default_graph() is not self._trace.graph:
             raise _Nested
-        summands, totals = staged_step.add_up(values, shapes)
+        summands, totals = staged_step.add_up(values, shapes, keeps_sparse)
         self._trace.sums.append(summands)
         return totals
 
@@ -172,7 +176,7 @@ class ElasticTracer(StepTracer):
         loops = [stage for stage in step.stages if isinstance(stage, PieceStage)]
         # A lagging worker needs no replay function: it gets no pieces and receives the stored sums.
         site.replay = lambda: None
-        if any(not s.spec.shape.is_fully_defined() for stage in loops for s in stage.summands):
+        if any(not s.is_sized for stage in loops for s in stage.summands):
             site.unlike_replay = "the size of an all-reduce depends on the batch"
         states = [(v, v.read_value()) for v in step.local if variables.is_random_state(v)]
         after = batch.checks()
@@ -197,15 +201,20 @@ class ElasticTracer(StepTracer):
     ) -> tuple[Known, tf.Tensor]:
         """Builds the loop of a per-piece stage; returns its outputs and a completion tensor."""
         sums = [tf.TensorSpec(s.spec.shape, _summed_as(s)) for s in stage.summands]
-        is_sized = all(spec.shape.is_fully_defined() for spec in sums)
+        is_sized = all(summand.is_sized for summand in stage.summands)
+        tables = {n: s.table_rows for n, s in enumerate(stage.summands) if s.is_indices}
         likes = list(stage.results.values())
         # An accumulator of unknown shape starts as a scalar zero, which the first sum broadcasts.
-        loose = [s.shape if s.shape.is_fully_defined() else tf.TensorShape(None) for s in sums]
+        starts = [
+            spec if summand.is_sized else _single(spec)
+            for summand, spec in zip(stage.summands, sums, strict=True)
+        ]
+        loose = [s.spec.shape if s.is_sized else tf.TensorShape(None) for s in stage.summands]
         shapes = (tf.TensorShape(()), loose, [tf.TensorShape(None)] * len(likes))
 
         def plus(own: list, piece: Any, found: list) -> list:
             triples = zip(own, stage.summands, found, strict=True)
-            return [_plus(o, value, piece.share if s.is_mean else None) for o, s, value in triples]
+            return [_plus(total, summand, value, piece.share) for total, summand, value in triples]
 
         def exchange(_: tf.Tensor, __: list, results: list) -> tuple:
             (share,) = adapter.call_python(
@@ -223,7 +232,7 @@ class ElasticTracer(StepTracer):
                 piece = batch.piece(tf.constant(0))
                 return [tf.zeros_like(s) for s in plus(zeros, piece, stage.values(piece, known)[0])]
 
-            zeros = [_zeros(s if s.shape.is_fully_defined() else _single(s)) for s in sums]
+            zeros = [_zeros(spec) for spec in starts]
             _, own, results = tf.while_loop(
                 lambda index, *_: index < tf.size(share),
                 add,
@@ -233,7 +242,7 @@ class ElasticTracer(StepTracer):
             )
             sent = own if is_sized else tf.cond(tf.size(share) > 0, lambda: own, sized)
             give = self._only_in_step(
-                lambda arrays: [np.array(self.controller.exchange_share(arrays))]
+                lambda arrays: [np.array(self.controller.exchange_share(arrays, tables))]
             )
             (goes_on,) = adapter.call_python(
                 give,
@@ -258,7 +267,8 @@ class ElasticTracer(StepTracer):
         found = dict(zip(stage.results, results, strict=True))
         for summand, total in zip(stage.summands, totals, strict=True):
             dtype = summand.spec.dtype
-            found[summand.total] = tf.cast(total if dtype.is_floating else tf.round(total), dtype)
+            is_rounded = total.dtype.is_floating and not dtype.is_floating
+            found[summand.total] = tf.cast(tf.round(total) if is_rounded else total, dtype)
         for result, like in zip(results, likes, strict=True):
             result.set_shape(like.shape)
         return found, done
@@ -286,6 +296,8 @@ def _rehearse(
 def _summed_as(summand: Summand) -> tf.DType:
     """Returns the dtype of a sum: float64 for integers and scalar means, to avoid rounding."""
     dtype = summand.spec.dtype
+    if summand.is_indices:
+        return dtype
     is_exact = not dtype.is_floating or (summand.is_mean and summand.spec.shape.rank == 0)
     return tf.float64 if is_exact else graph_effects.SUM_DTYPES[dtype]
 
@@ -298,11 +310,15 @@ def _zeros(spec: tf.TensorSpec) -> tf.Tensor:
     return tf.zeros([size or 0 for size in spec.shape] if spec.shape.rank else (), spec.dtype)
 
 
-def _plus(total: tf.Tensor, given: Sequence[tf.Tensor], weight: tf.Tensor | None) -> tf.Tensor:
+def _plus(
+    total: tf.Tensor, summand: Summand, given: Sequence[tf.Tensor], share: tf.Tensor
+) -> tf.Tensor:
     """Adds one piece's value to `total`; `given` is `(dense,)` or sparse `(values, indices)`."""
     value = tf.cast(given[0], total.dtype)
+    if summand.table_rows:
+        return tf.concat([total, tf.ensure_shape(value, summand.spec.shape)], 0)
     if len(given) > 1:
         return tf.tensor_scatter_nd_add(total, given[1][:, None], value)
     if total.shape.is_fully_defined() and total.shape.rank:
         value = tf.ensure_shape(value, total.shape)
-    return total + (value if weight is None else value * tf.cast(weight, total.dtype))
+    return total + (value * tf.cast(share, total.dtype) if summand.is_mean else value)

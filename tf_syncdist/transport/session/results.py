@@ -1,11 +1,12 @@
 """Stores the all-reduce results that a worker receives, and writes them into tensors."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from tf_syncdist.errors import ServiceError
+from tf_syncdist.propagation import rows
 from tf_syncdist.propagation.slices import ITEM_BYTES, ExchangePlan, Slice, whole_tensors
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Buffers, SliceMessage
@@ -15,6 +16,9 @@ from tf_syncdist.transport.wire.shared_segment import Segment
 # Minimum size for zero-copy results. Copying less is about as fast as checking whether the memory
 # was modified.
 _LEAST_BYTES = 2**22
+
+# Receives the result for one tensor: a contiguous array, or a collector if the tensor is sparse.
+Output = np.ndarray | rows.RowCollector
 
 
 class Received(NamedTuple):
@@ -43,14 +47,16 @@ class Exchange:
         self.awaited: set[tuple[int, int]] = set()
         self._expected: tuple[Sequence[Slice], list[np.ndarray]] = ((), [])
 
-    def expect(self, plan: ExchangePlan, arrays: Sequence[np.ndarray]) -> None:
+    def expect(self, plan: ExchangePlan, arrays: Sequence[Output]) -> None:
         """Registers the contiguous output tensors into which results are received directly."""
-        self._expected = (plan.slices, [array.reshape(-1) for array in arrays])
+        self._expected = (plan.slices, flattened(arrays))
 
     def destination(self, shard: int, result: pb.Result, nbytes: int) -> Buffers | None:
         """Returns the output buffers to receive a result into, or `None` if none match it."""
         parts, flat = self._expected
-        for part in () if result.row_elements else parts:
+        for part in parts:
+            if part.row_elements:
+                continue
             if (part.shard, part.index) == (shard, result.slice) and part.nbytes == nbytes:
                 return [piece.data for piece in packing.buffers_of(part, flat)]
         return None
@@ -123,25 +129,44 @@ class LastRuns:
         return messages.encode(pb.ToAggregator(stored_result=result), *buffers)
 
 
+def flattened(outputs: Sequence[Output]) -> list[Any]:
+    """Returns one-dimensional views of the dense outputs, and the sparse ones unchanged."""
+    return [output.reshape(-1) if isinstance(output, np.ndarray) else output for output in outputs]
+
+
 def copy_result(
-    part: Slice, received: Received, flat: Sequence[np.ndarray], but: Collection[int] = ()
+    part: Slice, received: Received, flat: Sequence[Any], but: Collection[int] = ()
 ) -> None:
     """Copies a slice's result into the flat output tensors, except those indexed in `but`."""
     message, payload, _ = received
     if not isinstance(payload, memoryview):
         return  # The result was received directly into the tensors.
-    if not payload:
-        for tensor, start, stop in part.spans:
-            flat[tensor][start:stop] = 0
-    elif message.row_elements:
-        packing.scatter(part, payload, flat)
-    elif len(payload) == part.nbytes:
-        packing.copy_out(part, payload, flat, but)
-    else:
+    if not message.row_elements and len(payload) not in (0, part.nbytes):
         raise ServiceError(
             f"Expected {part.nbytes} bytes for slice {part.index} of an all-reduce. Received: "
             f"{len(payload)}. Every worker must run the same program with the same versions."
         )
+    if part.row_elements:
+        _collect_rows(part, message, payload, flat[part.spans[0].tensor])
+    elif payload:
+        packing.copy_out(part, payload, flat, but)
+    else:
+        for tensor, start, stop in part.spans:
+            flat[tensor][start:stop] = 0
+
+
+def _collect_rows(
+    part: Slice, message: pb.Result, payload: memoryview, table: rows.RowCollector
+) -> None:
+    data = np.frombuffer(payload, np.uint8)
+    if message.row_elements:
+        num_rows = part.elements // part.row_elements
+        found = rows.unpack(data, table.dtype, part.row_elements, num_rows)
+    else:
+        # The service sends the whole slice if that is smaller, and nothing if all of it is zero.
+        values = data.view(table.dtype).reshape(-1, part.row_elements)
+        found = rows.Rows(np.arange(len(values)), values)
+    table.put(part.spans[0].start // part.row_elements, found)
 
 
 def results_in_place(
