@@ -241,7 +241,7 @@ def test_gpus_that_cannot_be_had(
 
 def test_without_nvidia_smi_nothing_is_said(tmp_path: Path) -> None:
     assert assign({"PATH": str(tmp_path)}, 2) == ([{}, {}], [])
-    with pytest.raises(LaunchError, match="no nvidia-smi"):
+    with pytest.raises(LaunchError, match="nvidia-smi is missing"):
         assign({"PATH": str(tmp_path)}, 2, 1)
 
 

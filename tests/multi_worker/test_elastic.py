@@ -160,7 +160,7 @@ def test_workers_join_that_no_cluster_names(tmp_path: Path) -> None:
                 refuse(name, expected, **own)
             (tmp_path / "end").touch()
             # Worker 0 stays, as the other one does.
-            wait_for_page(page, lambda job: "training is over" in str(job["verdict"]))
+            wait_for_page(page, lambda job: "Training has finished" in str(job["verdict"]))
             refuse("late", "ServiceError: Cannot join the job at .*: it has ended")
             (tmp_path / "go").touch()
             for name, process in processes.items():
