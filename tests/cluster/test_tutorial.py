@@ -10,8 +10,10 @@ import pytest
 
 from .ssh_hosts import SshHosts, SshLaunch
 
-pytestmark = pytest.mark.timeout(560)
+pytestmark = pytest.mark.timeout(1100)
 
+# Each worker imports TensorFlow and scikit-learn, which takes minutes on a busy machine.
+START_SECONDS = 400.0
 CHECKOUT = Path(__file__).parents[2]
 PAGE = (CHECKOUT / "docs" / "tutorial.md").read_text()
 SCRIPT = (CHECKOUT / "examples" / "quickstart.py").read_text()
@@ -55,7 +57,7 @@ def test_one_host(command: list[str], num_workers: int, project: Path) -> None:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=260,
+        timeout=START_SECONDS,
     )
     assert done.returncode == 0, done.stdout
     _check_training(done.stdout, project, num_workers)
@@ -64,18 +66,18 @@ def test_one_host(command: list[str], num_workers: int, project: Path) -> None:
 def test_three_hosts_survive_a_kill_and_resume(hosts: SshHosts, project: Path) -> None:
     # With this many epochs, the job outlasts the restart on a machine of any speed.
     job = _launch(hosts, project, [*LONG[:-1], "1000000"])
-    (pid,) = job.wait_for(r"worker.2\b.*\] pid (\d+)")
+    (pid,) = job.wait_for(r"worker.2\b.*\] pid (\d+)", seconds=START_SECONDS)
     job.wait_for("Epoch 3/")
     kill = [word.replace("PID", pid) for word in KILL]
     hosts.run(0, "env", f"PATH={hosts.client_path}", *kill)
     job.wait_for("continuing with 2 of 3 workers")
-    job.wait_for("worker 2 restored its training state")
+    job.wait_for("worker 2 restored its training state", seconds=START_SECONDS)
     job.wait_for(f"Epoch {max(_epochs(job.text)) + 2}/")
     job.interrupt()
     assert job.wait() == 130, job.text
 
     reached = max(_epochs(job.text))
     job = _launch(hosts, project, [*REMOTE, str(reached + 10)])
-    assert job.wait(260) == 0, job.text
+    assert job.wait(START_SECONDS) == 0, job.text
     assert min(_epochs(job.text)) > 1, job.text
     _check_training(job.text, project, 3)

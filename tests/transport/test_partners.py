@@ -198,7 +198,7 @@ def test_who_stops_in_the_middle_costs_a_deadline(monkeypatch: pytest.MonkeyPatc
 def test_a_transfer_ends_with_either_worker(ends: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent, serving() as server:
         server.port = silent.getsockname()[1]
-        with calling(server, 0.5 if ends == "the deadline" else 60.0) as (partners, notices):
+        with calling(server, 4.0 if ends == "the deadline" else 60.0) as (partners, notices):
             found: list[Model | None] = []
             thread = threading.Thread(target=lambda: found.append(partners.pull(0)))
             thread.start()
