@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import keras
 import tensorflow as tf
 
 from tf_syncdist.cluster.roles import ClusterRole, resolver_of
@@ -15,6 +16,7 @@ from tf_syncdist.training.data.lone_input import lone_input
 from tf_syncdist.training.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
 from tf_syncdist.training.data.passes import Passes
+from tf_syncdist.training.inference.calls import Inference
 from tf_syncdist.training.job.membership import Membership
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.job.worker import Worker
@@ -55,6 +57,7 @@ class KerasStrategy(tf.distribute.Strategy):
         self._collective_key_base = replicas.unused_collective_key()
         super().__init__(replicas.WorkerExtended(self, devices, tracer, hooks))
         self._lifted = replicas.Lifted(self.run)
+        self._inference = Inference(hooks)
         patches.install()
         if self.num_workers > 1:
             method_hooks.multi_worker_strategies.add(self)
@@ -181,6 +184,92 @@ class KerasStrategy(tf.distribute.Strategy):
 
     def _explain_sum(self, reduce_op: Any) -> None:
         """Hook for warning the user that `reduce` covers only this worker's replicas."""
+
+    # Evaluation and prediction.
+
+    def evaluate(
+        self,
+        model: keras.Model,
+        x: Any = None,
+        y: Any = None,
+        batch_size: int | None = None,
+        verbose: int | str = "auto",
+        sample_weight: Any = None,
+        steps: int | None = None,
+        callbacks: Any = None,
+        return_dict: bool = False,
+    ) -> Any:
+        """Like `model.evaluate`, but divides the batches among the workers.
+
+        Every worker must call it at the same point in the script, with the same data. If dividing
+        could change the result, each worker logs why and computes all batches; see
+        docs/evaluation.md.
+
+        Args:
+            model: A model that was built or loaded, and compiled, in this strategy's scope.
+            x: All of the input: arrays, a `tf.data.Dataset`, a `PyDataset` or a generator.
+            y: The targets, if `x` is arrays.
+            batch_size: Examples per batch, if `x` is arrays. One worker computes a whole batch.
+            verbose: As in Keras. With `"auto"`, only the chief shows a progress bar.
+            sample_weight: The weights of the examples, if `x` is arrays.
+            steps: Number of batches for all workers together. Defaults to the whole input.
+            callbacks: A list of Keras callbacks.
+            return_dict: Whether to return the results by name.
+
+        Returns:
+            On every worker, the loss and metrics over all data, in the form of `model.evaluate`.
+
+        Raises:
+            ValueError: If `model` does not belong to this strategy.
+        """
+        return self._inference.call(
+            "evaluate",
+            model,
+            x=x,
+            y=y,
+            batch_size=batch_size,
+            verbose=verbose,
+            sample_weight=sample_weight,
+            steps=steps,
+            callbacks=callbacks,
+            return_dict=return_dict,
+        )
+
+    def predict(
+        self,
+        model: keras.Model,
+        x: Any,
+        batch_size: int | None = None,
+        verbose: int | str = "auto",
+        steps: int | None = None,
+        callbacks: Any = None,
+    ) -> Any:
+        """Like `model.predict`, but divides the batches among the workers, as `evaluate` does.
+
+        Args:
+            model: A model that was built or loaded in this strategy's scope.
+            x: All of the input: arrays, a `tf.data.Dataset`, a `PyDataset` or a generator.
+            batch_size: Examples per batch, if `x` is arrays. One worker computes a whole batch.
+            verbose: As in Keras. With `"auto"`, only the chief shows a progress bar.
+            steps: Number of batches for all workers together. Defaults to the whole input.
+            callbacks: A list of Keras callbacks.
+
+        Returns:
+            On every worker, all predictions in the order of the input.
+
+        Raises:
+            ValueError: If `model` does not belong to this strategy.
+            MemoryError: If the predictions of a divided call do not fit into this worker's memory.
+        """
+        return self._inference.call(
+            "predict",
+            model,
+            x=x,
+            batch_size=batch_size,
+            verbose=verbose,
+            steps=steps,
+            callbacks=callbacks,
+        )
 
     # Input.
 

@@ -2,9 +2,8 @@
 
 import contextlib
 import functools
-import re
 import types
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import keras
@@ -22,20 +21,14 @@ from tf_syncdist.training.data.division.rules import Rules
 from tf_syncdist.training.data.division.streams import RandomStreams
 from tf_syncdist.training.data.order.input_order import InputOrder
 from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
-from tf_syncdist.training.metrics import combining, own_logs
+from tf_syncdist.training.metrics import combining
 from tf_syncdist.training.metrics.combining import Combination
 from tf_syncdist.training.metrics.epoch_exchange import EpochExchange
+from tf_syncdist.training.metrics.metric_states import MetricStates, has_stock_metrics
 from tf_syncdist.training.step.step_tracing import StepTracer
-from tf_syncdist.training.tf_internals import adapter, epoch_iterators, subgraphs, update_rules
+from tf_syncdist.training.tf_internals import epoch_iterators
 from tf_syncdist.training.tf_internals import variables as vars_lib
 from tf_syncdist.training.tf_internals.datasets.lifetime import LocalInput
-
-# The reductions that can merge the metric states of shards in any order.
-_TOGETHER: dict[Combination, Callable] = {
-    Combination.SUM: np.add,
-    Combination.LARGEST: np.maximum,
-    Combination.SMALLEST: np.minimum,
-}
 
 
 class Validation:
@@ -57,18 +50,12 @@ class Validation:
     data: tf.data.Dataset
 
     def __init__(self, tracer: StepTracer, epochs: EpochExchange, order: InputOrder) -> None:
-        self._strategy, self._registry, self._say_once = (
-            tracer.strategy,
-            tracer.registry,
-            tracer.say,
-        )
+        self._strategy, self._say_once = tracer.strategy, tracer.say
         self._epochs = epochs
         self._order = order
         self.epoch = 0
         self._why_not: str | None = None
-        # The metric variables, and their reductions by `id`. The default is a sum.
-        self._variables: list[tf.Variable] = []
-        self._combinations: dict[int, Combination] = {}
+        self._states = MetricStates(tracer)
         # The dataset of each shard, by (number of shards, shard index).
         self._parts: dict[tuple[int, int | None], Any] = {}
         # A fingerprint of the first batch of the unsharded data.
@@ -90,7 +77,7 @@ class Validation:
             with self._reading_all(model):
                 yield
             return
-        for callback in filter(_has_batch_hooks, getattr(callbacks, "callbacks", ())):
+        for callback in filter(has_batch_hooks, getattr(callbacks, "callbacks", ())):
             self._say_once(
                 f"the callback {type(callback).__name__} is called only for this worker's part of "
                 "the validation batches, so batch numbers, batch logs and `stop_evaluating` refer "
@@ -99,7 +86,7 @@ class Validation:
         worker = self._strategy.worker_index
         self._computed = {i for i, member in enumerate(members) if member == worker}
         model.reset_metrics()
-        self._before = self._values()
+        self._before = self._states.values()
         self._members, self._count = members, epoch_iterators.validation_batches(model)
         try:
             with self._reading(model, len(members), *self._computed or (None,)):
@@ -115,7 +102,6 @@ class Validation:
         if not self._members:
             return None
         every = set(range(len(self._members)))
-        combinations = [self._combinations.get(id(v), Combination.SUM) for v in self._variables]
         # All workers must have the same weights and the same assignment of shards.
         known = layout_of(self._members)
         known += sum(vars_lib.fingerprint(v.value) for v in model.trainable_variables)
@@ -123,7 +109,7 @@ class Validation:
         said: list[combining.Said] = [
             (Combination.LARGEST, np.array(-np.inf if mine is None else mine)),
             (Combination.SMALLEST, np.array(np.inf if mine is None else mine)),
-            *zip(combinations, self._gained(combinations), strict=True),
+            *zip(self._states.combinations, self._states.gained(self._before), strict=True),
         ]
         try:
             (last, least, *total), came = self._epochs.combine_parts(said, mine is not None)
@@ -142,7 +128,7 @@ class Validation:
             is_common = self._fingerprint(known) == last
         if not is_common:
             model.reset_metrics()
-            total = self._gained(combinations)
+            total = self._states.gained(self._before)
             self._compute(model, 1, [0])
             if there:
                 self._keep_whole(
@@ -150,16 +136,8 @@ class Validation:
                     "changed the weights of some workers. If the data is shuffled, use "
                     "`shuffle(..., reshuffle_each_iteration=False)`"
                 )
-        found = [
-            _TOGETHER[combination](one, other)
-            for combination, one, other in zip(
-                combinations, total, self._gained(combinations), strict=True
-            )
-        ]
-        for i, combination in enumerate(combinations):
-            if combination is Combination.SUM:
-                found[i] = found[i] + self._before[i]
-        self._epochs.hold(self._variables, found)
+        total = self._states.merge(total, self._states.gained(self._before))
+        self._epochs.hold(self._states.variables, self._states.final(total, self._before))
         return model.get_metrics_result()
 
     # Evaluating shards.
@@ -169,24 +147,6 @@ class Validation:
         self._why_not = why
         if why:
             self._say_once(f"each worker computes all of the validation data, because {why}")
-
-    def _values(self) -> list[np.ndarray]:
-        return [
-            combining.over_replicas(
-                self._combinations.get(id(v), Combination.SUM),
-                [c.numpy() for c in adapter.components(v)],
-            )
-            for v in self._variables
-        ]
-
-    def _gained(self, combinations: Sequence[Combination]) -> list[np.ndarray]:
-        """Returns this worker's contribution to each metric variable since `evaluate` began."""
-        return [
-            value - before if combination is Combination.SUM else value
-            for combination, value, before in zip(
-                combinations, self._values(), self._before, strict=True
-            )
-        ]
 
     def _compute(self, model: keras.Model, count: int, parts: Iterable[int]) -> None:
         """Evaluates the shards with the indices `parts`, out of `count` shards."""
@@ -253,80 +213,15 @@ class Validation:
         """Returns why validation cannot be sharded, or ""; also records the metrics' reductions."""
         if isinstance(data, types.GeneratorType):
             return "a generator can be read only once"
-        if any(getattr(layer, "stateful", False) for layer in adapter.all_layers(model)):
-            return "recurrent layers with `stateful=True` carry state from one batch to the next"
-        metrics = [*own_logs.each_metric(model.metrics)]
-        self._variables = [
-            v.value for m in metrics for v in m.variables if adapter.is_sync_on_read(v.value)
-        ]
-        for metric in metrics:
-            if not (metric.variables or own_logs.is_of_keras(metric)):
-                return f"the metric {metric.name!r} keeps its state outside of Keras' variables"
-        has_own_step = any(
-            getattr(type(model), name) is not getattr(keras.Model, name) or name in vars(model)
-            for name in ("test_step", "compute_metrics")
-        )
-        if not has_own_step and all(map(own_logs.is_of_keras, metrics)):
-            return ""  # Their states are sums.
-        return self._try_step(model)
-
-    def _try_step(self, model: keras.Model) -> str:
-        """Traces `test_step`, and returns why it prevents sharded validation, or ""."""
-        if model.run_eagerly:
-            return "custom metrics or a custom `test_step` cannot be analyzed with run_eagerly=True"
-        # The loss analysis of the step is cached with this function.
-        model.make_test_function()
-        step = tf.function(
-            lambda batch: self._strategy.run(model.test_step, args=(batch,)), autograph=False
-        )
+        why_not = self._states.inspect(model)
+        if why_not or has_stock_metrics(model):
+            return why_not
         spec = self._strategy.extended.read_alone(self.data).element_spec
-        try:
-            traced = step.get_concrete_function(spec)
-        except Exception as e:  # noqa: BLE001 - whatever the user's own code objects to
-            return f"`test_step` cannot be traced by itself ({e})"
-        logs, known = traced.structured_outputs, model.get_metrics_result()
-        if not isinstance(logs, dict) or {*logs} != {*known}:
-            return "`test_step` does not return exactly the model's metrics"
-        if _calls_python_outside_layers(traced.graph, model):
-            return "a metric or `test_step` calls Python, where it may keep state"
-        registry, used = self._registry, traced.graph.variables
-        metrics = {id(v) for v in used if adapter.is_sync_on_read(v)}
-        rules = update_rules.find(traced, used, metrics)
-        for variable in registry.containers(used):
-            rule = rules.get(id(adapter.components(variable)[0]))
-            if rule is None or vars_lib.is_random_state(variable):
-                continue
-            combination = combining.of_parts(variable, rule)
-            if not adapter.is_sync_on_read(variable) or combination not in _TOGETHER:
-                name = variable.name.split(":")[0]
-                return f"the variable {name!r} is not a metric's sum, maximum or minimum"
-            self._combinations[id(variable)] = combination
-            combining.prepare_metric(variable, rule)
-        return ""
+        return self._states.inspect_step(model, spec)
 
 
-def _has_batch_hooks(callback: keras.callbacks.Callback) -> bool:
-    """Returns whether a callback runs the program's code before or after a validation batch."""
-    hooks = (callback.on_test_batch_begin, callback.on_test_batch_end)
+def has_batch_hooks(callback: keras.callbacks.Callback, phase: str = "test") -> bool:
+    """Returns whether a callback runs the program's code around a "test" or "predict" batch."""
+    hooks = (getattr(callback, f"on_{phase}_batch_{edge}") for edge in ("begin", "end"))
     modules = (getattr(hook, "__module__", None) or "" for hook in hooks)
     return not all(module.startswith(("keras.", "tf_syncdist.")) for module in modules)
-
-
-def _calls_python_outside_layers(graph: tf.Graph, model: keras.Model) -> bool:
-    """Returns whether a step calls the program's Python code, other than in a layer or a loss."""
-    # The name of an operation contains those of the layers that have created it.
-    scopes = {_unnumbered(layer.name) for layer in adapter.all_layers(model)} | {"compile_loss"}
-    for op in subgraphs.operations_in(graph):
-        if op.type in subgraphs.PYTHON_CALLS and scopes.isdisjoint(_scopes_of(op)):
-            module = getattr(subgraphs.python_function(op), "__module__", None) or ""
-            if not module.startswith("tf_syncdist."):
-                return True
-    return False
-
-
-def _scopes_of(operation: tf.Operation) -> list[str]:
-    return [_unnumbered(scope) for scope in operation.name.split("/")[:-1]]
-
-
-def _unnumbered(name: str) -> str:
-    return re.sub(r"(_\d+)+$", "", name)
