@@ -23,6 +23,7 @@ from benchmarks.peers.workloads import Workload
 
 _TURNS = flags.DEFINE_integer("turns", 9, "Timed turns per system and model.", lower_bound=1)
 _STEPS = flags.DEFINE_integer("steps", None, "Steps per turn; default: by model.", lower_bound=1)
+_SKIP = flags.DEFINE_list("skip", [], "Pairs of system and architecture to omit, as in jax:cnn.")
 _CHECKOUT = flags.DEFINE_string("checkout", "", "The checkout that `ours+checkout` imports.")
 _TIMEOUT_SECONDS = flags.DEFINE_float(
     "timeout_seconds", 240, "Deadline of a turn, and of startup and warm-up.", lower_bound=1
@@ -40,6 +41,8 @@ class _Measurement:
         self._skipped: str | None = None
         if module := job.system.missing_module():
             self._skip("not installed", f"It requires the module {module}.")
+        elif f"{job.system.name}:{workload.architecture}" in _SKIP.value:
+            self._skipped = "not run"
 
     def send(self, line: str) -> None:
         if not self._skipped:
@@ -91,7 +94,8 @@ def run(benchmark: str, names: Sequence[str], workloads: Sequence[Workload]) -> 
         for workload in workloads:
             rows += _compare(benchmark, jobs, workload, rows)
     for row in rows:
-        if row["skipped"] and System(row["system"]).base in ("ours", "baseline"):
+        has_failed = row["skipped"] in ("failed", "timed out")
+        if has_failed and System(row["system"]).base in ("ours", "baseline"):
             sys.exit(f"{row['system']} {row['skipped']} on {row['label']}; see the log above.")
 
 
