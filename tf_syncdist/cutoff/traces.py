@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tf_syncdist.cutoff import files
+from tf_syncdist.cutoff.files import load as load_arrays
+from tf_syncdist.cutoff.files import save as save_arrays
 from tf_syncdist.cutoff.planning import RoundTimes
 from tf_syncdist.errors import TraceError
 
@@ -81,9 +82,7 @@ def checked(trace: Trace, num_workers: int | None = None) -> Trace:
             f"Expected a trace of {num_workers} workers, because the model identifies workers by "
             f"index. Received: a trace of {seconds.shape[1]}. Record one with as many workers."
         )
-    _refuse(
-        np.isinf(seconds) | (seconds < 0), seconds, "finite, non-negative step times"
-    )
+    _refuse(np.isinf(seconds) | (seconds < 0), seconds, "finite, non-negative step times")
     _refuse(~(np.isfinite(closed) & (closed >= 0)), closed, "the time at which each round closed")
     _refuse(
         np.isnan(seconds).all(axis=1),
@@ -99,7 +98,7 @@ def save(path: str | os.PathLike, trace: Trace) -> None:
     Raises:
         TraceError: If the trace makes no sense, see `checked`.
     """
-    files.save(path, _KIND, _VERSION, checked(trace)._asdict())
+    save_arrays(path, _KIND, _VERSION, checked(trace)._asdict())
 
 
 def load(path: str | os.PathLike, num_workers: int | None = None) -> Trace:
@@ -113,7 +112,7 @@ def load(path: str | os.PathLike, num_workers: int | None = None) -> Trace:
         TraceError: If the file is missing, corrupt, not a trace or in an unsupported format
             version, or if it has invalid times or a different number of workers.
     """
-    arrays = files.load(path, _KIND, (_VERSION,), Trace._fields, TraceError)
+    arrays = load_arrays(path, _KIND, (_VERSION,), Trace._fields, TraceError)
     trace = Trace(*(arrays[name] for name in Trace._fields))
     try:
         return checked(trace, num_workers)
