@@ -2,9 +2,10 @@
 
 import concurrent.futures
 import functools
+import itertools
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TypeVar
 
 import grpc
@@ -41,6 +42,7 @@ class Scout:
 
     def __init__(self, config: SessionConfig) -> None:
         self.addresses = [standby.address for standby in config.standbys]
+        self._standbys = config.standbys
         self._answer_seconds = _ANSWER_SECONDS * config.timer_scale
         self.job_seed = 0
         self.has_found_job = False
@@ -93,12 +95,19 @@ class Scout:
         self.look([address])
         return self._refusal
 
-    def is_deserted(self) -> bool:
-        """Returns whether at least half of the standbys are on live hosts but not listening."""
+    def is_deserted(self, members: Collection[int]) -> bool:
+        """Returns whether at least half of the standbys are on live hosts but not listening.
+
+        The same must hold for the standbys on the hosts of `members`, because a job outlives its
+        `ps` tasks and the workers that it has evicted.
+        """
         if 2 * len(self._refusing) < len(self.addresses):
             return False
-        there = _at_once(_is_machine_there, list(self._refusing))
-        return 2 * sum(there) >= len(self.addresses)
+        refusing = list(self._refusing)
+        exited = set(itertools.compress(refusing, _at_once(_is_machine_there, refusing)))
+        of_members = [s.address for s in self._standbys if any(w in members for w in s.workers)]
+        groups = self.addresses, of_members
+        return all(2 * len(exited.intersection(group)) >= len(group) for group in groups)
 
     def measure(self, standbys: Sequence[int]) -> list[float]:
         """Returns the seconds needed to send a bandwidth probe to each of `standbys`.
