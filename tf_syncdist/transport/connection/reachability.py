@@ -65,7 +65,7 @@ def reach(
         why, hint = cause.what, cause.mend
         within = "" if diagnosis.is_certain() else within
     elif any(reason in why for reason in (_NOBODY, *_NO_SUCH_NAME)):
-        why = f"{why.rpartition(_NOBODY)[2]}; {served_by} never started listening"
+        why = f"{why.rpartition(_NOBODY)[2]}; {served_by} never started listening, or has exited"
     else:
         hint = (
             f"Check the log of {served_by}. Then check that all tasks use the same TLS options, "

@@ -28,7 +28,7 @@ _LEAVING_SECONDS, _MOST_LEAVING_SECONDS = 0.002, 10.0
 class SharesClient(SessionPart):
     """Reports slow links to the coordinator, and routes gradients around excluded shards.
 
-    See docs/architecture.md.
+    See "Lifetimes" in docs/architecture.md.
     """
 
     def __init__(self, link: Link) -> None:
