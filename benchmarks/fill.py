@@ -310,8 +310,8 @@ def main(argv: Sequence[str]) -> None:
         "peers": _step_times(peers),
         "embeddings": _step_times([row for row in rows if row.get("benchmark") == "embeddings"]),
         "allreduce": _allreduce([r for r in rows if "median_seconds" in r and "case" not in r]),
-        # A run that only measures the cost of TLS must not replace the comparison with the peers.
-        "hosts": _hosts([] if measured == set(_SYSTEMS_OF_TLS) else hosts, _SYSTEMS_OF_HOSTS),
+        # A run without peers must not replace the comparison with them.
+        "hosts": _hosts([] if measured <= set(_SYSTEMS_OF_TLS) else hosts, _SYSTEMS_OF_HOSTS),
         "hosts_tls": _hosts(hosts if "ours-tls" in measured else [], _SYSTEMS_OF_TLS),
         "fit_overhead": _fit_overhead([row for row in rows if "ratio_to_plain" in row]),
         "propagation": _propagation([row for row in rows if "exchange_seconds" in row]),

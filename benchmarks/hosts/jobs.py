@@ -120,7 +120,8 @@ class _Job:
         self, host: int, command: Sequence[str], task: str, index: int, config: str
     ) -> subprocess.Popen[bytes]:
         environment = _ENVIRONMENT | self._credentials | {"TF_CONFIG": config}
-        command = [sys.executable, "-m", *command]
+        # Entering the host's mount namespace resets the working directory.
+        command = ["env", f"--chdir={_ROOT}", sys.executable, "-m", *command]
         return self._hosts.start(host, command, self._log_file(task, index), environment, _ROOT)
 
     @contextlib.contextmanager
