@@ -114,7 +114,9 @@ class Quota:
         elif body in ("run_finished", "resume"):
             most = messages.MOST_READ_RUNS
             if len(message.reads) > most:
-                raise self._too_much(f"a worker to hold the results of at most {most} steps")
+                raise self._too_much(
+                    f"a worker to keep the results of at most {most} steps pinned in shared memory"
+                )
             empty = rounds.runs_over - rounds.runs_announced
             if body == "run_finished" and empty >= _EMPTY_RUNS:
                 raise self._too_much(
