@@ -109,7 +109,7 @@ FLOODS: dict[str, tuple[Callable[[int], bytes], int, str]] = {
     "used results": (
         lambda i: said(run_finished=pb.RunFinished(run=i, reads=range(65))),
         0,
-        "hold the results of at most 64 steps",
+        "keep the results of at most 64 steps",
     ),
     "passes": (lambda i: said(enter_pass=pb.EnterPass(input_pass=i)), MANY, ""),
     "late": (lambda i: said(late=pb.LateContribution()), MANY, ""),
