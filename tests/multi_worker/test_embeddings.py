@@ -53,6 +53,12 @@ def test_a_step_does_not_copy_the_table(jobs, plain, kind, case):
     assert max(jobs[kind].each(case, "tables_allocated")) < 0.5 < plain[case]["tables_allocated"]
 
 
+@pytest.mark.parametrize("kind", CASES)
+def test_the_chief_explains_once_that_rows_are_summed(jobs, kind):
+    logs = jobs[kind].logs.values()
+    assert [log.count("one summed gradient per embedding row") for log in logs] == [1, 0]
+
+
 def test_an_id_out_of_range_fails_as_in_plain_keras(all_needed, plain):
     for message in (plain["out_of_range"], *all_needed.each("out_of_range")):
         assert "= 5 is not in [0, 5)" in message

@@ -120,6 +120,7 @@ class ElasticTracer(StepTracer):
         places = [n for n, gradient in enumerate(grads) if gradient is not None]
         own, scale = [grads[n] for n in places], self.loss_scale
         shapes = [tf.TensorShape(trained[n].shape) for n in places]
+        self.updates.explain_summed_rows(optimizer, own)
         keeps_sparse = sparse_updates.supports(optimizer)
         totals = self._add_up(own if scale is None else scale.parts(own), shapes, keeps_sparse)
         for place, total in zip(places, totals, strict=True):

@@ -15,6 +15,12 @@ from tf_syncdist.training.step import table_rows
 from tf_syncdist.training.step.stock_optimizers import stock_class
 from tf_syncdist.training.tf_internals import adapter
 
+REPEATED_IDS = (
+    "the optimizer gets one summed gradient per embedding row. If an id occurs several times in a "
+    "batch, single-process Keras squares each occurrence separately, so its result can differ. See "
+    '"Repeated ids" in docs/embeddings.md'
+)
+
 # Updates an optimizer's slots for some rows, and returns what to subtract from these rows.
 _Rule = Callable[[Any, tf.Variable, tf.IndexedSlices, tf.Tensor], tf.Tensor]
 
@@ -41,6 +47,15 @@ def update(
 def supports(optimizer: Any) -> bool:
     """Returns whether `update` applies an optimizer's sparse gradients as they are."""
     return _rule_of(optimizer) is not None
+
+
+def depends_on_occurrences(optimizer: Any) -> bool:
+    """Returns whether, in one process, an update may change if repeated rows are summed first."""
+    optimizer = getattr(optimizer, "inner_optimizer", optimizer)
+    if optimizer.gradient_accumulation_steps:
+        return False  # Keras sums the rows itself.
+    takes_norm = bool(optimizer.clipnorm or optimizer.global_clipnorm)
+    return takes_norm or stock_class(optimizer) is not keras.optimizers.SGD
 
 
 def _rule_of(optimizer: Any) -> _Rule | None:

@@ -32,6 +32,7 @@ class UpdateHost(Protocol):
     context: StepContext
     has_learners: bool
     defers_updates: bool
+    say: Callable[[str], None]
 
     @property
     def exchanges_gradients(self) -> bool:
@@ -107,6 +108,7 @@ class UpdateSequence:
         progress, scale = self._progress, self._context.loss_scale
         progress.awaits_all_reduce = True
         progress.were_sparse = table_rows.which_are_rows(gradients)
+        self.explain_summed_rows(optimizer, gradients)
         for variable in variables:
             if getattr(variable, "overwrite_with_gradient", False):
                 self._overwritten[id(variable.value)] = variable.value
@@ -117,6 +119,14 @@ class UpdateSequence:
             return gradients
         factor = scale.share * scale.replicas
         return [None if g is None else scale.parts(g, factor) for g in gradients]
+
+    def explain_summed_rows(self, optimizer: Any, gradients: Sequence[Any]) -> None:
+        """Warns once if summing sparse gradients makes an update differ from one process's."""
+        if not self._host.exchanges_gradients or self.is_reduced or self._context.is_probe:
+            return
+        has_tables = any(table_rows.which_are_rows(gradients))
+        if has_tables and sparse_updates.depends_on_occurrences(optimizer):
+            self._host.say(sparse_updates.REPEATED_IDS)
 
     def clips_later(self, optimizer: Any) -> bool:
         """Returns whether an optimizer's gradients are clipped after the all-reduce."""
