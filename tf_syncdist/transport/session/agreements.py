@@ -13,6 +13,9 @@ from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire import messages
 
 _NOTHING = np.empty(0)
+# `strategy.predict` makes any number of large VALIDATION gathers at one step, so only the latest
+# results are kept. A worker that still needs an older one gets it from the service.
+_MAX_VALIDATIONS = 8
 
 
 class Gathered(NamedTuple):
@@ -87,6 +90,10 @@ class GathersClient(SessionPart):
             or m.kind != message.kind
         }
         self._gathered[message.kind, message.serial] = (message, payload)
+        validations = [key for key in self._gathered if key[0] == pb.VALIDATION]
+        for key in validations[:-_MAX_VALIDATIONS]:
+            if key != self._awaited:
+                del self._gathered[key]
 
     def give_stored(self, shard: ShardLink) -> None:
         for message, payload in self._gathered.values() if shard.is_first else ():
