@@ -2,35 +2,35 @@
 
 
 class SyncDistError(Exception):
-    """Base class of all exceptions that this package defines.
+    """Base class of every error that this package raises on its own.
 
     See docs/errors.md#syncdisterror.
     """
 
 
 class ClusterConfigError(SyncDistError, ValueError):
-    """`TF_CONFIG` or the cluster resolver does not describe a cluster that contains this task.
+    """TF_CONFIG, or the resolver that was given, does not describe a usable cluster.
 
     See docs/errors.md#clusterconfigerror.
     """
 
 
 class CredentialsError(SyncDistError, ValueError):
-    """A certificate, a private key or the job's token is unusable or would be exposed.
+    """Certificates, a key or the job's token cannot be used, or would be exposed.
 
     See docs/errors.md#credentialserror.
     """
 
 
 class AggregatorUnreachableError(SyncDistError, ConnectionError):
-    """The aggregation service did not answer within `connect_timeout_seconds`, or cannot start.
+    """No aggregation service answered at an address within the time allowed.
 
     See docs/errors.md#aggregatorunreachableerror.
     """
 
 
 class BackupError(SyncDistError, ValueError):
-    """Training cannot resume, because the backup is damaged or does not match the job.
+    """A backup from which training is to go on cannot be used.
 
     See docs/errors.md#backuperror.
     """
@@ -51,49 +51,49 @@ class ModelMismatchError(SyncDistError, ValueError):
 
 
 class NonFiniteGradientError(SyncDistError, FloatingPointError):
-    """This worker's gradients contain NaN or Inf, and the strategy has `nonfinite="error"`.
+    """A worker's own gradients hold NaN or Inf, and `nonfinite="error"` was given.
 
     See docs/errors.md#nonfinitegradienterror.
     """
 
 
 class RemoteError(SyncDistError):
-    """Represents an exception on another worker, whose class or traceback this process lacks.
+    """Stands for an exception on another worker, whose class or traceback this process lacks.
 
     See docs/errors.md#remoteerror.
     """
 
 
 class RunTimeModelError(SyncDistError, ValueError):
-    """A step-time model file for `LearnedCutoff` is invalid, incomplete or of another version.
+    """A file with a model of the workers' step times cannot be used.
 
     See docs/errors.md#runtimemodelerror.
     """
 
 
 class ServiceError(SyncDistError, RuntimeError):
-    """The aggregation service rejected a message, or the worker lost its connection to it.
+    """The aggregation service refused a message or went away.
 
     See docs/errors.md#serviceerror.
     """
 
 
 class WaitTimeoutError(SyncDistError, TimeoutError):
-    """A worker timed out while waiting for other workers; see `timeout_seconds`.
+    """A wait for other workers passed its deadline.
 
     See docs/errors.md#waittimeouterror.
     """
 
 
 class TraceError(SyncDistError, ValueError):
-    """A trace of step times is invalid, or was recorded with a different number of workers.
+    """A trace of step times cannot be used, or is of other workers.
 
     See docs/errors.md#traceerror.
     """
 
 
 class UnsupportedVersionError(SyncDistError, ImportError):
-    """The installed TensorFlow or Keras version, or the Keras backend, is not supported.
+    """TensorFlow or Keras has moved something private that this package cannot do without.
 
     See docs/errors.md#unsupportedversionerror.
     """

@@ -1,4 +1,4 @@
-"""The slow-link part of benchmarks.mixing: compares synchronous SGD with local SGD."""
+"""The part of benchmarks.mixing about a thin network: exchanges in every step, and rare ones."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Experiments on the claims of the five papers that tf_syncdist implements."""
+"""The claims of the five papers that tf_syncdist follows, each with what measures it."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from benchmarks.papers.claims import Paper, Verdict, near, shown
+from benchmarks.papers.claims import Paper, near, shown
 from examples.mnist_data import load_digits
 from tf_syncdist.cutoff import Elfving, FullSync, LearnedCutoff, RoundTimes
 from tf_syncdist.cutoff.policies.order_statistics import normal_scores
@@ -24,7 +24,7 @@ def _regimes(rounds: int, factor: float = 2.5, workers: int = _WORKERS) -> np.nd
     return law.sample(rounds, workers, np.random.default_rng(0))
 
 
-@PAPER.check("f1", "Elfving's formula matches sampled order statistics")
+@PAPER.claim("f1", "Elfving's formula gives the mean time of the k-th of equal workers")
 def _elfving() -> tuple[str, bool]:
     errors = []
     for cv in (0.05, 0.3):
@@ -33,12 +33,9 @@ def _elfving() -> tuple[str, bool]:
     return f"off by {100 * max(errors):.1f} % at most", max(errors) < 0.01
 
 
-@PAPER.check(
-    "f2",
-    "`Elfving` finds the best cutoff for normal step times with deviations of 0.05 to 0.3",
-)
+@PAPER.claim("f2", "the best cutoff of normal times, by how much they vary")
 def _best_cutoff_of_normal_times() -> tuple[str, bool]:
-    # From an independent simulation, for deviations of 0.05, 0.1, 0.2 and 0.3.
+    # Of the digest's simulation, for deviations of 0.05, 0.1, 0.2 and 0.3.
     expected = {
         158: ([156, 153, 146, 140], [0.011, 0.039, 0.106, 0.176]),
         2175: ([2136, 2094, 2009, 1923], [0.042, 0.099, 0.214, 0.325]),
@@ -62,9 +59,9 @@ def _best_cutoff_of_normal_times() -> tuple[str, bool]:
 
 @PAPER.claim(
     "f3",
-    "A predicted cutoff gives a higher gradient throughput than a static one",
-    Verdict.TREND,
-    note="Simulated, with 158 workers whose hosts change speed",
+    "where machines change their speed, prediction beats the best fixed cutoff, which beats full "
+    "sync; Elfving's formula is misled",
+    "in this order",
 )
 def _prediction() -> tuple[str, bool]:
     seconds = _regimes(1000)
@@ -74,15 +71,12 @@ def _prediction() -> tuple[str, bool]:
         simulate(seconds, policy).throughput / oracle for policy in (LearnedCutoff(), Elfving())
     )
     best, full = static.max() / oracle, static[-1] / oracle
-    figure = (
-        f"relative to an oracle: predicted {learned:.2f}, best static {best:.2f}, full sync "
-        f"{full:.2f}, Elfving {elfving:.2f}"
-    )
+    figure = f"of the oracle: {learned:.2f} > {best:.2f} > {full:.2f}; Elfving {elfving:.2f}"
     return figure, learned > 0.92 and learned > best + 0.1 > full + 0.1 and elfving < best
 
 
 class _Imputing(Smoother):
-    """A smoother that replaces the censored step times of late workers with naive estimates."""
+    """A smoother that is told something else of late workers than that they are late."""
 
     def __init__(self, late: str) -> None:
         super().__init__(_WORKERS)
@@ -100,7 +94,7 @@ class _Imputing(Smoother):
 
 
 class _Knowing(Smoother):
-    """A smoother that observes the true step times of late workers."""
+    """A smoother that is told all times."""
 
     def __init__(self, seconds: np.ndarray) -> None:
         super().__init__(_WORKERS)
@@ -110,9 +104,10 @@ class _Knowing(Smoother):
         super().observe(times._replace(seconds=self._seconds[times.run]))
 
 
-@PAPER.check(
+@PAPER.claim(
     "f4",
-    "Treating late workers' step times as censored is nearly as good as knowing them",
+    "late workers' times have to be taken for later than the cutoff: nearly as good as knowing "
+    "them, where the cutoff's time or that of others is not",
 )
 def _late_times() -> tuple[str, bool]:
     seconds = _regimes(1000, factor=1.6)
@@ -121,10 +116,7 @@ def _late_times() -> tuple[str, bool]:
     true, late, cutoff, others = (
         replay(p, seconds, _LEAST, full_rounds=20) / oracle for p in predictors
     )
-    figure = (
-        f"relative to an oracle: known {true:.3f}, censored {late:.3f}, set to the cutoff "
-        f"{cutoff:.3f}, resampled {others:.3f}"
-    )
+    figure = f"known {true:.3f}, later {late:.3f}, cutoff {cutoff:.3f}, others' {others:.3f}"
     return figure, true - late < 0.01 and late > cutoff + 0.01 and cutoff > others + 0.01
 
 
@@ -150,10 +142,7 @@ def _seconds_to_accuracy(job: SimulatedJob, target: float) -> tuple[int, float]:
 
 
 @PAPER.claim(
-    "f5",
-    "Dropping stragglers sometimes also speeds up convergence in wall-clock time",
-    Verdict.TREND,
-    note="Linear model, simulated step times",
+    "f5", "a cutoff costs few updates, and gets to an accuracy sooner", '"sometimes" sooner'
 )
 def _time_to_accuracy() -> tuple[str, bool]:
     seconds = _regimes(1000)
@@ -162,7 +151,7 @@ def _time_to_accuracy() -> tuple[str, bool]:
         for policy in (FullSync(), LearnedCutoff())
     )
     figure = (
-        f"93 % accuracy after {steps} updates instead of {full_steps}, in {learned / full:.2f} of "
+        f"93 % of digits after {steps} updates instead of {full_steps}, in {learned / full:.2f} of "
         "the time"
     )
     return figure, steps < 1.1 * full_steps and learned < 0.9 * full

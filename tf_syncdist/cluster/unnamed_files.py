@@ -1,4 +1,4 @@
-"""Anonymous temporary files, which the kernel deletes even if their owner crashes."""
+"""Files without a name in any directory, which vanish however their owner ends."""
 
 import os
 import tempfile

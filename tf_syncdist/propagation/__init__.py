@@ -1,4 +1,4 @@
-"""Communication scheduling: how gradients are sliced, and in which order they are sent."""
+"""What travels as what, and in which order: buckets, slices, priorities. Pure."""
 
 from tf_syncdist.propagation.policies import (
     AutoPropagation,

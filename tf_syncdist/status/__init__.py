@@ -1,1 +1,1 @@
-"""The status page: a job's live dashboard, JSON status and Prometheus metrics over HTTP."""
+"""What a job does at the moment, for people and machines that look at it over HTTP."""

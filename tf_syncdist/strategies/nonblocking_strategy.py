@@ -67,12 +67,11 @@ class _NonblockingFitHooks(MixingFitHooks):
 
 
 class NonblockingStrategy(MixingStrategy):
-    """Base class of the asynchronous strategies, in which each worker trains at its own pace.
+    """Every worker takes its own steps by its own clock, and mixes its model with others'.
 
-    A slow, hung or failed worker does not block the others. Each worker trains a local model and
-    synchronizes it every `period` steps. Everything outside of training, such as `evaluate` and
-    `predict`, uses the shared model: the service's central model or, with gossip, the mean of the
-    workers' models.
+    A worker that hangs, fails or is slow holds nobody up. Evaluate and predict, and everything else
+    outside of training, see what all workers have come to; each worker's own model is for its
+    training only. Models are mixed in one of `period` runs.
     """
 
     _hooks_class = _NonblockingFitHooks
@@ -90,10 +89,9 @@ class NonblockingStrategy(MixingStrategy):
         if self._learners.count > 1:
             self.close()
             raise ValueError(
-                "Asynchronous strategies require workers with one device each, because every "
-                f"worker trains one model. Received: {self._learners.count} devices. Start one "
-                "worker per device (for example with CUDA_VISIBLE_DEVICES), or use "
-                "ModelAveragingStrategy."
+                "Expected workers with one device each, since every worker trains one model. "
+                f"Received: {self._learners.count} devices. Start one worker per device (with "
+                "CUDA_VISIBLE_DEVICES, for instance), or use ModelAveragingStrategy."
             )
         if self._member is None:
             return
@@ -177,21 +175,22 @@ class NonblockingStrategy(MixingStrategy):
     # Keras.
 
     def synchronize(self) -> None:
-        """Loads the current shared model into the model's variables, without a barrier.
+        """Lets everything outside of training see what all workers have come to now.
 
-        `fit`, `evaluate`, `predict`, `save` and `get_weights` do this automatically. Other readers,
-        such as `tf.train.Checkpoint`, trigger a fetch only if this worker has trained since the
-        last one. Call this method first if other workers may have trained in the meantime, or if
-        you read the variables in a `tf.function`.
+        fit, evaluate, predict, save and get_weights of a model do it by themselves. Variables that
+        are read otherwise, as by `tf.train.Checkpoint`, are fetched if this worker has trained
+        since it saw them last; call this first if others may have, too, or if they are read in a
+        tf.function. Nobody waits for anybody.
         """
         if self._member is not None:
             self._controller.refresh()
 
     def distances(self) -> list[float]:
-        """Fetches the shared model and returns this worker's distance to it, as a list of one item.
+        """Returns how far this worker's model is from what all workers have come to now.
 
-        The distance is the L2 norm of the difference of the trainable weights, divided by the norm
-        of the shared model. It is 0 before the first step.
+        Returns:
+            The norm of the difference of what is trained, divided by the norm of the common model;
+            zero before the first run.
         """
         self.synchronize()
         return super().distances()
@@ -199,10 +198,10 @@ class NonblockingStrategy(MixingStrategy):
     # Reports.
 
     def report(self) -> MixingReport:
-        """Returns the number and staleness of model exchanges, and the distance between models.
+        """Returns exchanges, staleness, and the distance between models; printed, a few lines.
 
-        The distance is between this worker's model and the shared model. Print the report for a
-        short summary.
+        Returns:
+            A `tf_syncdist.observability.mixing_reports.MixingReport`.
         """
         if self._member is None:
             return MixingReport(0, 1, self._tracer.counted_alone()[0], Exchanges())

@@ -1,4 +1,4 @@
-"""Saves and restores the state that Keras callbacks keep between epochs."""
+"""Reads and restores what callbacks remember between epochs."""
 
 import collections
 import copy

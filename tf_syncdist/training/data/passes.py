@@ -102,7 +102,7 @@ class Passes:
             self._pipeline.order.end_python_pass()
 
     def _emit_next_pass(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """Emits the start of a pass, because a `tf.function` creates an iterator in every call."""
+        """A `tf.function` creates an iterator in every call, so each call has to begin a pass."""
 
         def next_pass() -> tf.Tensor:
             self.advance()

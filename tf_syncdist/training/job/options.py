@@ -34,9 +34,9 @@ def policy(backup_workers: int | None, cutoff: CutoffPolicy | None) -> CutoffPol
     """Returns the cutoff policy that one of two arguments stands for."""
     if cutoff is not None and backup_workers is not None:
         raise ValueError(
-            "Pass either `backup_workers` or `cutoff`, because backup_workers=b is short for "
+            "Expected `backup_workers` or `cutoff`, because backup_workers=b is short for "
             f"cutoff=BackupWorkers(b). Received: backup_workers={backup_workers} and "
-            f"cutoff={cutoff}. Remove one of the two arguments."
+            f"cutoff={cutoff}. Leave one of them out."
         )
     if cutoff is not None:
         serialize(cutoff)  # It has to be one that the service knows.
@@ -72,15 +72,13 @@ def check_partial(cutoff: CutoffPolicy, propagation: Propagation) -> None:
     """Raises a `ValueError` if rounds may close without some workers, or updates have to wait."""
     if not waits_for_all(cutoff):
         raise ValueError(
-            "`partial=True` cannot be combined with `backup_workers` or `cutoff`, because every "
-            f"worker contributes to every step. Received: partial=True, {cutoff}. Remove one of "
-            "the two arguments."
+            "Expected `partial` without `backup_workers` and `cutoff`, because every worker "
+            f"contributes to every round. Received: partial=True, {cutoff}. Leave one of them out."
         )
     if not isinstance(propagation, FifoPropagation):
         raise ValueError(
-            "`partial=True` cannot be combined with `propagation`, because accumulated gradients "
-            f"all become available at once. Received: partial=True, {propagation}. Remove one of "
-            "the two arguments."
+            "Expected `partial` without `propagation`, because accumulated gradients are there all "
+            f"at once. Received: partial=True, {propagation}. Leave one of them out."
         )
 
 
@@ -99,17 +97,15 @@ def pieces(
     if not elastic:
         if given is not None:
             raise ValueError(
-                "`pieces` requires `elastic=True`; otherwise each worker computes exactly one "
-                f"piece of the global batch. Received: pieces={given}. Pass `elastic=True`, or "
-                "remove `pieces`."
+                "Expected `pieces` together with elastic=True, because otherwise each worker has "
+                f"one piece of a batch. Received: pieces={given}. Leave it out."
             )
         return 0
     if not waits_for_all(cutoff):
         raise ValueError(
-            "`elastic=True` cannot be combined with `backup_workers` or `cutoff`, because an "
-            "update needs every piece of the batch, so the pieces of late workers would be "
-            f"recomputed. Received: elastic=True, {cutoff}. Remove one of the two arguments; in "
-            "an elastic job, slow workers get fewer pieces."
+            "Expected `elastic` without `backup_workers` and `cutoff`, because every piece of a "
+            "batch is in the update, so those of late workers would be computed again. Received: "
+            f"elastic=True, {cutoff}. Leave one of them out; slow workers get fewer pieces."
         )
     usual = {"deterministic": False, "partial": False, "nonfinite": "pass"}
     unusual = [f"{name}={value!r}" for name, value in others.items() if value != usual[name]]
@@ -117,15 +113,14 @@ def pieces(
         unusual.append(f"propagation={propagation}")
     if unusual:
         raise ValueError(
-            f"`elastic=True` cannot be combined with `{unusual[0]}`, because the assignment of "
-            "batch pieces to workers changes between steps and every piece is required. Received: "
-            f"elastic=True, {unusual[0]}. Remove one of the two arguments."
+            "Expected `elastic` without it, because workers compute other pieces of a batch each "
+            f"time, and all pieces count. Received: elastic=True, {unusual[0]}. Leave one of them "
+            "out."
         )
     if len(role.aggregators) > 1:
         raise ValueError(
-            "`elastic=True` supports at most one `ps` task, because several could start with "
-            f"different sets of workers. Received: {len(role.aggregators)} `ps` tasks. Use one "
-            "`ps` task or none."
+            "Expected at most one `ps` task for elastic=True, because several could begin with "
+            f"different workers. Received: {len(role.aggregators)} of them. Start one, or none."
         )
     if role.num_workers == 1:
         return 0
@@ -133,7 +128,7 @@ def pieces(
     if not role.num_workers <= found <= _MOST_PIECES:
         raise ValueError(
             f"`pieces` must be from the number of workers, {role.num_workers}, to {_MOST_PIECES}. "
-            f"Received: pieces={found}. Omit it to use the default."
+            f"Received: pieces={found}. Leave it out if in doubt."
         )
     return found
 
@@ -142,9 +137,8 @@ def check_devices(devices: Collection[str]) -> None:
     """Raises a `ValueError` if a worker of an elastic job has several devices."""
     if len(devices) > 1:
         raise ValueError(
-            "`elastic=True` requires one device per worker, because batch pieces are assigned to "
-            f"workers, not to devices. Received: {len(devices)} devices. Start one worker per "
-            "device."
+            "Expected one device per worker for elastic=True, because it is workers that share out "
+            f"a batch. Received: {len(devices)} devices. Start one worker per device."
         )
 
 
@@ -169,8 +163,8 @@ def record_trace(path: str | None, role: ClusterRole) -> str:
     found = os.path.abspath(path)
     if not os.path.isdir(os.path.dirname(found)):
         raise FileNotFoundError(
-            "`record_trace` must be a file in a directory that exists. Received: "
-            f"record_trace={path!r}. Create the directory first."
+            "Expected a file in a directory that exists, for the trace of the workers' run-times. "
+            f"Received: record_trace={path!r}. Make the directory first."
         )
     return found
 
@@ -190,9 +184,9 @@ def check_order(deterministic: bool, cutoff: CutoffPolicy) -> None:
     """Raises a `ValueError` if sums want the order of all workers, and some may be missing."""
     if deterministic and not waits_for_all(cutoff):
         raise ValueError(
-            "`deterministic` needs the contributions of all workers, because timing would "
-            f"otherwise decide which ones are dropped. Received: deterministic=True, {cutoff}. "
-            "Use backup_workers=0, or remove `cutoff`."
+            "`deterministic` needs the contributions of all workers: which ones are late is a "
+            f"matter of time. Received: deterministic=True, {cutoff}. Use backup_workers=0, or "
+            "leave `cutoff` out."
         )
 
 
@@ -203,8 +197,8 @@ def is_count(value: Any) -> bool:
 def check_period(period: Any) -> None:
     if not is_count(period):
         raise ValueError(
-            f"`period` must be a positive integer. Received: period={period!r}. Use 1 to average "
-            "the models in every step."
+            "`period` must be a number of runs from 1. "
+            f"Received: period={period!r}. Use 1 to mix models in every run."
         )
 
 
@@ -212,8 +206,8 @@ def runs_between(period: int) -> int:
     """Returns how many runs there are between two rounds, unless a service would refuse them."""
     if period > _MOST_PERIOD:
         raise ValueError(
-            f"With several workers, `period` can be at most {_MOST_PERIOD} steps. Received: "
-            f"period={period}. Use a smaller value."
+            f"With several workers `period` can be at most {_MOST_PERIOD} runs. "
+            f"Received: period={period}. Average more often."
         )
     return int(period) - 1
 
@@ -286,7 +280,6 @@ def _least_connect_timeout() -> float:
         seconds = -1.0
     if not 0 <= seconds < math.inf:
         raise ValueError(
-            "The connection timeout must be a finite, non-negative number of seconds. Received: "
-            f"{CONNECT_TIMEOUT_VARIABLE}={text}. Correct or unset the variable."
+            f"Expected a number of seconds. Received: {CONNECT_TIMEOUT_VARIABLE}={text}."
         )
     return seconds

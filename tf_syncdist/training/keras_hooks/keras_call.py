@@ -99,15 +99,16 @@ class KerasCall:
         name = "validation_data" if self.method == "fit" else "x"
         if isinstance(self.arguments.get(name), WorkerDataset):
             raise ValueError(
-                f"The argument `{name}` of `{self.method}` must not be a distributed dataset, "
-                "because every worker needs the whole dataset to evaluate or predict. Received: a "
-                "dataset that the strategy has distributed. Pass the original dataset."
+                f"Expected a dataset that is not distributed as `{name}` of `{self.method}`, "
+                "because every worker evaluates and predicts all of it. Received: one that the "
+                "strategy has distributed, of which each worker has a share. Pass the dataset that "
+                "it was made of."
             )
         if self.arguments.get("class_weight") and self.has_input:
             raise ValueError(
-                "`class_weight` cannot be used with a distributed dataset, because Keras converts "
-                "class weights to sample weights before it distributes the data. Received: a "
-                "dataset that the strategy has distributed. Pass the original dataset."
+                "Expected a dataset that is not distributed with `class_weight`, because Keras "
+                "turns it into weights of examples before it distributes them. Received: one that "
+                "the strategy has distributed. Pass the dataset that it was made of."
             )
 
     def inputs(self) -> Inputs:

@@ -29,10 +29,10 @@ _DISTRIBUTIONS = {
 
 
 class ReplicaGroup(Protocol):
-    """The cross-replica operations that `InputEditor` needs; `LossScale` implements them."""
+    """What edits need of the replicas that share a batch; see `LossScale`."""
 
     def correction(self, factor: ScaleFactor) -> Any:
-        """Returns the multiplier that cancels a `ScaleFactor`."""
+        """Returns the number that removes a factor."""
 
     def all_sum(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
         """Returns the sums of float64 tensors over the replicas, with the right gradient."""

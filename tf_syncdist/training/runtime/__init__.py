@@ -1,1 +1,1 @@
-"""Controls a worker's training steps at run time. Nothing here imports TensorFlow."""
+"""Takes a worker through its steps at run time. Nothing here imports TensorFlow."""

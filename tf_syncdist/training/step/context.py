@@ -1,4 +1,4 @@
-"""Thread-local state of the step that is being traced or executed."""
+"""What is being traced or executed on the current thread."""
 
 import contextlib
 import threading
@@ -12,11 +12,11 @@ from tf_syncdist.training.step.traced_step import TracedStep
 
 
 class ThreadState(threading.local):
-    """Thread-local attributes. TensorFlow traces each replica on a separate thread."""
+    """Attributes that each thread has for itself. TensorFlow traces each replica on a thread."""
 
     @contextlib.contextmanager
     def changed(self, **values: Any) -> Iterator[None]:
-        """Overrides attributes for the duration of the context."""
+        """Gives some attributes other values for the duration of the context."""
         before = {name: getattr(self, name) for name in values}
         vars(self).update(values)
         try:

@@ -1,1 +1,1 @@
-"""A worker's connection to one aggregation service, and the discovery of that service."""
+"""One worker's connection to one service, and which service that is."""

@@ -1,45 +1,43 @@
-"""Detects shards with slow network links. No I/O, clocks or locks."""
+"""Which shards are behind thin links. Pure."""
 
 import collections
 import statistics
 from collections.abc import Mapping, Sequence
 
-# Interval between link comparisons.
+# So often links are compared.
 _PAUSE_SECONDS = 2.0
-# A link's speed is the fastest of this many recent results.
+# Of so many of the last results of a shard the fastest one counts.
 _RESULTS = 2
 
-# A link is slow if it takes `_THINNESS` times the median time per byte, and its transfers take more
-# than `_LEAST_PART` of the elapsed time.
+# A link that is this much thinner than most holds the others up, if anybody has to wait for it.
 _THINNESS = 3.0
 _LEAST_PART = 0.1
-# A probe that takes at most this long never marks a link as slow.
+# Nobody waits long for one that takes no more than this.
 _LEAST_SECONDS = 0.1
-# A slow link has recovered below this multiple of the median. The gap to `_THINNESS` prevents
-# flapping.
+# Of such a link not even this is left when it has recovered, so that nothing changes to and fro.
 _RECOVERED = 2.0
 
 
 class LinkSpeeds:
-    """Compares the rates at which results arrive from the shards.
+    """Compares how fast results come from each shard.
 
-    A busy or briefly stalled host delays one result, whereas a slow link delays all of them.
+    A host that is busy or stands still for a moment delays one of them, a thin link all.
     """
 
     def __init__(self, now: float) -> None:
         self._since = now
-        # By shard: seconds per byte of recent results, and transfer time since the last comparison.
+        # Seconds per byte of each shard's last results, and the seconds of those since then.
         self._paces: dict[int, collections.deque[float]] = {}
         self._seconds: dict[int, float] = {}
 
     def add(self, shard: int, nbytes: int, seconds: float) -> None:
-        """Records a result's size and its transfer time from first to last byte."""
+        """Takes note of a result, and of how long it took from its first byte to its last."""
         paces = self._paces.setdefault(shard, collections.deque(maxlen=_RESULTS))
         paces.append(seconds / nbytes)
         self._seconds[shard] = self._seconds.get(shard, 0.0) + seconds
 
     def slow(self, now: float, before: frozenset[int]) -> frozenset[int]:
-        """Returns the shards with slow links. Unmeasured shards keep their status in `before`."""
+        """Returns the shards behind thin links; where nothing new is known, as it was before."""
         passed = now - self._since
         if passed < _PAUSE_SECONDS:
             return before
@@ -58,12 +56,12 @@ class LinkSpeeds:
 
 
 def recovered(seconds: Mapping[int, float], slow: frozenset[int]) -> frozenset[int]:
-    """Returns the shards in `slow` whose probe times (`seconds`) are back to normal."""
+    """Returns which shards are not slow any more, by how long the same data takes to each."""
     usual = statistics.median_high([s for shard, s in seconds.items() if shard not in slow])
     return frozenset(shard for shard in slow if seconds[shard] < _RECOVERED * usual)
 
 
 def behind_thin_links(seconds: Sequence[float]) -> list[bool]:
-    """Returns, for each service's probe time, whether it is far above the median (a slow link)."""
+    """Returns which services the same data takes much longer to reach than most."""
     usual = statistics.median(seconds)
     return [one > max(_LEAST_SECONDS, _THINNESS * usual) for one in seconds]

@@ -58,22 +58,22 @@ def reach(
                 why = _last_error(channel, credentials)
         if how or is_vain() or diagnosis.is_certain():
             break
-    hint, within = "Check that task's log.", f" within {timeout_seconds:g} s"
+    hint, within = "Look at its output first.", f" within {timeout_seconds:g} s"
     if how:
-        why, within = f"{how}, so no service is listening", ""
+        why, within = f"{how}, so nobody serves there", ""
     elif cause := diagnosis.cause:
         why, hint = cause.what, cause.mend
         within = "" if diagnosis.is_certain() else within
     elif any(reason in why for reason in (_NOBODY, *_NO_SUCH_NAME)):
-        why = f"{why.rpartition(_NOBODY)[2]}; {served_by} never started listening, or has exited"
+        why = f"{why.rpartition(_NOBODY)[2]}; {served_by} never began to serve there"
     else:
         hint = (
-            f"Check the log of {served_by}. Then check that all tasks use the same TLS options, "
-            "and that no firewall blocks the port."
+            f"Look at the output of {served_by} first. Then check that all tasks are given the "
+            "same TLS options, and that no firewall stands between."
         )
     raise AggregatorUnreachableError(
-        f"Could not connect to the aggregation service at {address}{within}. Cause: "
-        f"{why or 'no answer'}. {hint}"
+        f"Expected an aggregation service at {address}{within}. Received: {why or 'no answer'}. "
+        f"{hint}"
     )
 
 

@@ -1,4 +1,4 @@
-"""Requests a worker slot in a running elastic job, for a worker outside the cluster spec."""
+"""Asks a running job for a seat, for a worker that no cluster names."""
 
 import random
 import socket
@@ -19,23 +19,23 @@ _PAUSE_SECONDS = 0.5
 _MOST_CALLS = 16
 _REFUSED = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 
-# Retry jitter must not use the global generator, which is seeded identically on all workers.
+# The program's own generator is not drawn from: it gives all workers the same numbers.
 _DICE = random.SystemRandom()
 
 
 def ask_for_seat(
     addresses: Sequence[str], credentials: Credentials, timeout_seconds: float
 ) -> pb.Cluster:
-    """Requests a free worker slot from a running job; returns its cluster and the slot.
+    """Returns the cluster of a running job, with a seat in it.
 
     Args:
-        addresses: "host:port" of some of the job's services. A name may resolve to several hosts.
-        timeout_seconds: How long to wait for a job that is still starting.
+        addresses: "host:port" of some of its services. A name may stand for several machines.
+        timeout_seconds: How long a job is waited for that is about to begin.
 
     Raises:
-        AggregatorUnreachableError: If no job offers a slot in time.
-        CredentialsError: If the job rejects this worker's token.
-        ServiceError: If the job has ended or is not elastic.
+        AggregatorUnreachableError: If no job answers in time.
+        CredentialsError: If it refuses this worker.
+        ServiceError: If it takes in nobody.
     """
     deadline = time.monotonic() + timeout_seconds
     known = dict.fromkeys(addresses)
@@ -46,43 +46,44 @@ def ask_for_seat(
             if found.HasField("seat") and (found.has_begun or _is_free(found, credentials)):
                 return found
             _check(found, address)
-            # Another service of the job may be the coordinator, which assigns the slots.
+            # Another service of the job decides.
             known.update(dict.fromkeys([*found.ps, *found.workers]))
         if len(known) > count:
             continue
         if time.monotonic() > deadline:
             raise AggregatorUnreachableError(
-                f"Could not join a running job at {', '.join(addresses)}: no worker slot was "
-                f"offered within {timeout_seconds:g} s. The job may have ended or reached "
-                "`max_workers`. Check that TF_SYNCDIST_JOIN is the address of worker 0 or a `ps` "
-                "task."
+                f"Expected a running job at {', '.join(addresses)} within {timeout_seconds:g} s. "
+                "Received: no place in one. Is the job over, or as large as `max_workers` allows? "
+                "Name worker 0 or a `ps` task in TF_SYNCDIST_JOIN."
             )
         time.sleep(_DICE.uniform(0.5, 1.5) * _PAUSE_SECONDS)
 
 
 def _is_free(found: pb.Cluster, credentials: Credentials) -> bool:
-    """Returns whether no service receives heartbeats from a process in the offered worker slot."""
+    """Returns whether no service hears of a process that has the seat."""
     replies = _ask_all([*found.ps, *found.workers], credentials, pb.BeatRequest(worker=found.seat))
     return not any(reply.refusal for _, reply in replies)
 
 
 def _check(found: pb.Cluster, address: str) -> None:
-    """Raises a `ServiceError` if the job cannot be joined: it has ended or is not elastic."""
+    """Raises a `ServiceError` if a job is never going to have a seat."""
     if found.is_over:
-        raise ServiceError(f"Cannot join the job at {address}: it has ended. Start a new job.")
+        raise ServiceError(
+            f"Expected a running job at {address}. Received: one that is over. Start a new one."
+        )
     if found.num_workers and not found.elastic:
         raise ServiceError(
-            f"Cannot join the job at {address}: it is not elastic. Start it with "
-            "SyncReplicasStrategy(elastic=True, max_workers=...)."
+            f"Expected a job at {address} that takes in workers. Received: one that does not. "
+            "Start it with SyncReplicasStrategy(elastic=True, max_workers=...)."
         )
 
 
 def _ask_all(
     addresses: Sequence[str], credentials: Credentials, request: pb.BeatRequest
 ) -> Iterator[tuple[str, pb.BeatReply]]:
-    """Sends `request` to every host that `addresses` resolve to; yields replies as they arrive.
+    """Asks all machines that some addresses stand for, and yields the answers as they come.
 
-    The calls run in parallel, because DNS may still list a host that is down.
+    A machine may be gone, and a name server may not know that yet.
     """
     pool = futures.ThreadPoolExecutor(_MOST_CALLS)
     try:
@@ -99,11 +100,11 @@ def _ask_all(
 
 
 def _machines(address: str) -> list[str]:
-    """Resolves "host:port" to a list of "ip:port" addresses; empty if resolution fails."""
+    """Returns the addresses of all machines that a name stands for."""
     host, _, port = address.rpartition(":")
     try:
         infos = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # UnicodeError: a name with an empty label, as in "a..b".
+    except (OSError, UnicodeError):  # The latter for a name with an empty part, as in "a..b".
         return []
     hosts = dict.fromkeys(str(info[4][0]) for info in infos)
     return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in hosts]
@@ -112,9 +113,9 @@ def _machines(address: str) -> list[str]:
 def _ask(
     machine: str, address: str, credentials: Credentials, request: pb.BeatRequest
 ) -> pb.BeatReply | None:
-    """Sends `request` to the service at `machine`; returns its reply, or `None` on failure.
+    """Returns what a machine's service says of its job; `None` if it does not answer.
 
-    The service's certificate is verified against the host name in `address`.
+    Its certificate is for the name in `address`.
     """
     try:
         with credentials.channel(machine, name=host_of(address)) as channel:
@@ -122,7 +123,7 @@ def _ask(
     except grpc.RpcError as e:
         if e.code() in _REFUSED:
             raise CredentialsError(
-                f"The job at {address} rejected this worker because its token is missing or wrong. "
-                "Set TF_SYNCDIST_TOKEN to the same value as on the other workers."
+                f"Expected the token of the job at {address}. Received: another one, or none. Set "
+                "TF_SYNCDIST_TOKEN to the same text as on the other workers."
             ) from None
         return None

@@ -1,1 +1,1 @@
-"""Serving and averaging of models: the service's central model, or a gossiping worker's model."""
+"""Models that others read and mix with theirs: in the service, or in a worker that gossips."""

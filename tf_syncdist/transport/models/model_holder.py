@@ -1,4 +1,4 @@
-"""Holds a model, or a slice of one, that workers read and average with their own."""
+"""A model, or a slice of one, with which others mix theirs: in the service, or in a worker."""
 
 import threading
 from collections.abc import Sequence
@@ -12,11 +12,12 @@ from tf_syncdist.transport.wire.messages import Parts
 
 
 class Model(NamedTuple):
-    """An immutable snapshot of a model.
+    """What is held at a moment.
 
     Args:
-        version: Number of updates applied; for a worker's own model, its number of steps.
-        values: Flat arrays. They are never modified, so readers need no lock.
+        version: How often it has taken in values; of a worker's own model, how many steps it had
+            taken.
+        values: Flat arrays. Nobody changes them, so whoever reads them may take its time.
     """
 
     version: int
@@ -24,17 +25,17 @@ class Model(NamedTuple):
 
 
 class ModelHolder:
-    """Serves read and averaging requests for a model, applying one update at a time."""
+    """Lets others describe, read and mix a model; it takes in values one after the other."""
 
     def __init__(self, model: Model, policy: CenterPolicy) -> None:
         self.model = model
         self._policy = policy
-        # By worker: the serial number, verdict and staleness of its last request.
+        # By worker: its last request, and what became of it.
         self._served: dict[int, tuple[int, pb.CenterVerdict, int]] = {}
         self._lock = threading.Lock()
 
     def replace(self, model: Model) -> Model:
-        """Replaces the held model and returns the previous one."""
+        """Holds another model from now on, and returns the one before."""
         with self._lock:
             before, self.model = self.model, model
         return before
@@ -42,11 +43,11 @@ class ModelHolder:
     def serve(
         self, worker: int, request: pb.CenterRequest, values: Sequence[np.ndarray] | None = None
     ) -> Parts:
-        """Mixes a worker's `values`, if any, into the model, and returns the reply message."""
+        """Does what a worker asks for and returns the answer; without values nothing changes."""
         said = pb.CenterValue(slice=request.slice, serial=request.serial, verdict=pb.CENTER_DONE)
         with self._lock:
             model = self.model
-            # The worker's version may be higher if the central model was lost with its service.
+            # A worker may have values of a center that died with its service.
             said.staleness = max(0, model.version - request.version)
             if values is not None and self._takes(worker, said):
                 mixed = [self._policy.mix(*pair) for pair in zip(model.values, values, strict=True)]
@@ -55,10 +56,7 @@ class ModelHolder:
         return answer(model, said=said)
 
     def _takes(self, worker: int, said: pb.CenterValue) -> bool:
-        """Returns whether to apply a worker's update: it must not be a duplicate or too stale.
-
-        Writes the verdict into the reply `said`.
-        """
+        """Returns whether a worker's values are taken in, and says what becomes of them."""
         # A worker whose stream broke cannot know whether its last request was served.
         last, verdict, staleness = self._served.get(worker, (-1, said.verdict, 0))
         if last == said.serial:
@@ -73,7 +71,7 @@ class ModelHolder:
 
 
 def answer(model: Model, with_values: bool = True, said: pb.CenterValue | None = None) -> Parts:
-    """Builds a reply with the model's version and, optionally, its values (without copying)."""
+    """Returns what is said of a model, with its values where they are."""
     said = said or pb.CenterValue(verdict=pb.CENTER_DONE)
     said.version = model.version
     buffers = [value.view(np.uint8).data for value in model.values] if with_values else ()

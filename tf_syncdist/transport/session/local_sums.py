@@ -1,6 +1,6 @@
-"""The worker's side of host-local aggregation: workers on one machine send a single sum.
+"""A worker's side of the sums that the workers of a machine make among themselves.
 
-See `aggregation/reduce/local_sums.py` for the protocol.
+See "Several workers on a machine" in docs/architecture.md.
 """
 
 import functools
@@ -18,23 +18,21 @@ from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.packing import copy_in
 from tf_syncdist.transport.wire.shared_segment import Segment, SegmentError
 
-# Sending a smaller slice directly is faster than the extra round trip.
+# A smaller slice takes less time than asking for it.
 _LEAST_BYTES = 2**18
 
-# Partial sums in narrower dtypes would add a rounding error.
+# Sums of narrower values would have to be rounded once more.
 _DTYPES = ("float32", "float64", "int32", "int64")
 
-# Free memory must be this multiple of a new segment's size: the machine's other workers allocate
-# the same amount, and training needs memory too.
+# The other workers of the machine take as much, and all need memory for more than this.
 _SPARE = 16
 
-# Number of peer segments kept open. Workers use few at a time, and new ones only if the model
-# changes.
+# Workers use few segments at a time, and go on to others only where models change.
 _MOST_OPENED = 64
 
 
 class _Use(NamedTuple):
-    """Identifies a segment's contents: one shard's part of one all-reduce."""
+    """What a segment is used for: the values of an exchange that belong to a shard."""
 
     run: int
     exchange: int
@@ -42,10 +40,10 @@ class _Use(NamedTuple):
 
 
 class _Offered(NamedTuple):
-    """A slice that this worker has offered for a host-local sum.
+    """A slice that this worker has offered.
 
     Args:
-        readers: The local peers to which this worker must forward the result.
+        readers: For whom this worker gets the result, too.
     """
 
     header: pb.Contribution
@@ -55,39 +53,39 @@ class _Offered(NamedTuple):
 
 
 class LocalSumsClient(SessionPart):
-    """Sums gradients and shares results with the other workers on this machine."""
+    """The part of a session that is about the other workers of this machine."""
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
         link.route(neighbours=self._on_neighbours, local_sum=self._on_local_sum)
         self._at_hand: dict[tuple[_Use, int], _Offered] = {}
-        # This worker's segments in use, each with the peers that may still read results from it.
+        # This worker's segments: those that are used, with who may still read results there.
         self._used: dict[_Use, tuple[Segment, set[int]]] = {}
         self._free: list[Segment] = []
-        # Opens a peer's segment from its serialized offer. Any thread may read these segments.
+        # Returns those of other workers by their offers; any thread may read them.
         self._opened = functools.lru_cache(_MOST_OPENED)(_open)
 
     def forget_before(self, run: int) -> None:
-        """Drops the offers of steps before `run`, and recycles their shared-memory segments."""
+        """Takes note that this worker has done the runs before one."""
         self._at_hand = {key: one for key, one in self._at_hand.items() if key[0].run >= run}
         for use, (segment, readers) in list(self._used.items()):
             if use.run < run and not readers:
                 self._free.append(segment)
                 del self._used[use]
             elif use.run < run - 2:
-                # A reader has disconnected or is far behind, so the segment cannot be reused.
+                # Somebody is gone, or far behind.
                 segment.close()
                 del self._used[use]
 
     def abandon(self) -> None:
-        """Drops all offers, and closes their segments without reuse: peers may still read them."""
+        """Forgets what was offered, and uses its memory for nothing else: others may be reading."""
         self._at_hand.clear()
         for segment, _ in self._used.values():
             segment.close()
         self._used.clear()
 
     def close(self) -> None:
-        """Releases all shared-memory segments. Idempotent."""
+        """Gives the memory back. May be called twice."""
         with self._changed:
             self.abandon()
             self._close_free()
@@ -98,7 +96,7 @@ class LocalSumsClient(SessionPart):
         self._free.clear()
 
     def _take(self, use: _Use, nbytes: int) -> Segment:
-        """Returns a reused or new shared-memory segment; raises `SegmentError` if out of memory."""
+        """Returns the segment for a use, or raises a `SegmentError` if there is no memory."""
         if use not in self._used:
             fitting = [s for s in self._free if s.data.nbytes >= nbytes]
             if fitting:
@@ -108,10 +106,7 @@ class LocalSumsClient(SessionPart):
                 self._close_free()
                 available = available_bytes()
                 if available is not None and available < _SPARE * nbytes:
-                    raise SegmentError(
-                        f"too little memory for host-local aggregation ({available} bytes are "
-                        "available)"
-                    )
+                    raise SegmentError(f"no more than {available} bytes of memory are available")
                 segment = Segment.create(nbytes)
             self._used[use] = (segment, set())
         return self._used[use][0]
@@ -127,10 +122,7 @@ class LocalSumsClient(SessionPart):
         plan: ExchangePlan,
         flat: Mapping[int, np.ndarray],
     ) -> bytes | None:
-        """Copies a slice to shared memory for a host-local sum, and returns the offer message.
-
-        Returns `None` if the caller must send the slice directly.
-        """
+        """Returns what is said in place of values that others of this machine are to read."""
         # With many shards, slices are smaller although the links carry as much.
         min_bytes = min(_LEAST_BYTES, min_even_slice_bytes(len(self._link.shards)))
         is_worth_it = part.nbytes >= min_bytes and part.dtype in _DTYPES
@@ -150,7 +142,7 @@ class LocalSumsClient(SessionPart):
         return messages.encode(message)
 
     def _on_local_sum(self, shard: ShardLink, message: pb.LocalSum, *_: object) -> bool:
-        """Sends an offered slice at the shard's request, summed with local peers' gradients."""
+        """Sends a slice that was offered, with the values of others."""
         key = (_Use(message.run, message.exchange, shard.index), message.slice)
         offered = self._at_hand.get(key)
         if offered is None or self._link.is_leaving:
@@ -165,7 +157,7 @@ class LocalSumsClient(SessionPart):
         return False
 
     def _sum(self, offered: _Offered, others: Sequence[pb.LocalValues]) -> messages.Parts:
-        """Returns a message with the sum of a slice over this worker and its readable peers."""
+        """Returns the sum of this worker's values of a slice and of those that can be read."""
         _, part, flat, _ = offered
         message = pb.ToAggregator(contribution=offered.header)
         total = np.empty(part.elements, part.dtype)
@@ -174,7 +166,7 @@ class LocalSumsClient(SessionPart):
             try:
                 values = self._read(other.memory, other.offset, part.nbytes)
             except SegmentError:
-                # The shard will request that worker's gradients directly.
+                # The shard asks that worker itself.
                 continue
             with np.errstate(over="ignore", invalid="ignore"):
                 total += values.view(part.dtype)
@@ -185,20 +177,17 @@ class LocalSumsClient(SessionPart):
         """Returns bytes of another worker's segment without copying them."""
         values = self._opened(memory.SerializeToString()).data[offset : offset + nbytes]
         if values.nbytes != nbytes:
-            raise SegmentError(
-                f"cannot read {nbytes} bytes at offset {offset} of a shared-memory segment of "
-                f"{memory.size} bytes"
-            )
+            raise SegmentError(f"{nbytes} bytes at {offset} of {memory.size} cannot be read")
         return values
 
     def fetch(self, shard: ShardLink, result: pb.Result, payload: Payload) -> Payload | None:
-        """Returns a result's data from `payload` or a peer's memory; `None` if it is unreadable."""
+        """Returns the values of a result, wherever they are; `None` if they cannot be read."""
         if not (self._used or result.HasField("memory")):
             return payload
         with self._changed:
             for use, (_, readers) in self._used.items():
                 if use.run < result.run:
-                    # The contributors to this result have finished reading earlier results.
+                    # Who is in a result has done the runs before.
                     readers.difference_update(result.contributors)
         if result.HasField("memory"):
             found = self._fetch(shard, result)
@@ -209,7 +198,7 @@ class LocalSumsClient(SessionPart):
         return payload
 
     def _fetch(self, shard: ShardLink, result: pb.Result) -> Payload | None:
-        """Copies a result out of a local peer's shared memory; returns `None` on failure."""
+        """Returns a copy of a result that is in another worker's memory, `None` if it is not."""
         try:
             values = self._read(result.memory, result.location.offset, result.bytes)
         except SegmentError:
@@ -226,7 +215,7 @@ class LocalSumsClient(SessionPart):
         return buffers
 
     def _hand_on(self, shard: ShardLink, result: pb.Result, payload: Payload) -> None:
-        """Copies a result to shared memory if this worker must forward it to local peers."""
+        """Puts a result where others read it, if this worker gets it for them, too."""
         use = _Use(result.run, result.exchange, shard.index)
         with self._changed:
             offered = self._at_hand.get((use, result.slice))

@@ -1,10 +1,9 @@
-"""Limits the bytes in flight per connection when many connections share a link.
+"""How much of a connection may be on its way, where many connections share a link.
 
-Each TCP connection probes for more than its share of the bandwidth, so together they overflow the
-link's queue and stall on retransmissions. Each connection therefore starts with a share of the
-queue's capacity, and its window grows while the queueing delay stays low, as on a fast link. No
-fixed window fills a fast link with high latency, so there the kernel sizes the window until packets
-start to queue.
+TCP lets every one of them look for more bandwidth than its part, so together they overflow the
+link's queue, and all wait for the packets that are sent again. So each has a part of what a queue
+can take, and more as long as packets do not wait in it, which is so on a fast link. If the way is
+long, too, no fixed part fills that, and the system decides until packets have to wait.
 """
 
 import contextlib
@@ -12,21 +11,21 @@ import socket
 import struct
 from typing import NamedTuple
 
-# Assumed capacity of a link's queue, and the minimum window of one connection.
+# What a link's queue can take from all connections, and the few packets that each needs.
 _LINK_BYTES = 128 * 1024
 _LEAST_BYTES = 16 * 1024
-# By default, Linux allows larger send buffers only through autotuning.
+# Systems allow no more by default, unless they choose it themselves.
 _MOST_BYTES = 200 * 1024
 
-# Packets are queueing if the round-trip time exceeds its minimum by this much.
+# Packets wait for others if they take so much longer than on an idle link.
 _QUICK_MICROSECONDS = 1000
-# Above this minimum round-trip time, a link needs far more than a fixed window.
+# If they take so long there, far more has to be on its way.
 _FAR_MICROSECONDS = 1000
 
-# Below this round-trip time, `_MOST_BYTES` fills even the fastest link.
+# Within this time, even the fastest link takes no more than `_MOST_BYTES`.
 _NEAR_MICROSECONDS = 100
 
-# SO_BUF_LOCK, which Python does not define. It requires Linux 5.15.
+# Linux' SO_BUF_LOCK, which Python does not name. Older systems than 5.15 do not have it.
 _BUFFER_LOCK = 72
 
 # In Linux' `struct tcp_info`: the typical and the shortest round trip, in microseconds.
@@ -34,27 +33,27 @@ _INFO = struct.Struct("=68xI76xI")
 
 
 class RoundTrip(NamedTuple):
-    """The current and the minimum round-trip time of a connection, in microseconds."""
+    """How long a packet and its confirmation take now, and at least so far, in microseconds."""
 
     now: int
     least: int
 
 
 class SendWindow:
-    """Chooses `nbytes`, a connection's limit on bytes in flight. No I/O, clocks or locks.
+    """Decides how much of a new connection may be on its way: `nbytes`. Pure.
 
-    `None` leaves the limit to the kernel, as on a link that is not shared.
+    `None` leaves it to the system, as on a link that no others share.
     """
 
     def __init__(self, connections: int, seen: RoundTrip) -> None:
         self._least = max(_LEAST_BYTES, _LINK_BYTES // max(1, connections))
         is_free = connections < 2 or seen.least > _FAR_MICROSECONDS
         self.nbytes = None if is_free else self._least
-        # Whether to try kernel autotuning while packets do not queue. It is tried only once.
+        # Whether the system may decide as long as packets do not wait. It is tried once.
         self._may_free = not is_free and seen.least > _NEAR_MICROSECONDS
 
     def look(self, seen: RoundTrip) -> bool:
-        """Adapts the send window to the measured round-trip time; returns whether it changed."""
+        """Takes note of what packets do now; returns whether `nbytes` has changed."""
         before, waits = self.nbytes, seen.now - seen.least
         if before is None:
             if self._may_free and waits > 2 * _QUICK_MICROSECONDS:
@@ -68,9 +67,9 @@ class SendWindow:
 
 
 class LinkShare:
-    """Limits a socket's send buffer to its share of a link that `connections` sockets use.
+    """Keeps a new connection to its part of a link, which so many connections share.
 
-    Raises `struct.error` if the kernel does not report round-trip times (Linux before 4.6).
+    It is a `struct.error` if the system does not tell what packets do, as Linux before 4.6.
     """
 
     def __init__(self, connected: socket.socket, connections: int) -> None:
@@ -81,7 +80,7 @@ class LinkShare:
         self._apply()
 
     def adapt(self) -> None:
-        """Resizes the send buffer from the current round-trip time. Call it after a large send."""
+        """Takes note of what packets do; to be called after something large was sent."""
         if self._window.look(self._round_trip()):
             self._apply()
 

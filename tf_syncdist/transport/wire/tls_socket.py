@@ -1,7 +1,7 @@
-"""TLS over a plain socket, with batched system calls.
+"""TLS on a plain socket, in batches.
 
-`ssl.SSLSocket` makes two system calls for each 16 KiB received and one for each 16 KiB sent, so a
-large message takes 50 % longer.
+`ssl.SSLSocket` asks the system twice for each 16 KiB that it receives, and once for each that it
+sends. A large message takes half as long again by that.
 """
 
 import contextlib
@@ -15,14 +15,15 @@ _BATCH_BYTES = 2**18
 
 
 class TlsSocket:
-    """A TLS connection with the interface of a plain socket. Not thread-safe.
+    """An encrypted connection, which one thread at a time may use, by methods of a plain socket.
 
     Args:
-        connected: The plain socket. It must have a timeout, which limits the handshake.
-        server_name: The name that the server's certificate must match; `None` on the server side.
+        connected: The plain socket. Its timeout, which it must have, is that of the handshake.
+        server_name: The name for which the other side's certificate must be; `None` on the side of
+            the server.
 
     Raises:
-        OSError: If the TLS handshake fails.
+        OSError: If no encrypted connection comes about.
     """
 
     def __init__(
@@ -39,7 +40,7 @@ class TlsSocket:
     def sendmsg(
         self, buffers: Sequence[bytes | memoryview], ancillary: tuple = (), flags: int = 0
     ) -> int:
-        """Encrypts and sends all `buffers`, batching small ones. Supports only blocking sends."""
+        """Sends all of some pieces, small ones together, which may have to wait."""
         if flags & socket.MSG_DONTWAIT:
             raise BlockingIOError
         for buffer in buffers:
@@ -51,7 +52,7 @@ class TlsSocket:
         return sum(map(len, buffers))
 
     def recvmsg_into(self, views: Sequence[memoryview], *_: int) -> tuple[int]:
-        """Decrypts into `views[0]`; returns `(byte_count,)`, which is 0 at the end of stream."""
+        """Receives some bytes into the first view, at least one; 0 if no more come."""
         view, count = views[0], 0
         while count < len(view):
             try:
@@ -66,7 +67,7 @@ class TlsSocket:
         return (count,)
 
     def pending(self) -> int:
-        """Returns the number of received bytes that are buffered but not yet read."""
+        """Returns how many bytes have been taken from the system and not been read."""
         return self._tls.pending() + self._incoming.pending
 
     def _shake_hands(self) -> None:
@@ -78,16 +79,16 @@ class TlsSocket:
             except ssl.SSLWantReadError:
                 self._flush()
             except ssl.SSLError:
-                # Send the TLS alert, so that the peer learns the reason.
+                # The other side is told why.
                 with contextlib.suppress(OSError):
                     self._flush()
                 raise
             else:
                 break
-            # The deadline covers the whole handshake, even if the peer keeps sending.
+            # However often it says something.
             self.plain.settimeout(max(0.001, give_up_at - time.monotonic()))
             if not self._fill():
-                raise ConnectionResetError("the connection closed during the TLS handshake")
+                raise ConnectionResetError("the connection ended before it was encrypted")
         self.plain.settimeout(timeout)
         self._flush()
 

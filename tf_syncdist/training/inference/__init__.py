@@ -1,1 +1,0 @@
-"""Evaluation and prediction that are divided among the workers."""
