@@ -1,4 +1,4 @@
-"""Puts the rows of benchmarks as tables into the documentation.
+"""Writes benchmark results into the tables of the documentation.
 
     python -m benchmarks.allreduce --num_workers=2,3 --json_out=allreduce.json
     python -m benchmarks.fit_overhead --json_out=fit.json
@@ -10,9 +10,9 @@
     python -m benchmarks.fill --rows=allreduce.json,fit.json,hosts.json docs/performance.md
     python -m benchmarks.fill --rows=mixing.json,cutoff_jobs.json docs/performance.md
 
-A table stands between the lines `<!-- table: NAME -->` and `<!-- end of table -->`, where NAME is
+Each table is between the lines `<!-- table: NAME -->` and `<!-- end of table -->`, where NAME is
 allreduce, fit_overhead, hosts, propagation, cutoffs, cutoff_decisions, cutoff_jobs, papers,
-mixing_learners or mixing_jobs.
+paper_checks, mixing_learners, mixing_jobs, peers, embeddings or hosts_tls.
 """
 
 from __future__ import annotations
@@ -26,8 +26,13 @@ from typing import Any
 from absl import app, flags
 
 from benchmarks.hosts import cases
+from benchmarks.peers import plot as peers_plot
+from benchmarks.peers import tables as peers_tables
 
 _ROWS = flags.DEFINE_list("rows", None, "Files that --json_out has written.", required=True)
+_PEERS_PLOT = flags.DEFINE_string(
+    "peers_plot", None, "Image file for the plot of benchmarks.peers."
+)
 
 _SYSTEMS = {
     "ours-shared_memory": "shared memory",
@@ -40,20 +45,25 @@ _SYSTEMS = {
     "socket-limit": "socket-limit",
 }
 _HOSTS = {
-    "equal": "all equal",
-    "unlimited": "all equal",
-    "pairs": "two workers on each",
-    "slow": "one has a tenth of the bandwidth",
-    "thinned": "one loses nine tenths of it",
-    "lost": "one fails",
-    "lost_first": "worker 0's fails",
+    "equal": "equal links",
+    "unlimited": "equal links",
+    "pairs": "two workers per host",
+    "slow": "one slow link",
+    "slow_first": "slow link at worker 0",
+    "thinned": "one link slows down",
+    "thinned_first": "worker 0's link slows down",
+    "late": "one slow worker",
+    "busy": "one slow host",
+    "lost": "one host fails",
+    "lost_first": "worker 0's host fails",
 }
 _SYSTEMS_OF_HOSTS = {
-    "ours": "ours",
-    "ours-ps": "ours, with `ps` tasks",
+    "ours": "tf-syncdist",
+    "ours-ps": "with `ps` tasks",
     "ring": "MWMS RING",
     "gloo": "Gloo",
 }
+_SYSTEMS_OF_TLS = {"ours": "without TLS", "ours-tls": "with TLS"}
 _END = "<!-- end of table -->"
 
 Row = dict[str, Any]
@@ -66,25 +76,18 @@ def _markdown(lines: Sequence[Sequence[str]]) -> str:
 
 
 def _allreduce(rows: Sequence[Row]) -> str:
-    """Returns milliseconds per exchange, a line for each case, and the ratios that matter."""
+    """Returns milliseconds per all-reduce, one line per case."""
     cases: dict[tuple, dict[str, Row]] = {}
     for row in rows:
         # Only ours has shards; all other systems stand in the line of one shard.
         key = (row["workers"], row["megabytes"], row.get("model") or "", row.get("shards") or 1)
         cases.setdefault(key, {})[row["system"]] = row
-    lines = [["workers", "MB", *_SYSTEMS.values(), "shared memory to Gloo", "TCP to RING"]]
+    lines = [["workers", "MB", *_SYSTEMS.values()]]
     for (workers, megabytes, model, shards), found in sorted(cases.items()):
-        what = f"{megabytes:.4g}" + (f" ({model})" if model else "")
+        what = f"{round(megabytes, 3):.4g}" + (f" ({model})" if model else "")
         what += f", {shards} shards" if shards > 1 else ""
-        peers = cases.get((workers, megabytes, model, 1), {})
-        every = peers | found
-        cells = [_cell(found.get(name)) for name in _SYSTEMS]
-        ratios = [
-            _ratio(every.get("ours-shared_memory"), every.get("gloo")),
-            _ratio(every.get("ours-tcp"), every.get("mwms")),
-        ]
-        lines.append([str(workers), what, *cells, *ratios])
-    note = "Milliseconds per exchange, medians; ours with one service unless stated otherwise."
+        lines.append([str(workers), what, *(_cell(found.get(name)) for name in _SYSTEMS)])
+    note = "Median milliseconds per all-reduce."
     return f"{note}\n\n{_markdown(lines)}"
 
 
@@ -97,19 +100,13 @@ def _cell(row: Row | None) -> str:
     return f"{1000 * seconds:.3g}" if seconds < 1 else f"{1000 * seconds:.0f}"
 
 
-def _ratio(row: Row | None, other: Row | None) -> str:
-    if not row or not other or not row["median_seconds"] or not other["median_seconds"]:
-        return ""
-    return f"{row['median_seconds'] / other['median_seconds']:.2f}"
-
-
 def _fit_overhead(rows: Sequence[Row]) -> str:
     """Returns steps per second, a line for each model."""
-    systems = {"plain": "no strategy", "mirrored": "MirroredStrategy", "ours": "ours"}
+    systems = {"plain": "no strategy", "mirrored": "MirroredStrategy", "ours": "tf-syncdist"}
     ratios = {
-        "to_plain": "to no strategy",
-        "to_mirrored": "to MirroredStrategy",
-        "to_uncompiled": "to uncompiled",
+        "to_plain": "vs. no strategy",
+        "to_mirrored": "vs. MirroredStrategy",
+        "to_uncompiled": "vs. uncompiled",
     }
     found: dict[str, dict[str, Row]] = {}
     for row in rows:
@@ -124,19 +121,24 @@ def _fit_overhead(rows: Sequence[Row]) -> str:
     return f"Steps of `fit` per second, medians.\n\n{_markdown(lines)}"
 
 
-def _hosts(rows: Sequence[Row]) -> str:
-    """Returns seconds per exchange, or what became of the job, a line for each case."""
+def _step_times(rows: Sequence[Row]) -> str:
+    """Returns milliseconds per step, one line per model and one column per system."""
+    return f"Median milliseconds per step.\n\n{_markdown(peers_tables.cells(rows))}"
+
+
+def _hosts(rows: Sequence[Row], systems: dict[str, str]) -> str:
+    """Returns seconds per all-reduce, or the outcome of a fault, one line per case."""
     found: dict[tuple, dict[str, Row]] = {}
     for row in rows:
         key = (row["case"], row["hosts"], row["gbps"], row["megabytes"])
         found.setdefault(key, {})[row["system"]] = row
-    lines = [["hosts", "which", "Gb/s", "MB", "bound", *_SYSTEMS_OF_HOSTS.values()]]
+    lines = [["hosts", "scenario", "Gb/s", "MB", "bound", *systems.values()]]
     for (case, hosts, gbps, megabytes), by_system in found.items():
         bound = next(iter(by_system.values()))["bound_seconds"]
         cells = [str(hosts), _HOSTS[case], f"{gbps:g}" if gbps else "no limit", f"{megabytes:g}"]
         cells.append(f"{bound:.2f}" if bound else "")
-        lines.append([*cells, *(_host_cell(by_system.get(name)) for name in _SYSTEMS_OF_HOSTS)])
-    note = "Seconds per exchange, medians. In brackets: how much of a link's bandwidth that uses."
+        lines.append([*cells, *(_host_cell(by_system.get(name)) for name in systems)])
+    note = "Median seconds per all-reduce, with link utilization in parentheses."
     return f"{note}\n\n{_markdown(lines)}"
 
 
@@ -158,24 +160,17 @@ def _propagation(rows: Sequence[Row]) -> str:
     for row in rows:
         # Of several sizes of slices the first one is the mode's.
         found.setdefault((row["model"], row["gbps"]), {}).setdefault(row["mode"], row)
-    head = ["model", "Gb/s", "computing", "exchange"]
-    lines = [[*head, *modes.values(), "priority over fifo", "priority to bound"]]
+    lines = [["model", "Gb/s", "compute", "transfer", *modes.values(), "speed-up"]]
     for (model, gbps), by_mode in found.items():
         row = next(iter(by_mode.values()))
         steps = {mode: r["step_seconds"] for mode, r in by_mode.items()}
-        computing, exchange = row["compute_seconds"], row["exchange_seconds"]
-        ratios = ["", ""]
-        if "priority" in steps:
-            ratios[1] = f"{steps['priority'] / max(computing, exchange):.2f}"
+        speed_up = ""
         if "priority" in steps and "fifo" in steps:
-            ratios[0] = f"{steps['fifo'] / steps['priority']:.2f}"
-        cells = [_milliseconds(seconds) for seconds in (computing, exchange)]
+            speed_up = f"{steps['fifo'] / steps['priority']:.2f}"
+        cells = [_milliseconds(row[key]) for key in ("compute_seconds", "exchange_seconds")]
         cells += [_milliseconds(steps.get(mode)) for mode in modes]
-        lines.append([model, f"{gbps:.2f}" if gbps else "no limit", *cells, *ratios])
-    note = (
-        "Milliseconds per step, medians. The last two columns: fifo's time divided by priority's, "
-        "and priority's time divided by the longer of *computing* and *exchange*."
-    )
+        lines.append([model, f"{gbps:.2f}" if gbps else "no limit", *cells, speed_up])
+    note = "Median milliseconds per step, and the speed-up of priority over fifo."
     return f"{note}\n\n{_markdown(lines)}"
 
 
@@ -205,13 +200,13 @@ def _by_cutoff(rows: Sequence[Row], keys: Sequence[str]) -> dict[tuple, dict[str
 
 def _cutoffs(rows: Sequence[Row]) -> str:
     """Returns throughputs as fractions of the oracle's, a line for each law."""
-    lines = [["law", "factor", "workers", *_CUTOFFS.values()]]
+    lines = [["distribution", "factor", "workers", *_CUTOFFS.values()]]
     keys = ("law", "factor", "workers", "late_workers_stay_busy")
     for (law, factor, workers, busy), found in _by_cutoff(rows, keys).items():
         cells = [f"{found[n]['oracle_ratio']:.3f}" if n in found else "" for n in _CUTOFFS]
         name = f"{law}, late workers stay busy" if busy else law
         lines.append([name, f"{factor:g}" if factor else "", f"{workers:,}", *cells])
-    note = "Contributions per second, as a fraction of the greedy oracle's."
+    note = "Gradients per second, relative to the oracle."
     return f"{note}\n\n{_markdown(lines)}"
 
 
@@ -225,27 +220,21 @@ def _cutoff_decisions(rows: Sequence[Row]) -> str:
             f"{1000 * found[n]['decision_seconds']:.2f}" if n in found else "" for n in planned
         ]
         lines.append([f"{workers:,}", *cells])
-    note = "Milliseconds per round to record the last one and plan the next one, medians."
+    note = "Median milliseconds per decision."
     return f"{note}\n\n{_markdown(lines)}"
 
 
 def _cutoff_jobs(rows: Sequence[Row]) -> str:
-    """Returns what real jobs and their simulations gave, a line for each policy."""
-    head = ["cutoff", "measured", "simulated", "measured, of oracle", "contributions", "late"]
-    lines = [[*head, "replayed"]]
+    """Returns the measured and simulated throughput of each policy."""
+    lines = [["cutoff", "measured", "simulated", "measured / oracle"]]
     for row in rows:
         measured = [f"{row[key]:.1f}" for key in ("throughput", "simulated")]
-        counts = [" ".join(map(str, row[key])) for key in ("contributed", "late", "replayed")]
-        lines.append([row["cutoff"], *measured, f"{row['oracle_ratio']:.3f}", *counts])
-    note = (
-        "Contributions per second. The last three columns: in how many rounds each of the workers "
-        "contributed, was late, and replayed the result."
-    )
-    return f"{note}\n\n{_markdown(lines)}"
+        lines.append([row["cutoff"], *measured, f"{row['oracle_ratio']:.3f}"])
+    return f"Gradients per second.\n\n{_markdown(lines)}"
 
 
 def _mixing_learners(rows: Sequence[Row]) -> str:
-    """Returns what learners on a device came to, a line for each system."""
+    """Returns the time to accuracy on one device, a line for each system."""
     own = ["op threads", "strategy", "learners", "devices", "batch"]
     lines = [[*own, *_MIXING.values(), *_SEEDS_OF_MIXING]]
     for row in rows:
@@ -256,28 +245,27 @@ def _mixing_learners(rows: Sequence[Row]) -> str:
         threads = str(row["op_threads"] or "all")
         head = [threads, name, learners, str(row["devices"]), str(row["batch_size"])]
         lines.append([*head, *_mixing_cells(row)])
-    return f"Medians; images per second are those of all learners.\n\n{_markdown(lines)}"
+    return f"Medians over the seeds.\n\n{_markdown(lines)}"
 
 
 def _mixing_jobs(rows: Sequence[Row]) -> str:
-    """Returns what jobs came to, a line for each strategy without and with a slow worker."""
+    """Returns the time to accuracy, a line for each strategy without and with a slow worker."""
     head = ["strategy", "workers", "slow", "batch", *_MIXING.values(), *_SEEDS_OF_MIXING]
-    lines = [[*head, "steps/s kept"]]
+    lines = [[*head, "speed retained"]]
     for row in sorted(rows, key=lambda row: (row["strategy"], row["straggler"])):
         head = [row["strategy"], str(row["workers"]), "1" if row["straggler"] else ""]
         kept = f"{100 * row['rate_ratio']:.0f} %" if row["straggler"] else ""
         lines.append([*head, str(row["batch_size"]), *_mixing_cells(row), kept])
-    note = "Medians; steps per second are those of a worker that is never slow."
+    note = "Medians over the seeds."
     return f"{note}\n\n{_markdown(lines)}"
 
 
 _MIXING = {
     "seconds_to_target": "s to target",
-    "epochs_to_target": "epochs to it",
-    "steps_per_second": "steps/s",
+    "epochs_to_target": "epochs",
     "examples_per_second": "images/s",
 }
-_SEEDS_OF_MIXING = ("reached it", "least and most s")
+_SEEDS_OF_MIXING = ("seeds at target", "range (s)")
 
 
 def _mixing_cells(row: Row) -> list[str]:
@@ -285,17 +273,20 @@ def _mixing_cells(row: Row) -> list[str]:
     cells = ["-" if v is None else f"{v:.3g}" if v < 1000 else f"{v:,.0f}" for v in values]
     seconds = [run["seconds_to_target"] for run in row["runs"]]
     reached = sorted(s for s in seconds if s is not None)
-    each = " ".join(f"{s:.3g}" for s in reached[:1] + reached[1:][-1:]) or "-"
+    each = "–".join(f"{s:.3g}" for s in reached[:1] + reached[1:][-1:]) or "-"
     return [*cells, f"{row['reached']} of {len(seconds)}", each]
 
 
 def _papers(rows: Sequence[Row]) -> str:
-    """Returns the claims of the papers, a line for each."""
-    lines = [["", "claim", "the paper's figure", "here", "holds"]]
-    for row in rows:
-        holds = "yes" if row["holds"] else f"no: {row['differs']}".removesuffix(": ")
-        lines.append([row["claim"], row["text"], row["paper"], row["figure"], holds])
-    return _markdown(lines)
+    """Returns the table of the papers' claims."""
+    lines = [[row[key] for key in ("claim", "text", "figure", "verdict", "note")] for row in rows]
+    return _markdown([["ID", "the paper's claim", "result", "verdict", "method"], *lines])
+
+
+def _paper_checks(rows: Sequence[Row]) -> str:
+    """Returns the table of the implementation checks."""
+    lines = [[row[key] for key in ("claim", "text", "figure", "verdict")] for row in rows]
+    return _markdown([["ID", "check", "result", "verdict"], *lines])
 
 
 def _milliseconds(seconds: float | None) -> str:
@@ -305,15 +296,30 @@ def _milliseconds(seconds: float | None) -> str:
 def main(argv: Sequence[str]) -> None:
     """Fills the tables of the files that are named."""
     rows = [row for path in _ROWS.value for row in json.loads(pathlib.Path(path).read_text())]
+    peers = [row for row in rows if row.get("benchmark") == "peers"]
+    if _PEERS_PLOT.value:
+        trained = [row for row in peers if not row["predicts"]]
+        if not trained:
+            raise app.UsageError(
+                "--peers_plot needs training results of benchmarks.peers in --rows."
+            )
+        peers_plot.plot(trained, _PEERS_PLOT.value)
+    hosts = [row for row in rows if "case" in row]
+    measured = {row["system"] for row in hosts}
     tables = {
+        "peers": _step_times(peers),
+        "embeddings": _step_times([row for row in rows if row.get("benchmark") == "embeddings"]),
         "allreduce": _allreduce([r for r in rows if "median_seconds" in r and "case" not in r]),
-        "hosts": _hosts([row for row in rows if "case" in row]),
+        # A run without peers must not replace the comparison with them.
+        "hosts": _hosts([] if measured <= set(_SYSTEMS_OF_TLS) else hosts, _SYSTEMS_OF_HOSTS),
+        "hosts_tls": _hosts(hosts if "ours-tls" in measured else [], _SYSTEMS_OF_TLS),
         "fit_overhead": _fit_overhead([row for row in rows if "ratio_to_plain" in row]),
         "propagation": _propagation([row for row in rows if "exchange_seconds" in row]),
         "cutoffs": _cutoffs([row for row in rows if "decision_seconds" in row]),
         "cutoff_decisions": _cutoff_decisions([row for row in rows if "decision_seconds" in row]),
         "cutoff_jobs": _cutoff_jobs([row for row in rows if "simulated" in row]),
-        "papers": _papers([row for row in rows if "claim" in row]),
+        "papers": _papers([row for row in rows if "claim" in row and not row["is_check"]]),
+        "paper_checks": _paper_checks([row for row in rows if row.get("is_check")]),
         "mixing_learners": _mixing_learners([r for r in rows if r.get("part") == "learners"]),
         "mixing_jobs": _mixing_jobs(
             [r for r in rows if r.get("part") in ("strategies", "stragglers")]

@@ -18,8 +18,8 @@ import tf_syncdist
 FLAGS = flags.FLAGS
 
 flags.DEFINE_integer("epochs", 12, "How many epochs to train.", lower_bound=1)
-flags.DEFINE_integer("batch_size", 48, "Examples in one update of all workers.", lower_bound=1)
-flags.DEFINE_integer("backup_workers", 0, "Workers no update waits for.", lower_bound=0)
+flags.DEFINE_integer("batch_size", 48, "Global batch size.", lower_bound=1)
+flags.DEFINE_integer("backup_workers", 0, "Slowest workers to skip per step.", lower_bound=0)
 flags.DEFINE_float("learning_rate", 0.004, "Learning rate of Adam.")
 flags.DEFINE_string("summary_dir", None, "Directory in which worker I writes worker-I.json.")
 

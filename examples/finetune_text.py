@@ -3,8 +3,8 @@
     python examples/finetune_text.py
     python -m tf_syncdist.launch --num_workers=2 examples/finetune_text.py
 
-The reviews to test with praise and blame in words that are not in the training data: the model has
-learned what they mean before. It needs `pip install '.[pretrained]'`.
+The test reviews use adjectives that are not in the training data, so the model must know them from
+pretraining. It needs `pip install '.[pretrained]'`.
 """
 
 import itertools
@@ -26,10 +26,9 @@ flags.DEFINE_enum(
     "train",
     "all",
     ["all", "lora", "head"],
-    "What to train: all weights, small matrices that are added to those of the model (LoRA), or "
-    "only the layers that KerasHub adds to it.",
+    "What to train: all weights, low-rank adapters (LoRA), or only the classification head.",
 )
-flags.DEFINE_integer("batch_size", 32, "Reviews in one update, over all workers together.")
+flags.DEFINE_integer("batch_size", 32, "Global batch size, over all workers.")
 flags.DEFINE_integer("epochs", 1, "How many epochs to train.")
 flags.DEFINE_float("learning_rate", None, "Learning rate; by default one that suits --train.")
 flags.DEFINE_string("model_file", None, "File ending with .keras for the trained model, if any.")
@@ -37,7 +36,7 @@ flags.DEFINE_string("model_file", None, "File ending with .keras for the trained
 LEARNING_RATES = {"all": 1e-4, "lora": 2e-3, "head": 2e-3}
 THINGS = "soup film hotel phone book train concert garden lecture bicycle coffee jacket".split()
 ENDS = [".", ", and I say so to everybody.", ", as my sister had told me.", " to the end."]
-# For each label, words to train with and words to test with.
+# For each label, the adjectives of the training set and of the test set.
 WORDS = {
     0: ("awful terrible boring broken dreadful useless", "horrible disappointing worthless"),
     1: ("wonderful excellent delightful superb lovely reliable", "fantastic brilliant charming"),
@@ -45,7 +44,7 @@ WORDS = {
 
 
 def reviews(part: int) -> tf.data.Dataset:
-    """Returns batches of all reviews with the words to train (0) or to test (1) with."""
+    """Returns the batched training set (`part=0`) or test set (`part=1`)."""
     words = [(word, label) for label in WORDS for word in WORDS[label][part].split()]
     found = [
         (f"The {thing} was {word}{end}", label)
@@ -57,8 +56,8 @@ def reviews(part: int) -> tf.data.Dataset:
 
 
 def build() -> keras.Model:
-    """Loads the pretrained model and adds what tells two classes apart."""
-    # By default, a text is filled up to 512 tokens, which takes as long as if they were words.
+    """Loads the pretrained model and adds a binary classification head."""
+    # By default, texts are padded to 512 tokens, and padding costs as much time as words.
     preprocessor = keras_hub.models.TextClassifierPreprocessor.from_preset(
         FLAGS.preset, sequence_length=24
     )

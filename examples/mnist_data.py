@@ -33,8 +33,8 @@ def load_digits() -> Dataset:
         from sklearn import datasets
     except ImportError as error:
         raise ImportError(
-            "Expected scikit-learn, which has the digits dataset in it. "
-            f"Received: {error}. Install it with: pip install scikit-learn"
+            f"The digits dataset requires scikit-learn ({error}). Install it with: pip install "
+            "scikit-learn"
         ) from error
     images, labels = datasets.load_digits(return_X_y=True)
     images = images.reshape(-1, 8, 8).astype(np.float32) / 16.0

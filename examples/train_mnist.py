@@ -26,7 +26,7 @@ flags.DEFINE_enum(
     "dataset",
     None,
     ["digits", "mnist"],
-    "What to learn; by default mnist with --data_dir, or digits.",
+    "Dataset. Default: mnist with --data_dir, otherwise digits.",
 )
 flags.DEFINE_string("data_dir", None, "Directory of MNIST's IDX files; downloads without it.")
 flags.DEFINE_enum("model", "mlp", ["mlp", "cnn"], "Which network to train.")
@@ -34,42 +34,41 @@ flags.DEFINE_float("learning_rate", None, "Learning rate; by default one that su
 flags.DEFINE_integer(
     "batch_size",
     None,
-    "Examples in one update, over all workers together; 48 by default. With a --strategy that "
-    "mixes models, those in each worker's own update; 16 by default, for such strategies are made "
-    "for small batches.",
+    "Global batch size (default: 48). With a --strategy that averages models, the per-worker "
+    "batch size (default: 16), because those strategies are designed for small batches.",
     lower_bound=1,
 )
 flags.DEFINE_integer("epochs", 12, "How many epochs to train.", lower_bound=1)
 flags.DEFINE_integer(
-    "steps_per_epoch", None, "Updates in an epoch; by default as many as the data.", lower_bound=1
+    "steps_per_epoch", None, "Steps per epoch. Default: one pass over the data.", lower_bound=1
 )
 flags.DEFINE_integer(
-    "backup_workers", 0, "How many workers' gradients no update waits for.", lower_bound=0
+    "backup_workers", 0, "Number of slowest workers that a step does not wait for.", lower_bound=0
 )
 flags.DEFINE_integer(
     "min_workers",
     0,
-    "With how many workers an elastic job begins, to which others come later; 0 for all.",
+    "Number of workers needed to start an elastic job; 0 disables elastic training.",
     lower_bound=0,
 )
 flags.DEFINE_integer(
     "max_workers",
     None,
-    "How many workers an elastic job has at most; by default as many as the cluster names.",
+    "Maximum number of workers of an elastic job. Default: the number in the cluster spec.",
     lower_bound=1,
 )
 flags.DEFINE_enum(
     "strategy",
     "sync_replicas",
     ["sync_replicas", "model_averaging", "elastic_averaging", "gossip", "async"],
-    "How workers train together: with the first they average gradients, with the others they mix "
-    "models, and a batch is that of a worker, not of all.",
+    "Distribution strategy. sync_replicas averages gradients; the others average models, and "
+    "--batch_size is then per worker.",
 )
 flags.DEFINE_string(
     "learners_per_device",
     None,
-    "With --strategy=model_averaging: how many learners each device has, 1 by default; auto lets "
-    "fit find out.",
+    "With --strategy=model_averaging: model replicas per device, or auto to let fit measure the "
+    "best number. Default: 1.",
 )
 flags.DEFINE_string(
     "slow_worker",
@@ -85,7 +84,7 @@ flags.DEFINE_integer(
     "seed", 1, "Seed of the weights, the order of the data and the delays.", lower_bound=0
 )
 flags.DEFINE_string(
-    "record_trace", None, "File in which it is recorded how long each worker takes for each round."
+    "record_trace", None, "File in which to record each worker's step times."
 )
 flags.DEFINE_string(
     "backup_dir", None, "Directory for the checkpoints of a job that may be preempted."
@@ -192,16 +191,16 @@ def make_strategy() -> Any:
         )
     if FLAGS.backup_workers:
         raise ValueError(
-            "--backup_workers: expected 0, since only sync_replicas makes an update of several "
-            f"workers' gradients. Received: {FLAGS.backup_workers} with "
-            f"--strategy={FLAGS.strategy}. Leave one of the two out."
+            "--backup_workers: expected 0, because only sync_replicas aggregates gradients. "
+            f"Received: {FLAGS.backup_workers} with --strategy={FLAGS.strategy}. Remove one of the "
+            "two flags."
         )
     if FLAGS.strategy == "model_averaging":
         return tf_syncdist.ModelAveragingStrategy(parse_learners(FLAGS.learners_per_device or "1"))
     if FLAGS.learners_per_device:
         raise ValueError(
-            "--learners_per_device: expected none but with --strategy=model_averaging. Received: "
-            f"{FLAGS.learners_per_device} with --strategy={FLAGS.strategy}. Leave it out."
+            "--learners_per_device: requires --strategy=model_averaging. Received: "
+            f"{FLAGS.learners_per_device} with --strategy={FLAGS.strategy}. Remove the flag."
         )
     return {
         "elastic_averaging": tf_syncdist.ElasticAveragingStrategy,
@@ -252,8 +251,8 @@ def load_data() -> Dataset:
     """Loads what --dataset and --data_dir ask for."""
     if FLAGS.data_dir and FLAGS.dataset == "digits":
         raise ValueError(
-            "--data_dir: expected none with --dataset=digits, since these digits come with "
-            f"scikit-learn. Received: {FLAGS.data_dir!r}. Leave one of the two out."
+            "--data_dir: cannot be combined with --dataset=digits, which is bundled with "
+            f"scikit-learn. Received: {FLAGS.data_dir!r}. Remove one of the two flags."
         )
     if FLAGS.data_dir or FLAGS.dataset == "mnist":
         return load_mnist(FLAGS.data_dir)

@@ -14,6 +14,7 @@ _LONG = (
     "multi_worker/test_elastic.py",
     "multi_worker/test_input_property.py",
     "multi_worker/test_models.py",
+    "cluster/test_tutorial.py",
     "cluster/test_hosts.py",
     "cluster/test_fault_table.py",
     "platforms/test_slurm.py",

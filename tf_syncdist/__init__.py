@@ -8,6 +8,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from tf_syncdist.cluster import common_seed as _common_seed
+from tf_syncdist.observability.lines import configure_logger as _configure_logger
 
 if TYPE_CHECKING:
     from tf_syncdist import callbacks, cutoff, errors, propagation
@@ -72,3 +73,4 @@ def _eager_generator() -> _common_seed.PythonGenerator:
 
 _common_seed.common_seed.factories["tensorflow"] = _eager_generator
 _common_seed.begin()
+_configure_logger()

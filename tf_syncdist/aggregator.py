@@ -1,7 +1,7 @@
-"""Runs the aggregation service, which adds up the workers' gradients, until the job is over.
+"""Runs the aggregation service, which sums the workers' gradients, until the job ends.
 
-You seldom need it: workers start the service themselves, and so does a `ps` task that runs the
-training script. Use it for a `ps` task that is to have no TensorFlow or no script.
+Most jobs do not need this command: workers start the service themselves, and so does a `ps` task
+that runs the training script. Use it for a `ps` task without TensorFlow or without the script.
 
 Example, for the `ps` task "10.0.0.1:5001" of TF_CONFIG on a network that you trust:
 
@@ -30,7 +30,7 @@ from tf_syncdist.transport.wire.malloc import keep_freed_memory
 _PORT = flags.DEFINE_integer("port", 0, "Port to listen on; 0 picks a free one and prints it.")
 _HOST = flags.DEFINE_string("host", "127.0.0.1", "Address to listen on.")
 _INSECURE = flags.DEFINE_bool(
-    "insecure", False, "Allow an address beyond loopback without TLS, on a network you trust."
+    "insecure", False, "Allow a non-loopback address without TLS. Use only on a trusted network."
 )
 _TLS_CERT = flags.DEFINE_string(
     "tls_cert", None, "PEM file with the service's certificate. Default: TF_SYNCDIST_TLS_CERT."
@@ -47,38 +47,37 @@ _TLS_CA = flags.DEFINE_string(
 _TOKEN_FILE = flags.DEFINE_string(
     "token_file",
     None,
-    "File with the job's token, which is no flag because everybody on the machine can read those. "
-    "Default: the token in TF_SYNCDIST_TOKEN.",
+    "File that contains the job's token. The token cannot be passed as a flag, because other "
+    "users of the machine can read command lines. Default: the token in TF_SYNCDIST_TOKEN.",
 )
 _MAX_WORKER_BYTES = flags.DEFINE_integer(
     "max_worker_bytes",
     0,
-    "How many bytes one worker may make the service keep. Default: half of the memory that is "
-    "available at the start. Raise it if a worker is refused that the machine has room for.",
+    "Maximum number of bytes that the service buffers for one worker. Default: half of the memory "
+    "available at startup. Increase it if the service rejects a worker although the machine has "
+    "enough memory.",
     lower_bound=0,
 )
-_MAX_SECONDS = flags.DEFINE_float(
-    "max_seconds", 30 * 24 * 3600.0, "Give up serving after this long, in seconds."
-)
+_MAX_SECONDS = flags.DEFINE_float("max_seconds", 30 * 24 * 3600.0, "Exit after this many seconds.")
 _RECORD_TRACE = flags.DEFINE_string(
     "record_trace",
     "",
-    "File in which it is recorded how long workers take for each round. Only of use for the first "
-    "of several services, which knows of all exchanges. Default: none.",
+    "File in which to record each worker's step time in every round. With several services, set "
+    "it on the first one (the coordinator), which takes part in every all-reduce. Default: none.",
 )
 _STATUS_PORT = flags.DEFINE_integer(
     "status_port",
     None,
-    "Port of a page that shows the job, with /healthz for probes; 0 for none. It is served at "
-    "--host, with the same certificates and token. Default: TF_SYNCDIST_STATUS_PORT, otherwise "
-    "none.",
+    "Port of the status page and its /healthz endpoint; 0 disables the page. It is served at "
+    "--host, with the service's certificates and token. Default: TF_SYNCDIST_STATUS_PORT, "
+    "otherwise disabled.",
 )
 _PARENT_FD = flags.DEFINE_integer(
     "parent_fd",
     -1,
     "Internal: the file descriptor of a pipe that the parent holds open.",
 )
-_QUIET = flags.DEFINE_bool("quiet", False, "Do not print who joins and leaves.")
+_QUIET = flags.DEFINE_bool("quiet", False, "Do not log events such as workers joining and leaving.")
 
 
 @unfailing
@@ -131,12 +130,12 @@ def main(argv: list[str]) -> int:
         while not received and not server.shards.failure and not server.shards.wait(0.2):
             waited += 0.2
             if waited >= _MAX_SECONDS.value:
-                _say(f"ends after --max_seconds={_MAX_SECONDS.value:g}")
+                _say(f"exiting after --max_seconds={_MAX_SECONDS.value:g}")
                 break
         _serve_checkpoint(server, received)
         if server.shards.failure:
             # Whoever has started this process starts it again, and workers may go on elsewhere.
-            print(f"tf_syncdist aggregator: ends: {server.shards.failure}", file=sys.stderr)
+            print(f"tf_syncdist aggregator: exiting after {server.shards.failure}", file=sys.stderr)
             return UNFINISHED_STATUS
         return 0 if server.shards.is_over else _exit_status(server, received, is_child)
 
@@ -167,12 +166,12 @@ def _serve_with_page(
         if _PARENT_FD.value >= 0:
             # Worker 0 says so, by the name that TF_CONFIG has for its machine.
             return server
-        said = f"the job's page is at {url}"
+        said = f"the status page is at {url}"
     except OSError as e:
         if _PARENT_FD.value < 0:
             raise
         # Worker 0 has looked whether the port is free, and the job has begun since.
-        said = f"going on without a page: {e}"
+        said = f"continuing without the status page: {e}"
     # Nobody reads what a child prints to stdout after its first line.
     print(f"tf_syncdist aggregator: {said}", file=sys.stderr, flush=True)
     return server

@@ -1,4 +1,4 @@
-"""Keras callbacks for jobs of several workers."""
+"""Keras callbacks for multi-worker jobs."""
 
 import os
 import time
@@ -17,7 +17,7 @@ __all__ = ["BackupAndRestore", "JobReport"]
 
 
 class BackupAndRestore(BackupCallback):
-    """Resumes a preempted or killed job where it stopped, when the job is started again.
+    """Saves checkpoints during `fit`, so that a restarted job resumes where it stopped.
 
     Pass it to `fit` on all workers. Worker 0 writes the backups in the background and restores the
     newest one, so the directory may be on its machine alone. On SIGTERM, the job completes its
@@ -33,7 +33,7 @@ class BackupAndRestore(BackupCallback):
     docs/checkpoints.md.
 
     Args:
-        directory: Where the backups are kept. Use one directory for each training. A path such as
+        directory: Directory for the backups. Use a separate one for each `fit` call. A path such as
             "gs://bucket/digits" is accessed through `tf.io.gfile`.
         save_freq: "epoch" saves after each epoch. An integer also saves after that many steps.
             Default: "epoch".
@@ -48,17 +48,16 @@ class BackupAndRestore(BackupCallback):
 
     Raises:
         ValueError: If an argument is invalid.
-        BackupError: At the beginning of `fit`, on all workers, if the backup is damaged or belongs
-            to another training.
+        BackupError: At the beginning of `fit`, on all workers, if the backup is damaged or does not
+            match the model, the optimizer or the input.
 
-    Example:
-
-    >>> import keras, numpy, tempfile
-    >>> model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
-    >>> model.compile("sgd", "mse")
-    >>> backup = BackupAndRestore(tempfile.mkdtemp(), save_seconds=600)
-    >>> x, y = numpy.ones((8, 2)), numpy.ones((8, 1))
-    >>> history = model.fit(x, y, epochs=2, verbose=0, callbacks=[backup])
+    Examples:
+        >>> import keras, numpy, tempfile
+        >>> model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+        >>> model.compile("sgd", "mse")
+        >>> backup = BackupAndRestore(tempfile.mkdtemp(), save_seconds=600)
+        >>> x, y = numpy.ones((8, 2)), numpy.ones((8, 1))
+        >>> history = model.fit(x, y, epochs=2, verbose=0, callbacks=[backup])
     """
 
     def __init__(
@@ -79,7 +78,7 @@ class BackupAndRestore(BackupCallback):
         self._standalone = keras.callbacks.Callback()
 
     def on_train_begin(self, logs: dict | None = None) -> None:
-        """Restores the newest backup; is called by Keras."""
+        """Restores the newest backup. Called by Keras."""
         fit, self._standalone = self.fit, keras.callbacks.Callback()
         if fit is None:
             hooks = hooks_of(self.model.distribute_strategy)
@@ -89,42 +88,41 @@ class BackupAndRestore(BackupCallback):
         self._standalone.on_train_begin(logs)
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
-        """Is called by Keras."""
+        """Records the start of an epoch. Called by Keras."""
         self._standalone.on_epoch_begin(epoch, logs)
 
     def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
-        """Is called by Keras."""
+        """Records the start of a step. Called by Keras."""
         self._standalone.on_train_batch_begin(batch, logs)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
-        """Is called by Keras."""
+        """Saves a backup if one is due after this step. Called by Keras."""
         self._standalone.on_train_batch_end(batch, logs)
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
-        """Is called by Keras."""
+        """Records the end of an epoch for its backup. Called by Keras."""
         self._standalone.on_epoch_end(epoch, logs)
         if self.fit is not None:
             self.fit.checkpointer.during_epoch_end()
 
     def on_train_end(self, logs: dict | None = None) -> None:
-        """Is called by Keras."""
+        """Records the end of training. Called by Keras."""
         self._standalone.on_train_end(logs)
 
 
 class JobReport(keras.callbacks.Callback):
-    """Adds the job's speed, and what slow workers cost, to the logs at the end of each epoch.
+    """Adds the job's speed and straggler statistics to the logs at the end of each epoch.
 
-    Give it to `fit` on all workers, before the callbacks that are to show the numbers, such as
-    `TensorBoard`, `CSVLogger` and, on worker 0, MLflow's. The names begin with `job_`; see
-    docs/monitoring.md. Strategies whose workers do not wait for each other have no such numbers.
+    Pass it to `fit` on all workers, and list it before the callbacks that record the logs, such as
+    `TensorBoard`, `CSVLogger` and, on worker 0, MLflow's callback. The log keys start with `job_`;
+    see docs/monitoring.md. With an asynchronous strategy, the callback adds nothing.
 
-    Example:
-
-    >>> import keras, numpy
-    >>> model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
-    >>> model.compile("sgd", "mse")
-    >>> x, y = numpy.ones((8, 2)), numpy.ones((8, 1))
-    >>> history = model.fit(x, y, verbose=0, callbacks=[JobReport()])
+    Examples:
+        >>> import keras, numpy
+        >>> model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+        >>> model.compile("sgd", "mse")
+        >>> x, y = numpy.ones((8, 2)), numpy.ones((8, 1))
+        >>> history = model.fit(x, y, verbose=0, callbacks=[JobReport()])
     """
 
     def __init__(self) -> None:
@@ -133,13 +131,13 @@ class JobReport(keras.callbacks.Callback):
         self._began = 0.0
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
-        """Is called by Keras."""
+        """Reads the job's counters before the first epoch. Called by Keras."""
         if self._before is None:
             self._before = self._report()
             self._began = time.monotonic()
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
-        """Adds the numbers; is called by Keras."""
+        """Adds the epoch's `job_` statistics to `logs`. Called by Keras."""
         before, began = self._before, self._began
         self._before, self._began = self._report(), time.monotonic()
         if logs is not None and before is not None and self._before is not None:

@@ -2,35 +2,35 @@
 
 
 class SyncDistError(Exception):
-    """Base class of every error that this package raises on its own.
+    """Base class of all exceptions that this package defines.
 
     See docs/errors.md#syncdisterror.
     """
 
 
 class ClusterConfigError(SyncDistError, ValueError):
-    """TF_CONFIG, or the resolver that was given, does not describe a usable cluster.
+    """`TF_CONFIG` or the cluster resolver does not describe a cluster that contains this task.
 
     See docs/errors.md#clusterconfigerror.
     """
 
 
 class CredentialsError(SyncDistError, ValueError):
-    """Certificates, a key or the job's token cannot be used, or would be exposed.
+    """A certificate, a private key or the job's token is unusable or would be exposed.
 
     See docs/errors.md#credentialserror.
     """
 
 
 class AggregatorUnreachableError(SyncDistError, ConnectionError):
-    """No aggregation service answered at an address within the time allowed.
+    """The aggregation service did not answer within `connect_timeout_seconds`, or cannot start.
 
     See docs/errors.md#aggregatorunreachableerror.
     """
 
 
 class BackupError(SyncDistError, ValueError):
-    """A backup from which training is to go on cannot be used.
+    """Training cannot resume, because the backup is damaged or does not match the job.
 
     See docs/errors.md#backuperror.
     """
@@ -51,49 +51,49 @@ class ModelMismatchError(SyncDistError, ValueError):
 
 
 class NonFiniteGradientError(SyncDistError, FloatingPointError):
-    """A worker's own gradients hold NaN or Inf, and `nonfinite="error"` was given.
+    """This worker's gradients contain NaN or Inf, and the strategy has `nonfinite="error"`.
 
     See docs/errors.md#nonfinitegradienterror.
     """
 
 
 class RemoteError(SyncDistError):
-    """Stands for an exception on another worker, whose class or traceback this process lacks.
+    """Represents an exception on another worker, whose class or traceback this process lacks.
 
     See docs/errors.md#remoteerror.
     """
 
 
 class RunTimeModelError(SyncDistError, ValueError):
-    """A file with a model of the workers' step times cannot be used.
+    """A step-time model file for `LearnedCutoff` is invalid, incomplete or of another version.
 
     See docs/errors.md#runtimemodelerror.
     """
 
 
 class ServiceError(SyncDistError, RuntimeError):
-    """The aggregation service refused a message or went away.
+    """The aggregation service rejected a message, or the worker lost its connection to it.
 
     See docs/errors.md#serviceerror.
     """
 
 
 class WaitTimeoutError(SyncDistError, TimeoutError):
-    """A wait for other workers passed its deadline.
+    """A worker timed out while waiting for other workers; see `timeout_seconds`.
 
     See docs/errors.md#waittimeouterror.
     """
 
 
 class TraceError(SyncDistError, ValueError):
-    """A trace of step times cannot be used, or is of other workers.
+    """A trace of step times is invalid, or was recorded with a different number of workers.
 
     See docs/errors.md#traceerror.
     """
 
 
 class UnsupportedVersionError(SyncDistError, ImportError):
-    """TensorFlow or Keras has moved something private that this package cannot do without.
+    """The installed TensorFlow or Keras version, or the Keras backend, is not supported.
 
     See docs/errors.md#unsupportedversionerror.
     """

@@ -10,7 +10,7 @@ usage: python -m tf_syncdist.launch --num_workers=N [options] SCRIPT [arguments]
   --workdir=DIR        their working directory, if it differs from this one
   --python=PATH        their interpreter, if it differs from this one
   --env=A,B            forward these environment variables to them, too
-  --status_port=8080   show the job on a page in the browser
+  --status_port=8080   serve the status page (dashboard) on this port
   --max_restarts=K     restart each task that fails, up to K times
   --stop_on_failure    end all tasks as soon as one has failed permanently
   --gpus_per_worker=K  give each worker K of the machine's GPUs; one by default
@@ -34,8 +34,8 @@ from tf_syncdist.cluster.remote import remote_job
 flags.DEFINE_string(
     "num_workers",
     "0",
-    "How many processes run the script. 2:6 starts 2 of at most 6, for a strategy with "
-    "elastic=True; then SIGTTIN to the launcher starts one more, and SIGTTOU ends one.",
+    "Number of worker processes. For a strategy with elastic=True, 2:6 starts 2 of at most 6; "
+    "send the launcher SIGTTIN to add a worker, or SIGTTOU to remove one.",
 )
 flags.DEFINE_string(
     "hosts",
@@ -93,7 +93,7 @@ flags.DEFINE_float(
     "launcher's network may drop out, as with a VPN.",
     lower_bound=5.0,
 )
-flags.DEFINE_integer("num_ps", 0, "How many aggregation services are started.", lower_bound=0)
+flags.DEFINE_integer("num_ps", 0, "Number of dedicated aggregators (ps tasks).", lower_bound=0)
 flags.DEFINE_float(
     "grace_seconds",
     None,
@@ -105,21 +105,21 @@ flags.DEFINE_boolean("stop_on_failure", False, "Whether to stop all tasks when o
 flags.DEFINE_integer(
     "max_restarts",
     0,
-    "How often each task that fails is started again, after a pause that grows from 0.5 to 30 s. "
-    "The task finds the number of its restarts in TF_SYNCDIST_RESTARTS.",
+    "Maximum number of restarts per failed task, with a backoff from 0.5 to 30 s. "
+    "TF_SYNCDIST_RESTARTS holds the task's restart count.",
     lower_bound=0,
 )
 flags.DEFINE_integer(
     "status_port",
     None,
-    "Port of a page that shows the job, on this machine only; 0 for none. Default: "
-    "TF_SYNCDIST_STATUS_PORT, otherwise none.",
+    "Port of the status page, served on localhost only; 0 disables it. Default: "
+    "TF_SYNCDIST_STATUS_PORT, otherwise disabled.",
 )
 flags.DEFINE_integer(
     "gpus_per_worker",
     None,
-    "How many of the GPUs that CUDA_VISIBLE_DEVICES or else nvidia-smi names each worker gets; 0 "
-    "for none. Default: one, or all for a single worker. If there are too few, workers share them.",
+    "GPUs per worker, from those listed by CUDA_VISIBLE_DEVICES or else nvidia-smi; 0 for none. "
+    "Default: one (shared if there are too few), or all for a single worker.",
     lower_bound=0,
 )
 flags.DEFINE_boolean(

@@ -5,13 +5,13 @@
     python -m tf_syncdist.simulate --strategies --exchange_seconds=0.02
     python -m tf_syncdist.simulate --model=model.keras --compute_seconds=0.3 --plot=speedup.png
 
-It simulates steps without a cluster. How long workers take is drawn from a law, such as that of
-a published cluster, or comes from a trace that a job with `record_trace` has written. A cutoff says
-when a step stops waiting; backup:4 does not wait for the 4 slowest. For each cutoff, the output has
-the speed, also as a part of the best possible one (oracle), and how often workers were too late.
+No cluster is needed. Step times are sampled from a distribution (--law), or read from a trace that
+a job wrote with `record_trace`. A cutoff (straggler policy) decides when a step stops waiting;
+backup:4 does not wait for the 4 slowest workers. For each cutoff, the output shows the throughput,
+its ratio to the best possible cutoff (oracle), and how often workers were late.
 
-With --strategies, it compares strategies that wait for all workers with those that never wait, and
-with --model, the order in which gradients travel over links of any bandwidth.
+--strategies compares synchronous and asynchronous strategies instead. --model compares FIFO and
+priority-based gradient communication over a range of bandwidths.
 """
 
 import sys
@@ -20,18 +20,18 @@ from absl import app, flags
 
 from tf_syncdist.simulation import console, laws, other_choices
 
-flags.DEFINE_integer("workers", None, "How many workers; 100 if there is no trace.", lower_bound=1)
+flags.DEFINE_integer("workers", None, "Number of workers; 100 without a trace.", lower_bound=1)
 flags.DEFINE_integer(
-    "rounds", None, "How many rounds. Default: 1,000, or all of the trace.", lower_bound=1
+    "rounds", None, "Number of steps. Default: 1,000, or the whole trace.", lower_bound=1
 )
 flags.DEFINE_string(
     "law",
     None,
-    f"How long workers take: {', '.join(laws.NAMES)}, or trace. A value may follow, such as "
+    f"Distribution of step times: {', '.join(laws.NAMES)}, or trace. A value may follow, such as "
     "lognormal:0.3 or regime_switching:2.5. Default: trace if there is one, else chen2016.",
 )
 flags.DEFINE_integer(
-    "nodes", None, "On how many nodes workers are, for regime_switching.", lower_bound=1
+    "nodes", None, "Number of nodes, for --law=regime_switching.", lower_bound=1
 )
 flags.DEFINE_string("trace", None, "A file with recorded step times.")
 flags.DEFINE_list(
@@ -45,10 +45,10 @@ flags.DEFINE_boolean("sweep", False, "Whether to try backup:b for every b.")
 flags.DEFINE_boolean(
     "late_workers_stay_busy",
     False,
-    "Whether late workers compute on to the end, as real ones do, instead of beginning the next "
+    "Whether late workers finish their step, as real workers do, instead of starting the next "
     "round with the others.",
 )
-flags.DEFINE_integer("first_round", 0, "From which round on is measured.", lower_bound=0)
+flags.DEFINE_integer("first_round", 0, "First round to include in the results.", lower_bound=0)
 flags.DEFINE_integer("seed", 0, "Seed of the step times.", lower_bound=0)
 flags.DEFINE_boolean(
     "strategies",
@@ -56,16 +56,16 @@ flags.DEFINE_boolean(
     "Whether to compare strategies instead, for 4 workers, 8, ... to --workers.",
 )
 flags.DEFINE_float(
-    "exchange_seconds", 0.0, "For --strategies: how long a model takes over a link.", lower_bound=0
+    "exchange_seconds", 0.0, "For --strategies: transfer time of the model.", lower_bound=0
 )
 flags.DEFINE_string(
-    "model", None, "A Keras model: what PriorityPropagation gives it over bandwidth, instead."
+    "model", None, "Keras model file. Predicts its speed-up with PriorityPropagation by bandwidth."
 )
 flags.DEFINE_float(
-    "compute_seconds", 0.3, "For --model: how long a worker computes for a step.", lower_bound=1e-6
+    "compute_seconds", 0.3, "For --model: compute time per step.", lower_bound=1e-6
 )
 flags.DEFINE_string("plot", None, "File for a figure; needs `pip install matplotlib`.")
-flags.DEFINE_string("json_out", None, "File for everything, drops per worker included.")
+flags.DEFINE_string("json_out", None, "File for all results, with drops per worker.")
 
 
 def main(argv: list[str]) -> None:

@@ -1,6 +1,6 @@
 """Trains a model of the workers' step times, for `LearnedCutoff`. Takes a minute.
 
-You need it only if a job is to use such a model from its first step on. Without one,
+You need it only to use a trained model from the first step of a job. Without one,
 `LearnedCutoff()` trains its own while the job runs.
 
 Example:
@@ -28,7 +28,7 @@ _SEED = flags.DEFINE_integer("seed", 0, "Seed of the training.", lower_bound=0)
 _STEPS = flags.DEFINE_integer(
     "steps",
     training.STEPS,
-    "How many updates the network gets. Raise it if the held-out ELBO still rises at the end.",
+    "Number of training steps. Raise it if the held-out ELBO still rises at the end.",
     lower_bound=1,
 )
 
@@ -65,8 +65,8 @@ def comparison(evaluation: Evaluation) -> str:
         lines.append(f"  {name:34} {throughput:15.4g} {throughput / evaluation.oracle:14.1%}")
     if evaluation.learned <= evaluation.best_static:
         lines.append(
-            "The model is no better than the best fixed cutoff here. If the workers are alike, "
-            "nothing is; else record more rounds."
+            "The model does not beat the best fixed cutoff on this trace. That is expected if all "
+            "workers have the same step time distribution; otherwise, record more rounds."
         )
     return "\n".join(lines)
 

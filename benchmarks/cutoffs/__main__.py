@@ -1,4 +1,4 @@
-"""Measures every cutoff policy on every law of run-times, against an oracle that knows them.
+"""Measures every cutoff policy on every step time distribution, relative to an oracle.
 
     python -m benchmarks.cutoffs --json_out=cutoffs.json --plot=cutoffs.png
     python -m benchmarks.cutoffs --laws=regime_switching --factors=2.5 --num_workers=158 --seeds=0
@@ -46,7 +46,7 @@ _CHANGED_TIMES = 1.5
 _LAWS = flags.DEFINE_list(
     "laws",
     [*(name for name in laws.NAMES if name != "regime_switching"), "regime_switching", *_CHANGES],
-    "Laws of run-times, such as chen2016 or lognormal:0.3.",
+    "Step time distributions, such as chen2016 or lognormal:0.3.",
 )
 _FACTORS = flags.DEFINE_list(
     "factors", ["1.0", "1.6", "2.5"], "By what slow nodes are slower, for regime_switching."
@@ -55,7 +55,7 @@ _NUM_WORKERS = flags.DEFINE_list("num_workers", ["158"], "Numbers of workers.")
 _NODES = flags.DEFINE_integer(
     "nodes", None, "On how many nodes they are. Default: 4; 32 with more than 1,000 workers."
 )
-_SEEDS = flags.DEFINE_list("seeds", ["0", "1", "2"], "Seeds of run-times, traces and trainings.")
+_SEEDS = flags.DEFINE_list("seeds", ["0", "1", "2"], "Seeds for step times, traces and training.")
 _ROUNDS = flags.DEFINE_integer("rounds", 3000, "Rounds of a job.", lower_bound=1)
 _TRACE_ROUNDS = flags.DEFINE_integer("trace_rounds", 2000, "Rounds to learn from.", lower_bound=100)
 _POLICIES = flags.DEFINE_list(

@@ -3,7 +3,7 @@
     python -m benchmarks.elastic_spot --trace=us-east-1f_v100_1.json --first_hour=163
 
 Every host is a network namespace with a worker, whose steps sleep for as long as they would
-compute. A worker is told to end with SIGTERM, and then its host is gone. One that comes has
+compute. A preempted worker receives SIGTERM before its host is removed. A joining worker has
 imported TensorFlow before: that takes as long here however fast the trace is replayed. So a host
 counts from when its worker asks for the job until it gets the signal. "used" is how long one host
 would compute for the steps that were done, by how long hosts were there. Needs root.

@@ -9,6 +9,7 @@ Systems:
 
 * ours: SyncReplicasStrategy with workers on every host and nothing else;
 * ours-ps: the same with a `ps` task on every host;
+* ours-tls: like ours, with the mutual TLS and the token that the launcher sets up for --hosts;
 * ring: MultiWorkerMirroredStrategy with RING;
 * gloo: torch.distributed, where torch is installed.
 

@@ -121,7 +121,7 @@ class Recovery(NamedTuple):
     """What came after a link had become thin.
 
     Args:
-        quick_again_seconds: After so long the others were as quick as before, if they were.
+        quick_again_seconds: Time until the other workers regained their speed, if they did.
         watched_seconds: For how long this was waited for.
     """
 
@@ -203,15 +203,15 @@ def empty_row(case: Case, system: str) -> Row:
 
 
 def outcome_in_words(row: Row) -> str:
-    """Returns what became of a job that lost a host or its link's bandwidth, nothing for others."""
+    """Describes the outcome of a host failure or a link slowdown; empty for other cases."""
     if "watched_seconds" in row:
         if row["quick_again_seconds"] is None:
             return f"slow for {row['watched_seconds']:.0f} s"
-        return f"quick again after {row['quick_again_seconds']:.1f} s"
+        return f"recovered after {row['quick_again_seconds']:.1f} s"
     if "waited_seconds" not in row:
         return ""
     if row["next_round_seconds"] is not None:
-        return f"went on after {row['next_round_seconds']:.1f} s"
+        return f"resumed after {row['next_round_seconds']:.1f} s"
     if row["ended_seconds"] is not None:
         return f"ended after {row['ended_seconds']:.0f} s"
     return f"hung for {row['waited_seconds']:.0f} s"

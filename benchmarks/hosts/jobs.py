@@ -18,8 +18,9 @@ from typing import NoReturn
 from benchmarks.common.processes import ClusterFailedError
 from benchmarks.hosts import cases, namespaces
 from benchmarks.hosts.cases import Case, Exchange, Loss, Recovery, Row
+from tf_syncdist.cluster.remote import certificates
 
-SYSTEMS = ("ours", "ours-ps", "ring", "gloo")
+SYSTEMS = ("ours", "ours-ps", "ours-tls", "ring", "gloo")
 
 _ROOT = pathlib.Path(__file__).resolve().parents[2]
 # Connections begin slowly, and functions are traced.
@@ -27,7 +28,7 @@ _WARMUP_ROUNDS = 2
 # They go on until they are ended.
 _ENDLESS_ROUNDS = 10**9
 _POLL_SECONDS = 0.01
-# A process that is held up stands still for so long at a time.
+# Length of each pause of a throttled process.
 _HELD_SECONDS = 0.09
 _LOG_TAIL_LINES = 30
 _ENVIRONMENT = {
@@ -95,6 +96,7 @@ class _Job:
         self._deadline = time.monotonic() + timeout_seconds
         self._workers: dict[int, subprocess.Popen[bytes]] = {}
         self._services: dict[int, subprocess.Popen[bytes]] = {}
+        self._credentials = _credentials(hosts, directory) if system == "ours-tls" else {}
         has_ps = system == "ours-ps"
         for host, address in enumerate(hosts.addresses if has_ps else ()):
             port = namespaces.PORTS["ps"]
@@ -117,8 +119,9 @@ class _Job:
     def _start(
         self, host: int, command: Sequence[str], task: str, index: int, config: str
     ) -> subprocess.Popen[bytes]:
-        environment = _ENVIRONMENT | {"TF_CONFIG": config}
-        command = [sys.executable, "-m", *command]
+        environment = _ENVIRONMENT | self._credentials | {"TF_CONFIG": config}
+        # Entering the host's mount namespace resets the working directory.
+        command = ["env", f"--chdir={_ROOT}", sys.executable, "-m", *command]
         return self._hosts.start(host, command, self._log_file(task, index), environment, _ROOT)
 
     @contextlib.contextmanager
@@ -159,7 +162,7 @@ class _Job:
         return [max(each) for each in zip(*seconds, strict=True)]
 
     def lose(self, lost: int, most_seconds: float) -> Loss:
-        """Kills a host for good and returns what becomes of the others."""
+        """Kills a host permanently and returns the outcome for the other workers."""
         lost_at = time.time()
         self._hosts.kill(lost)
         left = {host: process for host, process in self._workers.items() if host != lost}
@@ -187,7 +190,7 @@ class _Job:
             most_seconds: How long to wait.
 
         Returns:
-            What came of it, and how long as many exchanges have taken in the end.
+            The outcome, and the duration of the final all-reduces.
         """
         thinned_at, usual = time.time(), statistics.median(before)
         found = None
@@ -232,6 +235,16 @@ class _Job:
         """Returns the last error that a worker has printed, or else its last line."""
         lines = self._log_file("worker", host).read_text(errors="replace").splitlines() or [""]
         return next((line for line in reversed(lines) if "Error:" in line), lines[-1])
+
+
+def _credentials(hosts: namespaces.Hosts, directory: pathlib.Path) -> dict[str, str]:
+    """Writes a job's TLS files; returns the environment variables for them and for a token."""
+    environment = {"TF_SYNCDIST_TOKEN": certificates.token()}
+    for variable, content in certificates.make(hosts.addresses).items():
+        path = directory / variable
+        path.write_bytes(content)
+        environment[variable] = str(path)
+    return environment
 
 
 def _hold_up(pids: Sequence[int], over: threading.Event) -> None:

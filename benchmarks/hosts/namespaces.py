@@ -163,7 +163,7 @@ class Hosts:
         return f"/run/netns/{self._namespace(host)}"
 
     def cut(self, host: int) -> None:
-        """Pulls a host's cable: packets are lost both ways, and nobody is told."""
+        """Disconnects a host by silently dropping its packets in both directions."""
         links.run("ip", "-n", self._switch, "link", "set", _port(host), "down")
 
     def heal(self, host: int) -> None:

@@ -1,4 +1,4 @@
-"""The part of benchmarks.mixing about a thin network: exchanges in every step, and rare ones."""
+"""The slow-link part of benchmarks.mixing: compares synchronous SGD with local SGD."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from examples.mnist_data import NUM_CLASSES, Dataset
 
 _CLONE_NEWNET = 0x40000000
 _HIDDEN_UNITS = 128
-# The model is tested, and the central model moves, after so many steps.
+# Steps between evaluations, and between updates of the central model.
 _TEST_EVERY = 100
 
 
@@ -70,7 +70,7 @@ def _bytes_sent() -> int:
 
 
 class _Watch(keras.callbacks.Callback):
-    """Takes the time from the second step on, and tests the model now and then on worker 0."""
+    """Times all steps after the first, and periodically evaluates the model on worker 0."""
 
     def __init__(
         self, judge: mixing_task.Judge, control: mixing_control.Control, index: int, target: float
@@ -96,14 +96,14 @@ class _Watch(keras.callbacks.Callback):
                 self.model.stop_training = True
 
     def test(self, steps: int) -> None:
-        """Notes how good the model is, while everybody waits."""
+        """Records the test accuracy while all workers wait."""
         seconds = self.stopwatch.seconds
         with self.stopwatch.pause(), self._control.pause():
             self.curve.append((seconds, steps, self._judge.accuracy(self.model.get_weights())))
 
 
 def train(task: Task, host: Host, settings: Settings, data: Dataset) -> dict[str, Any]:
-    """Trains as a worker of a job, and returns what came of it.
+    """Trains as a worker of a job, and returns the measurements.
 
     Args:
         task: What to train.

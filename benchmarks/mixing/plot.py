@@ -13,7 +13,7 @@ _TITLES = {
     "learners": "learners on one device",
     "strategies": "workers",
     "stragglers": "workers, one of them slow",
-    "network": "hosts with thin links",
+    "network": "hosts with slow links",
 }
 
 

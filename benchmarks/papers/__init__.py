@@ -1,1 +1,1 @@
-"""The claims of the five papers that tf_syncdist follows, each with what measures it."""
+"""Experiments on the claims of the five papers that tf_syncdist implements."""

@@ -7,7 +7,7 @@ import functools
 import numpy as np
 
 from benchmarks.papers import jobs
-from benchmarks.papers.claims import Paper, near, shown
+from benchmarks.papers.claims import Paper, Verdict, near, shown
 from tf_syncdist.cutoff import BackupWorkers
 from tf_syncdist.cutoff.policies.replay import static_throughputs
 from tf_syncdist.mixing.center_policies import AsyncCenter
@@ -19,14 +19,14 @@ PAPER = Paper("chen", "Chen et al.: Revisiting Distributed Synchronous SGD, arXi
 
 @functools.cache
 def _seconds() -> np.ndarray:
-    """Returns run-times of 100 workers."""
+    """Returns step times of 100 workers."""
     return laws.law("chen2016").sample(40_000, 100, np.random.default_rng(0))
 
 
-@PAPER.claim(
+@PAPER.check(
     "f1",
-    "of 100 workers, the 98th is in within 2 s in most steps, the 100th in few",
-    "≈ 0.80, ≈ 0.30",
+    "The `chen2016` distribution is calibrated: the 98th of 100 gradients arrives within 2 "
+    "s in most steps, the 100th in few",
 )
 def _kth_worker() -> tuple[str, bool]:
     order = np.sort(_seconds(), axis=1)
@@ -36,7 +36,7 @@ def _kth_worker() -> tuple[str, bool]:
     return figure, near(shares, [0.88, 0.29], 0.03) and near(last, [1.91, 2.51, 4.75], 0.02)
 
 
-@PAPER.claim("f1'", "0.80 for the 98th needs workers that are slow at the same time", "≈ 0.80")
+@PAPER.check("f1'", "Correlated stragglers (`chen2016:3`) lower that fraction for the 98th to 0.80")
 def _slow_together() -> tuple[str, bool]:
     random = np.random.default_rng(1)
     alone, together = (
@@ -49,7 +49,7 @@ def _slow_together() -> tuple[str, bool]:
     return figure, shares[0] > 0.86 and near(shares[1], 0.80, 0.03) and near(everybody, 0.3, 0.1)
 
 
-@PAPER.claim("f2", "most gradients per second come with 4 backup workers of 100", "N = 96, b = 4")
+@PAPER.check("f2", "With `chen2016` and 100 workers, throughput peaks at N = 94 to 96")
 def _best_number() -> tuple[str, bool]:
     throughputs = static_throughputs(_seconds())
     best, gain = int(throughputs.argmax()) + 1, throughputs.max() / throughputs[-1]
@@ -62,8 +62,10 @@ def _best_number() -> tuple[str, bool]:
 
 @PAPER.claim(
     "f2'",
-    "the fewest seconds to converge come with about as many, as large batches gain less",
-    "96",
+    "On 100 machines, training converges fastest with N = 96 workers and b = 4 backup workers",
+    Verdict.TREND,
+    note="Calculated for five assumed returns to batch size, with step times fitted to the "
+    "paper's†",
 )
 def _best_number_to_converge() -> tuple[str, bool]:
     counts, means = np.arange(1.0, 101), np.sort(_seconds(), axis=1).mean(axis=0)
@@ -74,7 +76,12 @@ def _best_number_to_converge() -> tuple[str, bool]:
     return figure, np.abs(np.array(best) - [95, 94, 94, 93, 91]).max() <= 1 and worst < 0.025
 
 
-@PAPER.claim("f3", "speed-up per machine of 50 workers with backups is highest at b = 3", "+9.5 %")
+@PAPER.claim(
+    "f3",
+    "With 50 workers, the speed-up per machine peaks at +9.5 % with b = 3",
+    Verdict.TREND,
+    note="Simulated. The claim is from the related TensorFlow paper (OSDI 2016)",
+)
 def _speed_up_per_machine() -> tuple[str, bool]:
     draws = laws.law("chen2016").sample(40_000, 55, np.random.default_rng(3))
     medians = [np.median(np.sort(draws[:, : 50 + b], axis=1)[:, 49]) for b in range(6)]
@@ -98,9 +105,9 @@ def _loss_with_delay(delay: int, rate: float, curvature: float = 1.0, steps: int
 
 @PAPER.claim(
     "f4",
-    "asynchronous gradients are N - 1 updates old, and the older, the lower the learning rate that "
-    "converges",
-    "error ≈ 0.36 % without delay, ≈ 0.79 % with 50",
+    "Asynchronous SGD applies stale gradients, which lowers accuracy",
+    Verdict.TREND,
+    note="Shows lower stability on a quadratic; accuracy was not measured",
 )
 def _staleness() -> tuple[str, bool]:
     seconds = laws.law("chen2016").sample(300, 40, np.random.default_rng(5))
@@ -111,11 +118,19 @@ def _staleness() -> tuple[str, bool]:
         _loss_with_delay(s, 0.95 * rate) < 0.5 and _loss_with_delay(s, 1.05 * rate) > 2
         for s, rate in zip(delays, largest, strict=True)
     )
-    figure = f"{mean:.1f} with N = 40; largest rate {shown(largest)} for delays {shown(delays)}"
+    figure = (
+        f"mean staleness {mean:.1f} with N = 40; largest stable learning rate {shown(largest)} "
+        f"at staleness {shown(delays)}"
+    )
     return figure, holds and near(mean, 39, 0.02)
 
 
-@PAPER.claim("f5", "staleness falls from the first layer to the last", "first layers ≈ 40 of 40")
+@PAPER.claim(
+    "f5",
+    "Gradients of the lower layers are staler than those of the upper layers†",
+    Verdict.TREND,
+    note="Simulated, with 40 workers",
+)
 def _staleness_by_layer() -> tuple[str, bool]:
     seconds = laws.law("chen2016").sample(300, 40, np.random.default_rng(5))
     layers = asynchronous.staleness(seconds, layers=18)
@@ -123,17 +138,17 @@ def _staleness_by_layer() -> tuple[str, bool]:
     return figure, layers[0] > 38 and (np.diff(layers) < 0).all()
 
 
-@PAPER.claim(
-    "f6", "without backup workers, N workers are one with the whole batch", "exact", is_quick=False
+@PAPER.check(
+    "f6",
+    "Without backup workers, N workers match one process with the global batch",
+    is_quick=False,
 )
 def _whole_batch() -> tuple[str, bool]:
     off = float(np.abs(jobs.weights(2)["sync"] - jobs.weights(1)["none"]).max())
     return f"2 workers: weights differ by {off:.0e} at most", off < 1e-5
 
 
-@PAPER.claim(
-    "f7", "N gradients count in each step, and late workers go on with the newest weights", "exact"
-)
+@PAPER.check("f7", "Each step uses N gradients and drops at most b")
 def _every_gradient_is_accounted_for() -> tuple[str, bool]:
     seconds = laws.law("chen2016").sample(300, 100, np.random.default_rng(4))
     outcome = simulate(seconds, BackupWorkers(4), late_workers_stay_busy=True)

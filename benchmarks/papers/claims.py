@@ -1,79 +1,101 @@
-"""What a claim is. The lists are in the modules named after the papers."""
+"""Claims, checks and their verdicts. The experiments are in the modules named after the papers."""
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
+# Returns the result as text, and whether the result meets the experiment's criterion.
+Measure = Callable[[], tuple[str, bool]]
 
-class Outcome(NamedTuple):
-    """What was measured.
+
+class Verdict(enum.Enum):
+    """The first three verdicts apply to a paper's claims, the last two to implementation checks."""
+
+    REPRODUCED = "number reproduced"
+    TREND = "trend only"
+    NOT_REPRODUCED = "not reproduced"
+    PASSED = "passed"
+    FAILED = "failed"
+
+
+class Experiment(NamedTuple):
+    """A measurement that tests either a paper's claim or this package's implementation.
 
     Args:
-        figure: In a few words.
-        holds: Whether it is as the claim says.
-    """
-
-    figure: str
-    holds: bool
-
-
-class Claim(NamedTuple):
-    """A claim of a paper.
-
-    Args:
-        name: Of the paper and a letter and number, such as "chen f1".
-        text: What is claimed.
-        paper: The paper's number; "-" where it has none, or only a figure.
-        measure: Measures it with the package's code.
-        is_quick: Whether that takes seconds and no processes, so that tests do it each time.
-        differs: Why it does not hold here, if it does not.
+        name: The paper's name and an ID, such as "chen f1".
+        text: The claim as the paper makes it, or the property that is checked.
+        measure: Runs the experiment.
+        expected: The verdict that docs/papers.md reports.
+        note: Limits of the comparison with the paper.
+        is_quick: Whether it takes seconds and starts no processes, so that the tests run it.
     """
 
     name: str
     text: str
-    paper: str
-    measure: Callable[[], Outcome]
-    is_quick: bool = True
-    differs: str = ""
+    measure: Measure
+    expected: Verdict
+    note: str
+    is_quick: bool
+
+    @property
+    def is_check(self) -> bool:
+        """Whether this is an implementation check rather than a paper's claim."""
+        return self.expected is Verdict.PASSED
+
+    def run(self) -> tuple[str, Verdict]:
+        """Returns the result as text, and its verdict."""
+        figure, is_met = self.measure()
+        if self.is_check:
+            return figure, Verdict.PASSED if is_met else Verdict.FAILED
+        if not is_met:
+            return figure, Verdict.NOT_REPRODUCED
+        return figure, Verdict.REPRODUCED if self.expected is Verdict.REPRODUCED else Verdict.TREND
 
 
 class Paper:
-    """Collects the claims of a paper, in the order in which they are defined.
+    """Collects the experiments for one paper, in order of definition.
 
     Args:
-        name: Its first author or its system, as `--only` has it.
-        title: How it is cited.
+        name: The first author or the system, as passed to `--only`.
+        title: The citation.
     """
 
     def __init__(self, name: str, title: str) -> None:
         self.name, self.title = name, title
-        self.claims: list[Claim] = []
+        self.experiments: list[Experiment] = []
 
     def claim(
-        self, number: str, text: str, paper: str = "-", *, is_quick: bool = True, differs: str = ""
-    ) -> Callable[[Callable[[], tuple[str, bool]]], Callable[[], tuple[str, bool]]]:
-        """Returns a decorator for what measures a claim: it returns the fields of `Outcome`."""
+        self, number: str, text: str, expected: Verdict, *, note: str = "", is_quick: bool = True
+    ) -> Callable[[Measure], Measure]:
+        """Returns a decorator that registers the experiment for a claim of the paper.
 
-        def add(measure: Callable[[], tuple[str, bool]]) -> Callable[[], tuple[str, bool]]:
-            def outcome() -> Outcome:
-                figure, holds = measure()
-                return Outcome(figure, bool(holds))
+        If `expected` is `REPRODUCED`, the experiment's criterion must test the paper's number.
+        Otherwise it tests the trend.
+        """
 
+        def add(measure: Measure) -> Measure:
             name = f"{self.name} {number}"
-            self.claims.append(Claim(name, text, paper, outcome, is_quick, differs))
+            self.experiments.append(Experiment(name, text, measure, expected, note, is_quick))
             return measure
 
         return add
 
+    def check(
+        self, number: str, text: str, *, is_quick: bool = True
+    ) -> Callable[[Measure], Measure]:
+        """Returns a decorator that registers a check of this package's implementation."""
+        return self.claim(number, text, Verdict.PASSED, is_quick=is_quick)
+
 
 def near(found: Sequence[float] | np.ndarray | float, expected: object, within: float) -> bool:
-    """Returns whether all figures are what is expected, or off by a share of it at most."""
+    """Returns whether all values match `expected` within the relative tolerance `within`."""
     return bool(np.allclose(found, expected, rtol=within, atol=0))
 
 
 def shown(values: Sequence[float] | np.ndarray, form: str = "{:.3g}") -> str:
-    """Returns figures side by side."""
+    """Formats values as a comma-separated list."""
     return ", ".join(form.format(float(value)) for value in values)

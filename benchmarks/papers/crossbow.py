@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks.papers import jobs
-from benchmarks.papers.claims import Paper, near, shown
+from benchmarks.papers.claims import Paper, Verdict, near, shown
 from examples.mnist_data import load_digits
 from tf_syncdist.mixing import averaging
 from tf_syncdist.mixing.averaging import Rule
@@ -38,13 +38,13 @@ class Averaged(NamedTuple):
 
 
 def _apart(learners: int, size: int = 20) -> Averaged:
-    """Returns learners that have come apart, and a central model elsewhere."""
+    """Returns learners and a central model with independent random weights."""
     random = np.random.default_rng(0)
     return Averaged(random.normal(size=(learners, size)), random.normal(size=size), np.zeros(size))
 
 
 class Quadratic:
-    """The digest's noisy quadratic: 64 dimensions, curvatures from 0.05 to 1, noise of 1.
+    """A noisy quadratic: 64 dimensions, curvatures from 0.05 to 1, noise of 1.
 
     Many copies of the problem are trained at once.
     """
@@ -67,7 +67,7 @@ class Quadratic:
         return losses
 
     def restart(self) -> None:
-        """Lets learners go on from the central model."""
+        """Resets all learners to the central model."""
         central = np.broadcast_to(self.state.central, self.state.learners.shape)
         self.state = self.state._replace(learners=central.copy())
 
@@ -84,7 +84,7 @@ def _floor(learners: int, rule: Rule) -> float:
     return float(Quadratic(learners, copies=64 // learners).run(1000, rule)[300:].mean())
 
 
-@PAPER.claim("f1", "the central model is the mean of the learners", "exact")
+@PAPER.check("f1", "Without momentum, the central model is the mean of the learners")
 def _mean() -> tuple[str, bool]:
     off = 0.0
     for learners in (1, 8, 32):
@@ -96,7 +96,7 @@ def _mean() -> tuple[str, bool]:
     return f"off by {off:.0e} at most", off < 1e-12
 
 
-@PAPER.claim("f2", "without steps the sum of all models stays, and they come together")
+@PAPER.check("f2", "Without gradients, the models converge and their sum is preserved")
 def _sum() -> tuple[str, bool]:
     state, correction = _apart(8), 0.05
     total, off, rates = state.learners.sum(0) + state.central, 0.0, []
@@ -109,7 +109,7 @@ def _sum() -> tuple[str, bool]:
     return figure, off < 1e-12 and near(rates, 1 - correction, 1e-9)
 
 
-@PAPER.claim("f3", "the correction is stable up to 2 / (k + 1)")
+@PAPER.check("f3", "With k learners, the correction is stable up to 2 / (k + 1)")
 def _largest_correction() -> tuple[str, bool]:
     def size_after(learners: int, correction: float) -> float:
         state = Averaged(np.ones((learners, 1)), np.zeros(1), np.zeros(1))
@@ -127,7 +127,7 @@ def _largest_correction() -> tuple[str, bool]:
     return f"{shown(list(limits.values()))} for k = {shown(list(limits))}", holds
 
 
-@PAPER.claim("f4", "noise falls with the number of learners, with batches as small as before")
+@PAPER.check("f4", "At a fixed batch size per learner, more learners lower the noise floor")
 def _noise() -> tuple[str, bool]:
     floors = [_floor(1, Rule(0.5)), _floor(8, Rule(1 / 8)), _floor(32, Rule(1 / 32))]
     figure = f"loss {shown(floors, '{:.2g}')} with 1, 8, 32 learners"
@@ -135,27 +135,36 @@ def _noise() -> tuple[str, bool]:
 
 
 @PAPER.claim(
-    "f5", "momentum of the central model saves steps, and leaves more noise", "≈ fewer epochs"
+    "f5",
+    "With momentum on the central model, training needs fewer epochs than with elastic averaging†",
+    Verdict.TREND,
+    note="On a quadratic. A CNN on MNIST needed the most epochs with 0.9",
 )
 def _central_momentum() -> tuple[str, bool]:
     found = [_steps_and_floor(Rule(1 / 8, momentum)) for momentum in (0.0, 0.5, 0.9)]
     steps, floors = zip(*found, strict=True)
-    figure = f"{shown(steps)} steps, loss {shown(floors, '{:.2g}')} with 0, 0.5, 0.9"
+    figure = f"{shown(steps)} steps, loss {shown(floors, '{:.2g}')} with momentum 0, 0.5, 0.9"
     return figure, steps[0] > steps[1] > steps[2] and floors[0] < floors[1] < floors[2]
 
 
 @PAPER.claim(
-    "f6", "averaging less often is worse, but little up to every 4th step", "≈ each step is best"
+    "f6",
+    "Averaging after every step converges best†",
+    Verdict.TREND,
+    note="On a quadratic",
 )
 def _period() -> tuple[str, bool]:
     found = [_steps_and_floor(Rule(1 / 8, period=period)) for period in (1, 2, 4, 16)]
     steps, floors = zip(*found, strict=True)
-    figure = f"{shown(steps)} steps for every 1st, 2nd, 4th, 16th"
+    figure = f"{shown(steps)} steps with periods of 1, 2, 4, 16"
     return figure, steps[0] <= steps[1] <= steps[2] < steps[3] and floors[2] < 1.1 * floors[0]
 
 
 @PAPER.claim(
-    "f7", "a restart lowers the loss after the learning rate drops", "restarts at each drop"
+    "f7",
+    "Restarting from the central model helps after a learning-rate change†",
+    Verdict.NOT_REPRODUCED,
+    note="On a quadratic. The authors' code uses momentum 0.9",
 )
 def _restart() -> tuple[str, bool]:
     ratios = []
@@ -168,14 +177,11 @@ def _restart() -> tuple[str, bool]:
                 problem.restart()
             after[restarts] = problem.run(40, rule, rate=0.005).mean()
         ratios.append(after[True] / after[False])
-    figure = (
-        f"{ratios[0]:.2f} x without central momentum; {ratios[1]:.2f} x with 0.9, where learners "
-        "therefore stay"
-    )
-    return figure, ratios[0] < 0.95
+    figure = f"loss {ratios[0]:.2f} x without central momentum, {ratios[1]:.2f} x with 0.9"
+    return figure, max(ratios) < 0.95
 
 
-@PAPER.claim("f8", "learners are added as long as each raises the throughput by a tenth", "10 %")
+@PAPER.check("f8", "The tuner adds learners while each raises throughput by more than 10 %")
 def _tuner() -> tuple[str, bool]:
     rates: list[float] = []
     while chosen(rates) is None:
@@ -226,10 +232,11 @@ def _digits() -> tuple[np.ndarray, ...]:
 
 @PAPER.claim(
     "f9",
-    "several learners need fewer passes to an accuracy than synchronous SGD with their joint batch",
-    "1.3 to 4 x sooner",
+    "By keeping batches small, CROSSBOW trains 1.3 to 4 times as fast as TensorFlow on 8 GPUs",
+    Verdict.NOT_REPRODUCED,
+    note="Compares epochs only. In this small network, a higher learning rate compensates for "
+    "the larger batch",
     is_quick=False,
-    differs="in so small a network, a larger learning rate makes up for the larger batch",
 )
 def _passes_to_accuracy() -> tuple[str, bool]:
     def fewest(learners: int, batch: int) -> float:
@@ -238,16 +245,14 @@ def _passes_to_accuracy() -> tuple[str, bool]:
 
     averaged, joint = [fewest(k, 16) for k in (2, 8)], [fewest(1, 16 * k) for k in (2, 8)]
     figure = (
-        f"95 % of digits after {shown(averaged, '{:.1f}')} passes with 2 and 8 learners, after "
-        f"{shown(joint, '{:.1f}')} with their joint batch; each at its best learning rate"
+        f"95 % accuracy after {shown(averaged, '{:.1f}')} epochs with 2 and 8 learners, after "
+        f"{shown(joint, '{:.1f}')} with synchronous SGD; each at its best learning rate"
     )
     return figure, np.less(averaged, joint).all()
 
 
-@PAPER.claim(
-    "f10", "an exchange that is shorter than a step costs no time", "hidden", is_quick=False
-)
+@PAPER.check("f10", "An all-reduce that is shorter than a step overlaps with it", is_quick=False)
 def _overlap() -> tuple[str, bool]:
     compute, exchange, both = jobs.overlap()
-    figure = f"step {compute:.3g} s, exchange {exchange:.3g} s, both {both:.3g} s"
+    figure = f"step {compute:.3g} s, all-reduce {exchange:.3g} s, both {both:.3g} s"
     return figure, both < compute + 0.25 * exchange

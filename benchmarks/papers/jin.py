@@ -8,7 +8,7 @@ from collections.abc import Callable
 import numpy as np
 
 from benchmarks.papers import jobs
-from benchmarks.papers.claims import Paper, near, shown
+from benchmarks.papers.claims import Paper, Verdict, near, shown
 from tf_syncdist.mixing import averaging, gossip
 from tf_syncdist.mixing.center_policies import ElasticCenter
 from tf_syncdist.simulation import asynchronous, laws
@@ -25,7 +25,7 @@ def pull_round(models: np.ndarray, random: np.random.Generator) -> np.ndarray:
 
 
 def push_round(models: np.ndarray, random: np.random.Generator) -> np.ndarray:
-    """Returns models after a round in which each pushes before anybody mixes."""
+    """Returns models after a round in which all workers push before any worker averages."""
     partners = np.array([gossip.drawn(random, len(models)) for _ in models])
     after = []
     for worker, model in enumerate(models):
@@ -52,8 +52,9 @@ def _after_a_round(mix: Callable, workers: int) -> tuple[float, float]:
     return float(np.mean(ratios)), float(np.mean(drifts))
 
 
-@PAPER.claim(
-    "f1", "a round of gossip leaves half of the variance if models are pulled, more if pushed"
+@PAPER.check(
+    "f1",
+    "One gossip round leaves half of the variance between models with pull, more with push",
 )
 def _mixing() -> tuple[str, bool]:
     pull, push = ([_after_a_round(mix, p)[0] for p in (8, 128)] for mix in (pull_round, push_round))
@@ -61,7 +62,10 @@ def _mixing() -> tuple[str, bool]:
     return figure, near(pull, [0.469, 0.498], 0.02) and near(push, [0.601, 0.629], 0.02)
 
 
-@PAPER.claim("f2", "gossip moves the mean of all models; elastic averaging keeps the sum")
+@PAPER.check(
+    "f2",
+    "Gossip shifts the mean of p models with spread V; elastic averaging preserves their sum",
+)
 def _kept() -> tuple[str, bool]:
     drift = _after_a_round(pull_round, 16)[1]
     random = np.random.default_rng(0)
@@ -92,7 +96,7 @@ def _stationary(name: str, workers: int) -> tuple[float, float]:
     return float(np.mean(spreads)), float(np.mean(errors))
 
 
-@PAPER.claim("f3", "models stay apart, but their mean is nearly as exact as with all-reduce")
+@PAPER.check("f3", "Replicas differ, but their average is nearly as accurate as with all-reduce")
 def _noise() -> tuple[str, bool]:
     spreads, ratios = [], []
     for workers in (8, 32):
@@ -106,7 +110,7 @@ def _noise() -> tuple[str, bool]:
     return figure, all(within) and max(ratios[::2]) < 1.5 and max(ratios[1::2]) < 1.15
 
 
-@PAPER.claim("f4", "elastic averaging with moving rate 0.8 / p is stable for any p", "0.8 / p")
+@PAPER.check("f4", "Elastic averaging is stable with the default moving rate 0.8 / p")
 def _stable() -> tuple[str, bool]:
     def size_after(workers: int, rate: float) -> float:
         models, center = np.ones(workers), 0.0
@@ -136,9 +140,9 @@ def _speeds(workers: int) -> dict[str, float]:
 
 @PAPER.claim(
     "f5",
-    "elastic averaging saturates at its server, gossip scales, all-reduce falls behind with the "
-    "slowest worker",
-    "asynchronous wins up to 32 nodes",
+    "All-reduce is limited by its barrier and elastic averaging by its server; gossip has neither",
+    Verdict.TREND,
+    note="Simulated",
 )
 def _scaling() -> tuple[str, bool]:
     few, many = _speeds(16), _speeds(128)
@@ -154,19 +158,23 @@ def _scaling() -> tuple[str, bool]:
     return figure, holds and crossing in (32, 64)
 
 
-@PAPER.claim(
-    "f6", "a single worker gives the same bits with every strategy", "exact", is_quick=False
+@PAPER.check(
+    "f6",
+    "With one worker, the synchronous and asynchronous strategies match plain Keras",
+    is_quick=False,
 )
 def _alone() -> tuple[str, bool]:
     plain, *others = jobs.weights(1).values()
     equal = sum(np.array_equal(plain, other) for other in others)
-    return f"{equal} of {len(others)} strategies give plain Keras' bits", equal == len(others)
+    return f"{equal} of {len(others)} strategies are bit-identical", equal == len(others)
 
 
 @PAPER.claim(
     "f7",
-    "asynchronous strategies get to a loss sooner with few workers, all-reduce with many",
-    "up to 32, up to 100",
+    "Elastic averaging and gossip converge faster up to about 32 nodes; all-reduce scales "
+    "better up to about 100",
+    Verdict.TREND,
+    note="Simulated on a quadratic. Elastic averaging only: gossip does not show this trend",
 )
 def _time_to_loss() -> tuple[str, bool]:
     ratios = []

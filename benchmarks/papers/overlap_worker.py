@@ -1,4 +1,4 @@
-"""One worker of benchmarks.papers: averages models over a thin link, in steps of known length."""
+"""One worker of benchmarks.papers: averages models over a slow link, in steps of known length."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Sequence
 
 from benchmarks.papers import jobs
-from benchmarks.papers.claims import Paper, shown
+from benchmarks.papers.claims import Paper, Verdict, shown
 from benchmarks.propagation.models import Model, resnet50, vgg19
 from tf_syncdist.propagation.queue import CreditQueue, Urgency
 from tf_syncdist.propagation.slices import TensorSpec, plan_by_priority, plan_evenly
@@ -19,7 +19,7 @@ PAPER = Paper(
     "arXiv 1905.03960",
 )
 
-# Of the paper's machines, as the digests of its figures have it.
+# The paper's cluster size. The compute times, in seconds per step, are estimates for its GPUs.
 _MACHINES = 4
 _COMPUTE = {"resnet50": 0.33, "vgg19": 0.5}
 
@@ -56,26 +56,45 @@ def _hump(name: str, bandwidths: Sequence[float]) -> tuple[str, float, float]:
     return figure, bandwidths[best] if rises_and_falls else 0.0, gains[best]
 
 
-@PAPER.claim("f1", "the speed-up over bandwidth is a hump; ResNet-50 gains most at 4 Gb/s", "+25 %")
+@PAPER.claim(
+    "f1",
+    "P3 speeds up ResNet-50 by up to 25 %, at 4 Gb/s",
+    Verdict.TREND,
+    note="Simulated, with four hosts and an assumed compute time of 0.33 s",
+)
 def _resnet() -> tuple[str, bool]:
     figure, at, gain = _hump("resnet50", (1, 2, 3, 4, 5, 6, 10))
     return figure, at == 4 and 20 < gain < 35
 
 
-@PAPER.claim("f2", "VGG-19 gains most at 15 Gb/s", "+66 %")
+@PAPER.claim(
+    "f2",
+    "P3 speeds up VGG-19 by up to 66 %, at 15 Gb/s",
+    Verdict.TREND,
+    note="Simulated, with four hosts and an assumed compute time of 0.5 s",
+)
 def _vgg() -> tuple[str, bool]:
     figure, at, gain = _hump("vgg19", (5, 10, 15, 20, 30))
-    return f"{figure}; the paper's server was slow itself", at == 15 and gain > 20
-
-
-@PAPER.claim("f3", "slices alone gain nothing where the server is fast", "+49 % with a slow one")
-def _slices_alone() -> tuple[str, bool]:
-    gains = _speed_ups("vgg19", (10, 15, 20), "sliced")
-    return f"{shown(gains, '{:+.0f}')} % at 10, 15 and 20 Gb/s", max(map(abs, gains)) < 8
+    return figure, at == 15 and gain > 20
 
 
 @PAPER.claim(
-    "f4", "slices of 50,000 values are best: neither many messages nor long waits", "50,000"
+    "f3",
+    "Slicing alone speeds up VGG-19 by 49 %, at 30 Gb/s",
+    Verdict.NOT_REPRODUCED,
+    note="Simulated, at lower bandwidths. A possible cause: the paper's servers also run the "
+    "optimizer",
+)
+def _slices_alone() -> tuple[str, bool]:
+    gains = _speed_ups("vgg19", (10, 15, 20), "sliced")
+    return f"{shown(gains, '{:+.0f}')} % at 10, 15 and 20 Gb/s", max(gains) >= 8
+
+
+@PAPER.claim(
+    "f4",
+    "Throughput is highest with slices of 50,000 parameters",
+    Verdict.REPRODUCED,
+    note="Simulated, for three sizes; a real job agrees for six",
 )
 def _slice_size() -> tuple[str, bool]:
     sizes = (5_000, 50_000, 5_000_000)
@@ -83,7 +102,11 @@ def _slice_size() -> tuple[str, bool]:
     return f"{shown(times)} s with {shown(sizes, '{:,.0f}')}", times[1] == min(times)
 
 
-@PAPER.claim("f5", "priorities are hardly ever slower, and never faster than computing or the link")
+@PAPER.check(
+    "f5",
+    "Priority scheduling is at most 2 % slower than FIFO, and never beats the compute or "
+    "link bound",
+)
 def _bounds() -> tuple[str, bool]:
     slower, above = 0.0, 9.0
     for name in ("resnet50", "vgg19", "embedding first"):
@@ -97,14 +120,14 @@ def _bounds() -> tuple[str, bool]:
     return figure, slower < 0.02 and above > 0.999
 
 
-@PAPER.claim("f6", "the order in which gradients travel changes no weight", "exact", is_quick=False)
+@PAPER.check("f6", "The send order does not change the weights", is_quick=False)
 def _same_weights() -> tuple[str, bool]:
     found = jobs.weights(2)
     differ = int((found["sync"] != found["priority"]).sum())
     return f"2 workers: {differ} of {found['sync'].size} weights differ", not differ
 
 
-@PAPER.claim("f7", "the most urgent slice leaves first, and the same bytes travel")
+@PAPER.check("f7", "Slices are sent in order of priority, and slicing adds no payload")
 def _urgent_first() -> tuple[str, bool]:
     shapes = [shape for layer in _layers("resnet50") for shape in layer.shapes]
     specs = [TensorSpec("float32", shape) for shape in shapes]
@@ -123,9 +146,13 @@ def _urgent_first() -> tuple[str, bool]:
 
 
 @PAPER.claim(
-    "f8", "f1 with real sockets and a limited link, on both sides of the hump", is_quick=False
+    "f8",
+    "The gain is largest at limited bandwidth, and fades at very low bandwidth",
+    Verdict.TREND,
+    note="Real sockets, two workers",
+    is_quick=False,
 )
 def _real_sockets() -> tuple[str, bool]:
     gains = jobs.propagation_gains((0.4, 0.85, 3.0))
-    figure = f"{shown(gains, '{:+.0f}')} % where the exchange takes 0.4, 0.85 and 3 x the computing"
+    figure = f"{shown(gains, '{:+.0f}')} % at communication-to-compute ratios of 0.4, 0.85 and 3"
     return figure, gains[1] > gains[0] + 5 and gains[1] > gains[2] + 5

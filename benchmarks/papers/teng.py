@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from benchmarks.papers.claims import Paper, near, shown
+from benchmarks.papers.claims import Paper, Verdict, near, shown
 from examples.mnist_data import load_digits
 from tf_syncdist.cutoff import Elfving, FullSync, LearnedCutoff, RoundTimes
 from tf_syncdist.cutoff.policies.order_statistics import normal_scores
@@ -24,7 +24,7 @@ def _regimes(rounds: int, factor: float = 2.5, workers: int = _WORKERS) -> np.nd
     return law.sample(rounds, workers, np.random.default_rng(0))
 
 
-@PAPER.claim("f1", "Elfving's formula gives the mean time of the k-th of equal workers")
+@PAPER.check("f1", "Elfving's formula matches sampled order statistics")
 def _elfving() -> tuple[str, bool]:
     errors = []
     for cv in (0.05, 0.3):
@@ -33,9 +33,12 @@ def _elfving() -> tuple[str, bool]:
     return f"off by {100 * max(errors):.1f} % at most", max(errors) < 0.01
 
 
-@PAPER.claim("f2", "the best cutoff of normal times, by how much they vary")
+@PAPER.check(
+    "f2",
+    "`Elfving` finds the best cutoff for normal step times with deviations of 0.05 to 0.3",
+)
 def _best_cutoff_of_normal_times() -> tuple[str, bool]:
-    # Of the digest's simulation, for deviations of 0.05, 0.1, 0.2 and 0.3.
+    # From an independent simulation, for deviations of 0.05, 0.1, 0.2 and 0.3.
     expected = {
         158: ([156, 153, 146, 140], [0.011, 0.039, 0.106, 0.176]),
         2175: ([2136, 2094, 2009, 1923], [0.042, 0.099, 0.214, 0.325]),
@@ -59,9 +62,9 @@ def _best_cutoff_of_normal_times() -> tuple[str, bool]:
 
 @PAPER.claim(
     "f3",
-    "where machines change their speed, prediction beats the best fixed cutoff, which beats full "
-    "sync; Elfving's formula is misled",
-    "in this order",
+    "A predicted cutoff gives a higher gradient throughput than a static one",
+    Verdict.TREND,
+    note="Simulated, with 158 workers whose hosts change speed",
 )
 def _prediction() -> tuple[str, bool]:
     seconds = _regimes(1000)
@@ -71,12 +74,15 @@ def _prediction() -> tuple[str, bool]:
         simulate(seconds, policy).throughput / oracle for policy in (LearnedCutoff(), Elfving())
     )
     best, full = static.max() / oracle, static[-1] / oracle
-    figure = f"of the oracle: {learned:.2f} > {best:.2f} > {full:.2f}; Elfving {elfving:.2f}"
+    figure = (
+        f"relative to an oracle: predicted {learned:.2f}, best static {best:.2f}, full sync "
+        f"{full:.2f}, Elfving {elfving:.2f}"
+    )
     return figure, learned > 0.92 and learned > best + 0.1 > full + 0.1 and elfving < best
 
 
 class _Imputing(Smoother):
-    """A smoother that is told something else of late workers than that they are late."""
+    """A smoother that replaces the censored step times of late workers with naive estimates."""
 
     def __init__(self, late: str) -> None:
         super().__init__(_WORKERS)
@@ -94,7 +100,7 @@ class _Imputing(Smoother):
 
 
 class _Knowing(Smoother):
-    """A smoother that is told all times."""
+    """A smoother that observes the true step times of late workers."""
 
     def __init__(self, seconds: np.ndarray) -> None:
         super().__init__(_WORKERS)
@@ -104,10 +110,9 @@ class _Knowing(Smoother):
         super().observe(times._replace(seconds=self._seconds[times.run]))
 
 
-@PAPER.claim(
+@PAPER.check(
     "f4",
-    "late workers' times have to be taken for later than the cutoff: nearly as good as knowing "
-    "them, where the cutoff's time or that of others is not",
+    "Treating late workers' step times as censored is nearly as good as knowing them",
 )
 def _late_times() -> tuple[str, bool]:
     seconds = _regimes(1000, factor=1.6)
@@ -116,7 +121,10 @@ def _late_times() -> tuple[str, bool]:
     true, late, cutoff, others = (
         replay(p, seconds, _LEAST, full_rounds=20) / oracle for p in predictors
     )
-    figure = f"known {true:.3f}, later {late:.3f}, cutoff {cutoff:.3f}, others' {others:.3f}"
+    figure = (
+        f"relative to an oracle: known {true:.3f}, censored {late:.3f}, set to the cutoff "
+        f"{cutoff:.3f}, resampled {others:.3f}"
+    )
     return figure, true - late < 0.01 and late > cutoff + 0.01 and cutoff > others + 0.01
 
 
@@ -142,7 +150,10 @@ def _seconds_to_accuracy(job: SimulatedJob, target: float) -> tuple[int, float]:
 
 
 @PAPER.claim(
-    "f5", "a cutoff costs few updates, and gets to an accuracy sooner", '"sometimes" sooner'
+    "f5",
+    "Dropping stragglers sometimes also speeds up convergence in wall-clock time",
+    Verdict.TREND,
+    note="Linear model, simulated step times",
 )
 def _time_to_accuracy() -> tuple[str, bool]:
     seconds = _regimes(1000)
@@ -151,7 +162,7 @@ def _time_to_accuracy() -> tuple[str, bool]:
         for policy in (FullSync(), LearnedCutoff())
     )
     figure = (
-        f"93 % of digits after {steps} updates instead of {full_steps}, in {learned / full:.2f} of "
+        f"93 % accuracy after {steps} updates instead of {full_steps}, in {learned / full:.2f} of "
         "the time"
     )
     return figure, steps < 1.1 * full_steps and learned < 0.9 * full

@@ -21,7 +21,7 @@ from absl import app, flags
 from benchmarks.common import processes, quick
 from tf_syncdist.simulation import comparison, console, microbatches
 
-_TRACE = flags.DEFINE_string("trace", None, "File with run-times of microbatches.")
+_TRACE = flags.DEFINE_string("trace", None, "Trace of microbatch durations.")
 _FIRST_WORKER = flags.DEFINE_integer("first_worker", 0, "The first worker of the trace to take.")
 _NUM_WORKERS = flags.DEFINE_integer("num_workers", 4, "Workers of a job.", lower_bound=2)
 _SECONDS = flags.DEFINE_float("microbatch_seconds", 0.1, "Mean sleep of a microbatch.")

@@ -96,7 +96,7 @@ _LIMITER = flags.DEFINE_enum(
 _BUDGET_SECONDS = flags.DEFINE_float(
     "budget_seconds",
     510,
-    "While the run is behind a schedule that ends after so long, cases get 3 steps, so that a slow "
+    "Time budget. While the benchmark is behind schedule, cases get 3 steps, so that a slow "
     "machine ends in time; 0 is no schedule.",
     lower_bound=0,
 )

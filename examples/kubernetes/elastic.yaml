@@ -45,7 +45,7 @@ spec:
             - {name: TF_SYNCDIST_TLS_KEY, value: /run/secrets/digits/tls.key}
             - {name: TF_SYNCDIST_TLS_CA, value: /run/secrets/digits/tls.crt}
             - {name: TF_SYNCDIST_STATUS_PORT, value: "8080"}
-            # So long workers wait for the pod with index 0, before they count as failed.
+            # How long workers wait for the pod with index 0 before they fail.
             - {name: TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS, value: "600"}
           volumeMounts:
             - {name: certificate, mountPath: /run/secrets/digits, readOnly: true}
@@ -74,7 +74,7 @@ spec:
       containers:
         - name: worker
           image: registry.example/digits
-          # A Deployment starts again whatever ends. So after the training, the container stays idle.
+          # A Deployment restarts containers that exit, so this one idles after training.
           command:
             - sh
             - -c

@@ -21,7 +21,7 @@ spec:
                 - {name: TF_SYNCDIST_TLS_KEY, value: /run/secrets/digits/tls.key}
                 - {name: TF_SYNCDIST_TLS_CA, value: /run/secrets/digits/tls.crt}
                 - {name: TF_SYNCDIST_STATUS_PORT, value: "8080"}
-                # So long workers wait for a pod that comes late, before they count as failed.
+                # How long workers wait for a late pod before they fail.
                 - {name: TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS, value: "600"}
               volumeMounts:
                 - {name: certificate, mountPath: /run/secrets/digits, readOnly: true}

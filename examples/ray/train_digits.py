@@ -1,6 +1,6 @@
 """Trains a digit classifier on two workers of Ray Train.
 
-If a worker is lost, Ray starts all of them again, and they go on from the last backup.
+If a worker is lost, Ray restarts all workers, and they resume from the last backup.
 """
 
 import tempfile
@@ -15,7 +15,7 @@ STORAGE = Path.home() / "ray_results"
 
 
 def train(config: dict[str, Any]) -> None:
-    """Trains on one worker. Ray has told it in TF_CONFIG which one it is."""
+    """Trains on one worker. Ray sets the worker's index in TF_CONFIG."""
     import keras
     import tensorflow as tf
     from sklearn import datasets
@@ -33,7 +33,7 @@ def train(config: dict[str, Any]) -> None:
         loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
         model.compile(optimizer="adam", loss=loss, metrics=["accuracy"])
 
-    # Workers that are started again belong to the same run, and find its backup.
+    # Restarted workers belong to the same Ray run, so they find its backup.
     run = ray.train.get_context().get_experiment_name()
     backup = tf_syncdist.callbacks.BackupAndRestore(
         f"{config['storage']}/{run}/backup", delete_checkpoint=False

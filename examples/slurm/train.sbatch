@@ -5,7 +5,7 @@
 #SBATCH --cpus-per-task=4
 #SBATCH --time=01:00:00
 #SBATCH --output=digits-%j.log
-# Training goes on without a node that fails.
+# Training continues if a node fails.
 #SBATCH --no-kill
 # A minute before the time limit, Slurm sends USR1 to this script.
 #SBATCH --signal=B:USR1@60
@@ -25,7 +25,7 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 -s
 is_preempted=false
 trap 'is_preempted=true; scancel --signal=TERM "$SLURM_JOB_ID"' USR1
 
-# A worker that fails is started again, twice at most, and copies the state of the others.
+# A failed worker is restarted up to twice, and restores its state from a peer.
 srun --no-kill --kill-on-bad-exit=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   bash -c 'trap "exit 143" TERM; for start in 1 2 3; do "$@" && exit; done; exit 1' worker \
   .venv/bin/python examples/train_mnist.py --backup_dir="digits-$SLURM_JOB_ID-backup" "$@" &

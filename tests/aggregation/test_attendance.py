@@ -194,7 +194,10 @@ def test_nobody_joins_a_job_that_has_ended() -> None:
 def test_a_job_does_not_notice_that_it_is_started_again(standbys: int) -> None:
     shard = Shard(3, cutoff.FullSync(), serves="", standbys=standbys)
     for worker in range(3):
-        with pytest.raises(Refused, match="A job of 3 workers runs here since 20.* other ports"):
+        with pytest.raises(
+            Refused,
+            match="A job of 3 workers has been running at this address since 20.* other ports",
+        ):
             shard.job.join(shard.hello_of(worker, life=10))
     for worker in range(3):
         shard.contribute(worker)

@@ -104,7 +104,7 @@ def test_workers_must_sum_the_same_metrics(layout: int, size: int, closed: bool)
     job = Job(3, BackupWorkers(1 if closed else 0))
     job.come(0, 5)
     job.come(1, 5)
-    with pytest.raises(RoundError, match=f"after run 5: 3 value.*{size} value.*from worker 2"):
+    with pytest.raises(RoundError, match=f"after step 5: 3 value.*{size} value.*from worker 2"):
         job.say(2, 5, size=size, layout=layout)
 
 

@@ -79,7 +79,7 @@ def test_missed_rounds_count_as_replayed_and_need_not_know_the_number_of_exchang
 def test_only_the_run_that_a_worker_is_in_can_be_talked_about(run: int) -> None:
     rounds = backup()
     do_run(rounds, 0, [0, 1])
-    match = f"worker 0 to .* run 1, .*Received: run={run}"
+    match = f"worker 0 to .* step 1, .*Received: run={run}"
     with pytest.raises(RoundError, match=match):
         send(rounds, 0, run)
     with pytest.raises(RoundError, match=match):
@@ -146,13 +146,13 @@ def test_all_workers_must_have_the_same_number_of_exchanges() -> None:
     for exchange in range(2):
         for worker in range(2):
             send(rounds, worker, 0, exchange)
-    with pytest.raises(RoundError, match="2 or more exchange.*Received: exchanges=1"):
+    with pytest.raises(RoundError, match="2 or more all-reduce.*Received: exchanges=1"):
         rounds.finish(0, 0, 1, Outcome.CONTRIBUTED)
     rounds.finish(0, 0, 2, Outcome.CONTRIBUTED)
     for exchanges in (1, 3):
-        with pytest.raises(RoundError, match=f"2 exchange.*Received: exchanges={exchanges}"):
+        with pytest.raises(RoundError, match=f"2 all-reduce.*Received: exchanges={exchanges}"):
             rounds.finish(1, 0, exchanges, Outcome.CONTRIBUTED)
-    with pytest.raises(RoundError, match="2 exchange.*Received: exchange=2"):
+    with pytest.raises(RoundError, match="2 all-reduce.*Received: exchange=2"):
         send(rounds, 2, 0, 2)
 
 
@@ -170,9 +170,9 @@ def test_a_slice_that_an_over_run_did_not_have_is_refused() -> None:
 def test_a_run_without_exchange_is_no_round_and_is_over_with_the_next_that_has_one() -> None:
     rounds = backup()
     assert rounds.finish(0, 0, 0, Outcome.CONTRIBUTED).over == ()
-    with pytest.raises(RoundError, match="0 exchange"):
+    with pytest.raises(RoundError, match="0 all-reduce"):
         rounds.finish(1, 0, 1, Outcome.CONTRIBUTED)
-    with pytest.raises(RoundError, match="0 exchange"):
+    with pytest.raises(RoundError, match="0 all-reduce"):
         send(rounds, 1)
     for worker in (1, 2):
         assert rounds.finish(worker, 0, 0, Outcome.CONTRIBUTED).over == ()

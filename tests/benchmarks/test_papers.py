@@ -1,4 +1,4 @@
-"""What the papers claim holds, and docs/papers.md says so."""
+"""The experiments of benchmarks.papers reach the verdicts that docs/papers.md reports."""
 
 from pathlib import Path
 
@@ -6,25 +6,50 @@ import pytest
 
 from .. import hosts  # noqa: F401 - it finds the benchmarks
 
-from benchmarks.papers.__main__ import CLAIMS, PAPERS  # isort: skip
-from benchmarks.papers.claims import Claim  # isort: skip
+from benchmarks.papers.__main__ import EXPERIMENTS, PAPERS  # isort: skip
+from benchmarks.papers.claims import Experiment, Verdict  # isort: skip
 
 PAGE = Path(__file__).parents[2] / "docs" / "papers.md"
 
 
-@pytest.mark.parametrize("claim", [c for c in CLAIMS if c.is_quick], ids=lambda claim: claim.name)
-def test_a_claim_holds_unless_it_is_said_why_not(claim: Claim) -> None:
-    outcome = claim.measure()
-    assert outcome.holds == (not claim.differs), outcome.figure
+def _table(name: str) -> dict[str, list[str]]:
+    table = PAGE.read_text().split(f"<!-- table: {name} -->\n")[1].split("<!--")[0]
+    rows = [line[2:-2].split(" | ") for line in table.splitlines()[2:]]
+    return {row[0]: row[1:] for row in rows}
 
 
-def test_the_page_has_every_claim_with_a_figure() -> None:
-    rows = [line.split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| ")]
-    found = {row[0].removeprefix("| "): row for row in rows if len(row) == 5}
-    for claim in CLAIMS:
-        _, text, paper, figure, holds = found[claim.name]
-        assert (text, paper) == (claim.text, claim.paper)
-        assert figure and holds.startswith("no" if claim.differs else "yes")
-    assert len({claim.name for claim in CLAIMS}) == len(CLAIMS) == 39
-    assert sum(bool(claim.differs) for claim in CLAIMS) <= 3
+@pytest.mark.parametrize("experiment", [e for e in EXPERIMENTS if e.is_quick], ids=lambda e: e.name)
+def test_an_experiment_reaches_its_documented_verdict(experiment: Experiment) -> None:
+    figure, verdict = experiment.run()
+    assert verdict is experiment.expected, figure
+    if verdict is Verdict.NOT_REPRODUCED:
+        # A broken experiment would reach this verdict too, so compare its result as well.
+        assert figure == _table("papers")[experiment.name][1]
+
+
+@pytest.mark.parametrize(
+    ("expected", "if_met", "otherwise"),
+    [
+        (Verdict.REPRODUCED, Verdict.REPRODUCED, Verdict.NOT_REPRODUCED),
+        (Verdict.TREND, Verdict.TREND, Verdict.NOT_REPRODUCED),
+        (Verdict.NOT_REPRODUCED, Verdict.TREND, Verdict.NOT_REPRODUCED),
+        (Verdict.PASSED, Verdict.PASSED, Verdict.FAILED),
+    ],
+)
+def test_the_verdict_follows_the_measurement(
+    expected: Verdict, if_met: Verdict, otherwise: Verdict
+) -> None:
+    experiment = EXPERIMENTS[0]._replace(expected=expected)
+    assert experiment._replace(measure=lambda: ("", True)).run()[1] is if_met
+    assert experiment._replace(measure=lambda: ("", False)).run()[1] is otherwise
+
+
+def test_the_page_lists_claims_and_checks_separately() -> None:
+    claims, checks = _table("papers"), _table("paper_checks")
+    for experiment in EXPERIMENTS:
+        text, figure, verdict, *note = (checks if experiment.is_check else claims)[experiment.name]
+        assert figure and (text, verdict) == (experiment.text, experiment.expected.value)
+        assert "".join(note) == experiment.note
+    assert len(claims) + len(checks) == len({e.name for e in EXPERIMENTS}) == len(EXPERIMENTS) == 39
+    assert sum(e.expected is Verdict.NOT_REPRODUCED for e in EXPERIMENTS) <= 3
     assert all(paper.title.rpartition(" ")[2] in PAGE.read_text() for paper in PAPERS)

@@ -275,13 +275,16 @@ class SshLaunch:
     def interrupt(self, signum: int = signal.SIGINT) -> None:
         """Sends a signal to the launcher itself."""
         for pid in self._hosts.hosts.pids(0):
-            words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+            try:
+                words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+            except OSError:
+                continue  # The process has exited, possibly because of this signal.
             if words[1:3] == [b"-m", b"tf_syncdist.launch"]:
                 os.kill(pid, signum)
 
-    def wait_for(self, pattern: str, count: int = 1) -> list[str]:
+    def wait_for(self, pattern: str, count: int = 1, seconds: float = _JOB_SECONDS) -> list[str]:
         """Waits until the output has `count` matches of a pattern, and returns all matches."""
-        deadline = time.monotonic() + _JOB_SECONDS
+        deadline = time.monotonic() + seconds
         while True:
             has_ended = self.process.poll() is not None
             if len(found := re.findall(pattern, self.text)) >= count:

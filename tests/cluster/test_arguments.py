@@ -64,7 +64,7 @@ def run_launcher(tmp_path: Path, *args: str) -> "subprocess.CompletedProcess[str
     ("args", "want"),
     [
         (["--num_workers=0", "s.py"], "Received: none."),
-        (["s.py"], "Give the number of workers"),
+        (["s.py"], "Set the number of workers"),
         (["--num_workers=1", "--num_ps=-1", "s.py"], "--num_ps=-1"),
         (["--num_workers=1", "--max_restarts=-1", "s.py"], "--max_restarts=-1"),
         (["--num_workers=1", "--gpus_per_worker=-1", "s.py"], "--gpus_per_worker=-1"),

@@ -7,6 +7,7 @@ the default run leaves out.
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -217,7 +218,7 @@ def test_under_a_launcher(
     else:
         assert status == 0 and "job finished with 2 of 3 workers" in summary, output
         assert fault.description in summary
-        assert "which was started again" not in output
+        assert "which was restarted" not in output
     job.wait_until(lambda: not local_leftovers(tmp_path))
 
 
@@ -234,7 +235,8 @@ def test_a_minority_does_not_wait_for_workers_that_will_not_restart(
     job.wait_until(lambda: "worker 0 was killed" in job.log.read_text())
     job.allow(5)
     assert process.wait(_SECONDS) == 137
-    assert "went away: worker 0 was killed by SIGKILL" in job.log.read_text()
+    lost = r"Lost the connection to the aggregation service at \S+: worker 0 was killed by SIGKILL"
+    assert re.search(lost, job.log.read_text())
 
 
 @pytest.mark.parametrize(("launcher", "fault", "restarts"), rows("tf_config"))

@@ -228,8 +228,8 @@ def test_more_workers_than_gpus_share_memory(nvidia_smi: Callable[..., Environme
     "said, status, each, message",
     [
         (FOUR, 0, 2, "Expected 6 GPUs, 2 for each of 3 workers. Received: 4 GPUs."),
-        (BROKEN, 9, 1, "Received: no GPU, as nvidia-smi failed with status 9: NVIDIA-SMI has"),
-        ("", 0, 1, "there is no nvidia-smi, or it names none"),
+        (BROKEN, 9, 1, "Received: no GPU, because nvidia-smi failed with status 9: NVIDIA-SMI has"),
+        ("", 0, 1, "nvidia-smi is missing or lists none"),
     ],
 )
 def test_gpus_that_cannot_be_had(
@@ -241,7 +241,7 @@ def test_gpus_that_cannot_be_had(
 
 def test_without_nvidia_smi_nothing_is_said(tmp_path: Path) -> None:
     assert assign({"PATH": str(tmp_path)}, 2) == ([{}, {}], [])
-    with pytest.raises(LaunchError, match="no nvidia-smi"):
+    with pytest.raises(LaunchError, match="nvidia-smi is missing"):
         assign({"PATH": str(tmp_path)}, 2, 1)
 
 
@@ -250,13 +250,15 @@ def test_an_nvidia_smi_that_fails_leaves_it_to_the_workers(
 ) -> None:
     variables, (line,) = assign(nvidia_smi(BROKEN, 9), 2)
     assert variables == [{}, {}]
-    assert line.startswith("each worker looks for GPUs by itself, as nvidia-smi failed with status")
+    assert line.startswith(
+        "each worker selects its own GPUs, because nvidia-smi failed with status"
+    )
 
 
 def test_an_nvidia_smi_that_hangs_is_given_up(nvidia_smi: Callable[..., Environment]) -> None:
     environment = nvidia_smi(FOUR, before="sleep 60")
     begin = time.monotonic()
-    with pytest.raises(machine_gpus.UnknownGpusError, match="not answered within 0.2 s"):
+    with pytest.raises(machine_gpus.UnknownGpusError, match="did not respond within 0.2 s"):
         machine_gpus.find(environment, 0.2)
     assert time.monotonic() - begin < 30
 
@@ -290,7 +292,7 @@ def test_what_workers_are_told(
     job = launch(script, "--num_workers=1", "--gpus_per_worker=1", "script.py")
     assert job.wait() == 2
     (line,) = job.lines
-    assert "Received: no GPU, as CUDA_VISIBLE_DEVICES='' names none" in line
+    assert "Received: no GPU, because CUDA_VISIBLE_DEVICES='' selects none" in line
     job = launch(script, "--num_workers=2", "script.py")
     assert job.wait() == 0
-    assert "[launcher] no GPU is used, as CUDA_VISIBLE_DEVICES='' names none" in job.lines
+    assert "[launcher] no GPU is used, because CUDA_VISIBLE_DEVICES='' selects none" in job.lines

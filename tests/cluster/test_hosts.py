@@ -206,8 +206,8 @@ def test_a_lost_connection_is_made_anew_for_workers_that_may_start_again(
     hosts.close_ports(1, "22", "reject with tcp reset")
     try:
         hosts.end_sessions(1)
-        job.wait_for(r"worker [12] was lost with the connection to .*; starting it again", 2)
-        job.wait_for(r"Connection refused\); starting it again", 2)
+        job.wait_for(r"worker [12] was lost with the connection to .*; restarting it", 2)
+        job.wait_for(r"Connection refused\); restarting it", 2)
     finally:
         hosts.open_ports(1)
     job.wait_for(r"\[worker [12]\] life [1-9]", 2)
@@ -299,7 +299,7 @@ def test_a_task_notices_that_it_has_the_index_of_another_machine(
         process = hosts.hosts.start(0, [sys.executable, "-c", CHECK], log, environment)
         said.append((process.wait(_SECONDS), log.read_text()))
     assert said[0] == (0, "")
-    assert f"this one, which is that of worker 0, {names[0]}:5000. Set `index`" in said[1][1]
+    assert f"the host of worker 0, {names[0]}:5000. Correct the task `index`" in said[1][1]
 
 
 @pytest.mark.slow

@@ -158,12 +158,12 @@ def test_the_first_failure_has_the_last_word(launch: Launch) -> None:
     job = launch(script, "--num_workers=2", "script.py")
     # Sooner than after the time that a worker has for its connection.
     assert job.wait() == 1
-    (address,) = job.wait_for(r"\[worker 1\] Expected an aggregation service at (\S+)\. Received")
+    (address,) = job.wait_for(r"\[worker 1\] Could not connect to .* service at (\S+)\. Cause")
     assert job.lines[-5:] == [
-        f"[worker 1] Expected an aggregation service at {address}. Received: worker 0 failed "
-        "with exit code 1, so nobody serves there. Look at its output first.",
+        f"[worker 1] Could not connect to the aggregation service at {address}. Cause: worker 0 "
+        "failed with exit code 1, so no service is listening. Check that task's log.",
         "[launcher] worker 1 failed with exit code 1",
-        "[launcher] job failed: worker 0 failed with exit code 1. Its last words:",
+        "[launcher] job failed: worker 0 failed with exit code 1. Its last output:",
         "[worker 0] ValueError: two",
         "[worker 0] lines",
     ]
@@ -197,7 +197,7 @@ def test_nobody_waits_for_a_worker_that_will_never_join(launch: Launch) -> None:
     assert job.wait() == 3
     failure = "worker 1 failed with exit code 3 before it joined the job"
     assert any(
-        line.startswith(f"[worker 0] Expected all workers to come. Received: {failure}.")
+        line.startswith(f"[worker 0] The job cannot start: {failure}.")
         for line in job.lines
     )
 
@@ -232,7 +232,7 @@ def test_a_page_whose_port_is_taken_ends_the_job_before_it_begins(launch: Launch
         job = launch("print('begun')", "--num_workers=2", f"--status_port={port}", "script.py")
         assert job.wait() == 2
     (line,) = job.lines
-    assert f"status_port={port}" in line and "Give another one" in line
+    assert f"status_port={port}" in line and "Choose another port" in line
 
 
 def test_workers_of_an_elastic_job_come_and_go_by_signals(
@@ -248,10 +248,10 @@ def test_workers_of_an_elastic_job_come_and_go_by_signals(
     job = launch(script, "--num_workers=1:8", "script.py")
     job.wait_for(r"\[worker 0\] threads all")
     job.process.send_signal(signal.SIGTTIN)
-    job.wait_for("started worker 1, as SIGTTIN asks; 2 of 8 workers")
+    job.wait_for("started worker 1 on SIGTTIN; 2 of 8 workers")
     job.wait_for(rf"\[worker 1\] threads {max(1, usable_cores() // 2)}\n")
     job.process.send_signal(signal.SIGTTOU)
-    job.wait_for("ending worker 1, as SIGTTOU asks; 1 of 8 workers")
+    job.wait_for("ending worker 1 on SIGTTOU; 1 of 8 workers")
     job.wait_for("worker 1 has ended; 1 of 8 workers")
     job.process.send_signal(signal.SIGTTOU)
     job.wait_for("no worker can be ended; 1 of 8 workers")

@@ -38,5 +38,5 @@ def test_a_service_raises_its_limit_as_far_as_it_may() -> None:
 def test_a_job_is_refused_that_has_more_workers_than_the_service_may_have_connections() -> None:
     with service(300, 300) as (_, address):
         config = SessionConfig((address,), 0, 200, cutoff.serialize(cutoff.FullSync()))
-        with pytest.raises(ServiceError, match="open files .* 200 workers .* hard limit of 300"):
+        with pytest.raises(ServiceError, match="200 workers .* open files.* hard limit of 300"):
             Session(config, lambda text: None)

@@ -60,8 +60,8 @@ def test_failed_workers_are_started_again_with_the_same_place_and_port(launch: L
     ]
     assert len({address for worker, _, address in lives if worker == "1"}) == 1
     assert launcher_lines(job) == [
-        "[launcher] worker 1 failed with exit code 3; starting it again in 0.5 s (1 of 2)",
-        "[launcher] worker 1 was killed by SIGKILL; starting it again in 1 s (2 of 2)",
+        "[launcher] worker 1 failed with exit code 3; restarting it in 0.5 s (1 of 2)",
+        "[launcher] worker 1 was killed by SIGKILL; restarting it in 1 s (2 of 2)",
     ]
 
 
@@ -70,7 +70,7 @@ def test_a_task_that_is_out_of_restarts_is_a_failure(launch: Launch) -> None:
     job = launch(script, "--num_workers=2", "--max_restarts=1", "script.py")
     assert job.wait() == 6
     assert launcher_lines(job) == [
-        "[launcher] worker 1 failed with exit code 5; starting it again in 0.5 s (1 of 1)",
+        "[launcher] worker 1 failed with exit code 5; restarting it in 0.5 s (1 of 1)",
         "[launcher] worker 1 failed with exit code 6",
         "[launcher] job failed: worker 1 failed with exit code 6",
     ]
@@ -92,7 +92,7 @@ def test_what_the_launcher_ends_is_not_started_again(
     flags = ("--num_workers=2", "--max_restarts=50", "--grace_seconds=40", "script.py")
     job = launch(script, *flags)
     # Its fourth life begins after 3.5 s, and the signal comes in the pause of 4 s that follows.
-    job.wait_for(r"starting it again in 4 s \(4 of 50\)")
+    job.wait_for(r"restarting it in 4 s \(4 of 50\)")
     job.process.send_signal(number)
     assert job.wait() == 128 + number
     *_, sent, stopped = launcher_lines(job)
@@ -165,7 +165,7 @@ def until_gone(name):
 def test_a_service_is_started_again(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     service = LIVES + "(at / f'served-{restarts}').touch(); sys.exit(1 - restarts)"
     assert run(tmp_path, LIVES + "until('served-1')", service) == 0
-    want = ["[launcher] ps 0 failed with exit code 1; starting it again in 0.5 s (1 of 1)"]
+    want = ["[launcher] ps 0 failed with exit code 1; restarting it in 0.5 s (1 of 1)"]
     assert capfd.readouterr().err.splitlines() == want
 
 
@@ -177,6 +177,6 @@ def test_a_service_that_ended_without_workers_serves_again_with_them(
     worker += "until('served-True') if restarts else sys.exit(1)"
     assert run(tmp_path, worker, service) == 0
     assert capfd.readouterr().err.splitlines() == [
-        "[launcher] worker 0 failed with exit code 1; starting it again in 0.5 s (1 of 1)",
-        "[launcher] starting ps 0 again for worker 0",
+        "[launcher] worker 0 failed with exit code 1; restarting it in 0.5 s (1 of 1)",
+        "[launcher] restarting ps 0 for worker 0",
     ]

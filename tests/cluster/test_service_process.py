@@ -146,9 +146,9 @@ def test_the_service_ends_with_its_job_and_says_who_came_and_went() -> None:
         lines = process.stdout.read().splitlines()
         assert all(line.startswith("tf_syncdist aggregator: ") for line in lines)
         text = "\n".join(lines)
-        for part in ("worker 0 joined", "worker 1 joined (2 of 2)", "worker 1 is gone"):
+        for part in ("worker 0 joined", "worker 1 joined (2 of 2)", "worker 1 disconnected"):
             assert part in text
-        assert "worker 0 left after 7 run(s): finished" in text
+        assert "worker 0 left after 7 steps: finished" in text
 
 
 def test_a_service_whose_workers_all_fail_does_not_say_that_the_job_is_done() -> None:
@@ -213,7 +213,7 @@ def test_a_child_that_dies_is_started_again_and_overwrites_no_trace(
             time.sleep(0.02)
         assert can_connect(port)
         assert f"--record_trace={tmp_path}/trace.1.npz" in Path(f"/proc/{pid}/cmdline").read_text()
-    assert said == ["the aggregation service ended with -9; starting it again"]
+    assert said == ["the aggregation service exited with code -9; restarting it"]
 
 
 def test_a_child_ends_when_its_parent_is_killed(port: int) -> None:

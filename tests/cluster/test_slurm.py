@@ -129,7 +129,7 @@ def test_the_strategy_and_its_resolver_say_the_same(monkeypatch: pytest.MonkeyPa
 )
 def test_steps_that_cannot_be_used(own: dict) -> None:
     environment = step("block", 3, 1, 0, **own)
-    with pytest.raises(ClusterConfigError, match="Expected .* Received: .* Set TF_CONFIG") as error:
+    with pytest.raises(ClusterConfigError, match="must use .* Received: .* Set TF_CONFIG") as error:
         roles.slurm_step(environment)
     assert str(own).strip("{}") in str(error.value)
     assert seed_of(environment) is None

@@ -49,7 +49,7 @@ def simulation(directory: Path, output: str) -> None:
     """A law and a trace have been simulated."""
     assert "chen2016: 100 workers, 150 rounds" in output
     assert "backup:4" in output and "oracle" in output
-    assert "late per worker: least" in output and "best: b = " in output
+    assert "late per worker: min" in output and "best: b = " in output
     assert "5 workers, 150 rounds" in output
     assert _is_a_figure(directory / "curve.png")
 
@@ -72,7 +72,8 @@ def speed_ups(directory: Path, output: str) -> None:
 
 def papers(directory: Path, output: str) -> None:
     """The page has the claims that were measured."""
-    assert "of 6 hold" in output
+    assert "claims: 1 number reproduced, 2 trend only, 1 not reproduced" in output
+    assert "implementation checks: 2 passed" in output
     assert "| p3 f1 |" in (directory / "docs" / "papers.md").read_text()
 
 
@@ -110,7 +111,7 @@ def cutoffs(directory: Path, output: str) -> None:
 
 def hosts(directory: Path, output: str) -> None:
     """Two hosts have exchanged gradients, and one has gone on when the other one was lost."""
-    assert "of link" in output and "went on after" in output
+    assert "of link" in output and "resumed after" in output
     (row,) = json.loads((directory / "hosts.json").read_text())
     assert (row["case"], row["system"]) == ("lost", "ours")
     assert (row["hosts"], row["gbps"], row["megabytes"]) == (2, 0.3, 1)
@@ -118,6 +119,20 @@ def hosts(directory: Path, output: str) -> None:
     # What the buckets let pass at once is no part of the bandwidth.
     assert row["median_seconds"] > 0.8 * row["bound_seconds"]
     assert row["next_round_seconds"] > 0
+
+
+def peers(directory: Path, output: str) -> None:
+    """A job and the baseline have step times, and their ratio is printed."""
+    rows = json.loads((directory / "peers.json").read_text())
+    assert [row["system"] for row in rows] == ["ours", "baseline+single"]
+    assert all(row["step_seconds"] > 0 for row in rows)
+    assert "times as long" in output
+
+
+def embeddings(directory: Path, output: str) -> None:
+    """A job has trained the small table."""
+    (row,) = json.loads((directory / "embeddings.json").read_text())
+    assert row["table_rows"] == 10_000 and row["step_seconds"] > 0
 
 
 def mixing(directory: Path, output: str) -> None:

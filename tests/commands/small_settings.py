@@ -16,6 +16,7 @@ ADDED = {
     "python -c ": "",
     "python examples/ray/": "",
     "python script.py": "",
+    "python train.py": "",
     "python -m benchmarks.": "--quick",
     "python -m benchmarks.cutoffs": "--quick --json_out=cutoffs.json",
     "python -m benchmarks.fill": "",
@@ -42,11 +43,13 @@ ADDED = {
 SLOW = (
     "python -m benchmarks.cutoff_jobs",
     "python -m benchmarks.elastic",
+    "python -m benchmarks.embeddings",
     "python -m benchmarks.fit_overhead",
     "python -m benchmarks.fit_workers",
     "python -m benchmarks.hosts",
     "python -m benchmarks.mixing",
     "python -m benchmarks.partial",
+    "python -m benchmarks.peers",
     "python -m benchmarks.propagation",
     "python -m benchmarks.recovery",
     "python -m benchmarks.scale",
@@ -72,6 +75,8 @@ OBSTACLES = {
 # directories are there under these names.
 PLACEHOLDERS = {
     "--hosts=10.0.0.1,10.0.0.2,10.0.0.3": "--hosts=localhost:3",
+    # Reordered so that OBSTACLES does not skip README.md's block.
+    "--hosts=node1,node2 --copy train.py": "--copy --hosts=localhost:2 hello.py",
     "--hosts=10.0.0.1,10.0.0.2:4": "--hosts=localhost:2",
     '["10.0.0.1:5000", "10.0.0.2:5000", "10.0.0.3:5000"]': '["127.0.0.1:5000"]',
     "=K": "=1",

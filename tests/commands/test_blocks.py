@@ -25,6 +25,7 @@ ELSEWHERE = {
     "docs/pretrained.md": "examples/test_finetuning.py, with a model",
     "docs/ray.md": "examples/test_ray.py",
     "docs/search.md": "examples/test_search.py",
+    "docs/tutorial.md": "cluster/test_tutorial.py",
 }
 # What a reader puts in place of the dots.
 DOTS = {

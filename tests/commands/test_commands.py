@@ -28,9 +28,9 @@ ROOT = Path(__file__).parents[2]
 PAGES = pages.read(ROOT)
 COMMANDS = [command for page, text in PAGES.items() for command in pages.commands(page, text)]
 EXAMPLES = [c for c in COMMANDS if c.text.startswith("examples/")]
-
-
-SCRIPTS = pages.to_run([c for c in COMMANDS if c not in EXAMPLES])
+# tests/cluster/test_tutorial.py runs the tutorial's blocks.
+TUTORIAL = [c for c in COMMANDS if c.page == "docs/tutorial.md" and c.is_block]
+SCRIPTS = pages.to_run([c for c in COMMANDS if c not in EXAMPLES + TUTORIAL])
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +44,8 @@ def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
     traces.save(directory / "trace.npz", traces.of_seconds(seconds))
     np.savez(directory / "microbatches.npz", seconds=np.repeat(seconds[:, :, None], 4, axis=2))
     (directory / "hello.py").write_text("import os; print('started', os.environ['TF_CONFIG'])")
-    (directory / "script.py").write_text(_script_of_the_readme())
+    for name in ("script.py", "train.py"):
+        (directory / name).write_text(_script_of_the_readme())
     checks.write_digits(directory / "DIR")
     checks.write_model(directory / "model.keras")
     return directory
@@ -114,10 +115,12 @@ def test_flags_of_examples_are_those_that_the_tests_of_the_examples_give() -> No
 
 CHECKS: dict[str, Callable[[Path, str], None]] = {
     "benchmarks.cutoffs": checks.cutoffs,
+    "benchmarks.embeddings --json_out": checks.embeddings,
     "benchmarks.hosts": checks.hosts,
     "benchmarks.mixing": checks.mixing,
     "benchmarks.fill --rows=mixing.json": checks.filled,
     "benchmarks.papers": checks.papers,
+    "benchmarks.peers --json_out": checks.peers,
     "tf_syncdist.aggregator": checks.aggregator,
     "tf_syncdist.launch": checks.launch,
     "tf_syncdist.simulate --workers": checks.simulation,

@@ -46,7 +46,7 @@ def with_model(trained: RunTimeModel = MODEL) -> LearnedPlanner:
 def test_it_predicts_from_the_second_round_on() -> None:
     planner = LearnedCutoff().planner(N)
     plans = play(planner, SWITCHING)
-    assert plans[0] == Plan(N, None, "no round is over yet")
+    assert plans[0] == Plan(N, None, "no round has completed yet")
     assert all(plan.reason.startswith("predicted by the ") for plan in plans[1:])
     oracle = replay.oracle_throughput(SWITCHING, 6)
     assert throughput(plans, SWITCHING) > 0.94 * oracle
@@ -156,14 +156,14 @@ def test_no_plan_is_below_the_fraction() -> None:
 
 def test_a_file_is_looked_into_when_it_is_given_and_read_by_the_planner(tmp_path: Path) -> None:
     path = tmp_path / "model.npz"
-    with pytest.raises(RunTimeModelError, match="not there"):
+    with pytest.raises(RunTimeModelError, match="does not exist"):
         LearnedCutoff.load(path)
     models.save(path, MODEL)
     policy = LearnedCutoff.load(path, seed=3)
     assert policy == LearnedCutoff(model=str(path), seed=3)
     assert play(policy.planner(N), SWITCHING[:30])[-1].reason.startswith("predicted by")
     path.write_bytes(b"")
-    with pytest.raises(RunTimeModelError, match="cut off"):
+    with pytest.raises(RunTimeModelError, match="truncated"):
         policy.planner(N)
 
 
@@ -171,7 +171,7 @@ def test_a_job_with_other_workers_goes_on_as_without_a_model(tmp_path: Path) -> 
     models.save(tmp_path / "model.npz", MODEL)
     planner = LearnedCutoff.load(tmp_path / "model.npz").planner(12)
     plans = play(planner, regimes(100, 12, 2, 2.5, seed=0))
-    assert all(p.reason.endswith("; the model is of 24 workers, not 12") for p in plans)
+    assert all(p.reason.endswith("; the model is for 24 workers, not 12") for p in plans)
     assert plans[-1].reason.startswith("predicted by")
 
 

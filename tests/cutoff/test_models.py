@@ -65,10 +65,10 @@ def test_a_file_that_was_cut_off_or_is_a_trace_is_refused(tmp_path: Path) -> Non
     path = tmp_path / "model.npz"
     models.save(path, MODEL)
     path.write_bytes(path.read_bytes()[:-200])
-    with pytest.raises(RunTimeModelError, match="cut off"):
+    with pytest.raises(RunTimeModelError, match="truncated"):
         models.load(path)
     traces.save(path, traces.of_seconds(regimes(5, 3, 1, 1.0, seed=0)))
     with pytest.raises(RunTimeModelError, match="'trace of run-times'"):
         models.load(path)
-    with pytest.raises(RunTimeModelError, match="which is not there"):
+    with pytest.raises(RunTimeModelError, match="which does not exist"):
         models.load(tmp_path / "none.npz")

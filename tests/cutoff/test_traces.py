@@ -52,7 +52,7 @@ def test_a_recorder_keeps_the_newest_rounds_and_none_without_a_time() -> None:
     np.testing.assert_array_equal(recorder.last(1)[0].seconds, SECONDS[-1])
     recorder.clear()
     assert len(recorder) == 0
-    with pytest.raises(TraceError, match="a round at least"):
+    with pytest.raises(TraceError, match="at least one round"):
         recorder.trace()
 
 
@@ -69,7 +69,7 @@ def test_a_recorder_keeps_the_newest_rounds_and_none_without_a_time() -> None:
         ({"present": np.ones((20, 5))}, ("bool", "float64")),
         ({"seconds": SECONDS.astype(np.float32)}, ("float64", "float32")),
         ({"seconds": SECONDS[0]}, ("[rounds, workers]", "[5]")),
-        ({"seconds": SECONDS[:0]}, ("a round at least", "[0, 5]")),
+        ({"seconds": SECONDS[:0]}, ("at least one round", "[0, 5]")),
     ],
 )
 def test_times_that_make_no_sense_are_refused_before_and_after_they_are_in_a_file(
@@ -95,10 +95,10 @@ def _content(**changes: object) -> bytes:
 @pytest.mark.parametrize(
     "content, part",
     [
-        (_content()[:-100], "cut off or damaged"),
-        (_content()[:500], "cut off or damaged"),
-        (b"", "cut off or damaged"),
-        (b"run,worker,seconds\n0,0,1.5\n", "cut off or damaged"),
+        (_content()[:-100], "truncated or damaged"),
+        (_content()[:500], "truncated or damaged"),
+        (b"", "truncated or damaged"),
+        (b"run,worker,seconds\n0,0,1.5\n", "truncated or damaged"),
         (_content(seconds=np.array([None, {}])), "cannot be read"),
         (_content(version=2), "format 1. Received"),
         (_content(version=None), "another version"),

@@ -88,12 +88,12 @@ def test_what_a_trace_does_not_tell_is_said() -> None:
         times.present[3], times.seconds[3] = False, np.nan
         recorder.observe(times)
     lost, late = training.gaps(recorder.trace())
-    assert lost.startswith("1 of 12 workers, 3, have a time in fewer than 50 rounds")
+    assert lost.startswith("1 of 12 workers, 3, were measured in fewer than 50 rounds")
     assert re.match(r"3\d% of the times are unknown", late) and "FullSync" in late
 
 
 def test_a_trace_that_is_too_short_is_refused() -> None:
-    with pytest.raises(TraceError, match=r"100 rounds at least.*Received: 99 round"):
+    with pytest.raises(TraceError, match=r"at least 100 rounds.*Received: 99 round"):
         training.train(traces.of_seconds(SECONDS[:99]))
 
 

@@ -36,7 +36,7 @@ def _run(directory: Path, num_workers: int, script: str, *flags: str) -> list[di
 
 def _had_a_stall(directory: Path) -> bool:
     """Returns whether rounds went on without a worker that had had no turn for seconds."""
-    return "is silent;" in (directory / "output.txt").read_text()
+    return "missed its heartbeats (" in (directory / "output.txt").read_text()
 
 
 def _check_in_step(found: list[dict[str, Any]]) -> None:
@@ -94,3 +94,15 @@ def test_another_strategy_learns_with_default_flags(tmp_path: Path) -> None:
         assert summary["metrics"]["test_accuracy"] > least
         assert summary["rounds"] > 0
         assert summary["contributed"] == summary["rounds"] or _had_a_stall(tmp_path)
+
+
+def test_the_recommender_learns_on_two_workers(tmp_path):
+    job = run_job(
+        EXAMPLES / "recommender.py",
+        tmp_path,
+        workers=2,
+        arguments=["--users=300", "--items=100", "--ratings=30000", "--batch_size=256"],
+        statuses={"worker 0": 0, "worker 1": 0},  # They write no result files.
+    )
+    errors = re.search(r"test RMSE: ([\d.]+) \(always the mean: ([\d.]+)\)", job.logs["worker 0"])
+    assert float(errors[1]) < float(errors[2]) / 2

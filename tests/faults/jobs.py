@@ -175,7 +175,7 @@ class FaultyJob:
         found = {name: {result[name] for result in results.values()} for name in names}
         if found["rounds"] != {rounds} or any(len(values) > 1 for values in found.values()):
             self._fail(f"expected {rounds} rounds and workers that are alike, received {found}")
-        if "differs from" in self.text:
+        if "diverged from" in self.text:
             self._fail("a worker had come to differ")
         self._check_no_round_was_made_twice()
 

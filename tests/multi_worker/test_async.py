@@ -79,4 +79,4 @@ def test_nobody_waits(jobs: Jobs) -> None:
 
 def test_the_report_says_what_was_left_out(jobs: Jobs) -> None:
     text = jobs["bounded"].each("report_text")[1]
-    assert "left out as too stale" in text and "staleness" in text
+    assert "dropped as too stale" in text and "staleness" in text

@@ -33,10 +33,10 @@ JOBS = {
 def test_it_says_once_what_it_has_chosen_and_why(name: str, choice: str, jobs: Jobs) -> None:
     job: JobResult = jobs[name]
     for worker, log in job.logs.items():
-        lines = [line for line in log.splitlines() if "gradients travel" in line]
+        lines = [line for line in log.splitlines() if "gradients are sent" in line]
         assert len(lines) == (worker == "worker 0")
         for line in lines:
-            assert f"gradients travel {choice}" in line and "s per round" in line
+            assert f"gradients are sent {choice}" in line and "each step takes" in line
 
 
 @pytest.mark.parametrize("name", ["thin", "many", "priority"])

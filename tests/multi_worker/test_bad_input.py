@@ -16,11 +16,11 @@ MISTAKES = {
     "cutoff_unknown": ("ValueError", r"cutoff policy of tf_syncdist \(.*Elfving.*'elfving'"),
     "cutoff_in_order": ("ValueError", r"deterministic=True, Deadline.*backup_workers=0"),
     "trace_nowhere": ("FileNotFoundError", r"directory that exists.*nowhere/trace\.npz"),
-    "model_nowhere": ("RunTimeModelError", r"'nowhere\.npz', which is not there"),
+    "model_nowhere": ("RunTimeModelError", r"'nowhere\.npz', which does not exist"),
     "no_json": ("ClusterConfigError", r"TF_CONFIG to be JSON.*Received: '{cluster: worker}'"),
     "beyond_loopback": ("ClusterConfigError", r"loopback.*192\.0\.2\.1:\d+.*insecure=True"),
     "ps_beyond_loopback": ("ClusterConfigError", r"loopback.*192\.0\.2\.1:\d+.*insecure=True"),
-    "port_in_use": ("AggregatorUnreachableError", r"127\.0\.0\.1:\d+.*port in use"),
+    "port_in_use": ("AggregatorUnreachableError", r"127\.0\.0\.1:\d+.*port is in use"),
     "unreachable": ("AggregatorUnreachableError", r"127\.0\.0\.1:\d+ within 3 s"),
 }
 
@@ -45,6 +45,6 @@ def test_nothing_waits_for_what_cannot_come(job: JobResult) -> None:
 
 def test_an_unreachable_service_ends_the_process_with_its_address(job: JobResult) -> None:
     address = job.addresses["worker"][1]
-    expected = "AggregatorUnreachableError: Expected an aggregation service"
+    expected = "AggregatorUnreachableError: Could not connect to the aggregation service"
     lines = [i for i in job.logs["worker 0"].splitlines() if expected in i]
     assert f"at {address} within 1 s" in lines[-1]

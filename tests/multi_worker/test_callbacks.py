@@ -65,7 +65,7 @@ def test_what_is_loaded_is_trained_on_with(all_needed: JobResult) -> None:
     # The chief alone had loaded it: a fit starts from its variables.
     loaded = all_needed.results[0]["started_from"]
     assert all_needed.common("loaded_by_chief", "began_with") == loaded
-    assert "differs from worker 0" in all_needed.logs["worker 1"]
+    assert "diverged from worker 0" in all_needed.logs["worker 1"]
     all_needed.common("loaded_by_chief", "weights_sha256")
 
 

@@ -58,13 +58,13 @@ def test_metrics_are_combined_as_they_are_updated(all_needed: JobResult) -> None
 
 def test_the_user_is_told_once_of_metrics_that_are_no_sums(jobs: Jobs) -> None:
     # Only with backup workers; otherwise such metrics get the whole batch.
-    assert "of a metric is no sum" not in jobs["all_needed"].logs["worker 0"]
+    assert "is not updated as a sum" not in jobs["all_needed"].logs["worker 0"]
     logs = jobs["one_more"].logs
-    lines = [line for line in logs["worker 0"].splitlines() if "of a metric is no sum" in line]
+    lines = [line for line in logs["worker 0"].splitlines() if "is not updated as a sum" in line]
     assert len(lines) == 2
     for name, line in zip(("last/state", "moving/state"), sorted(lines), strict=True):
         assert name in line and "add_variable" in line
-    assert "of a metric is no sum" not in logs["worker 1"]
+    assert "is not updated as a sum" not in logs["worker 1"]
 
 
 def test_layer_state_that_covers_one_workers_examples_is_named_once(all_needed: JobResult) -> None:
@@ -95,7 +95,7 @@ def test_what_layers_keep_is_one_workers_unless_they_say_otherwise(all_needed: J
 
 
 def test_nobody_is_told_that_what_layers_keep_differs(all_needed: JobResult) -> None:
-    assert "differs from worker" not in "".join(all_needed.logs.values())
+    assert "diverged from worker" not in "".join(all_needed.logs.values())
 
 
 def test_recurrent_layers_keep_the_states_of_their_rows(all_needed: JobResult) -> None:
@@ -105,8 +105,8 @@ def test_recurrent_layers_keep_the_states_of_their_rows(all_needed: JobResult) -
 
 def test_recurrent_states_are_refused_if_rows_move(jobs: Jobs) -> None:
     error = jobs["one_more"].common("error")
-    assert "with backup workers, the pieces of a batch go to other workers each time" in error
-    assert "Use backup_workers=0, or leave `stateful` out" in error
+    assert "with backup workers, the assignment of batch pieces to workers changes" in error
+    assert "Use backup_workers=0, or remove `stateful=True`" in error
 
 
 def test_masked_words_weigh_the_same_if_losses_are_summed(all_needed: JobResult) -> None:

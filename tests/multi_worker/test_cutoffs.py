@@ -55,7 +55,7 @@ def test_the_report_says_what_was_chosen(job: JobResult) -> None:
     line = f"closed the last {ROUNDS} rounds with {told['least']} to 3 of 3 contributions"
     assert line in job.common("report_text") and line in job.logs["worker 0"]
     assert 0.04 < told["expected_seconds"] < 0.4
-    assert "s were expected; best of the last 5 round(s)" in job.common("report_text")
+    assert " s); best of the last 5 round(s)" in job.common("report_text")
 
 
 def test_the_trace_tells_how_long_workers_took(job: JobResult) -> None:

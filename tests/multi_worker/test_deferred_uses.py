@@ -69,9 +69,10 @@ def test_where_a_function_reads_a_variable_updates_wait_no_longer(job: JobResult
 def test_that_is_said_once(job: JobResult) -> None:
     for worker in (0, 1):
         lines = job.logs[f"worker {worker}"].splitlines()
-        said = [line for line in lines if "updates are made" in line or "the update of" in line]
+        said = [line for line in lines if "updates are applied" in line or "cannot overlap" in line]
         assert len(said) == (worker == 0), said
         # It comes with the last case, and not with any that looks from outside.
         if said:
-            assert "at the end of each run, not in the next one: a tf.function uses" in said[0]
+            assert "at the end of each step instead of overlapping" in said[0]
+            assert "with the next one: a tf.function uses" in said[0]
             assert lines.index("begins: in_function") < lines.index(said[0])

@@ -89,10 +89,10 @@ def test_what_several_devices_cannot_do_is_refused(all_needed: JobResult) -> Non
     for name in ("accumulation", "ema") if keras < (3, 16) else ("accumulation",):
         for refused in all_needed.each("refused"):
             message = refused[name]
-            assert "Expected one device per worker" in message
+            assert "requires one device per worker" in message
             assert "`gradient_accumulation_steps` or `ema_overwrite_frequency`" in message
             assert "Received: 2 devices" in message
-            assert "Start one worker per device, or leave the option out" in message
+            assert "Start one worker per device, or remove the option" in message
 
 
 @pytest.mark.parametrize("case", WITH_SLOW_WORKER)

@@ -35,7 +35,7 @@ def _notices(job: JobResult, case: str) -> list[tuple[int, int, str]]:
     for worker in (0, 1):
         part = re.split(r"^case ", job.logs[f"worker {worker}"], flags=re.MULTILINE)
         (lines,) = [p for p in part if p.startswith(f"{case}\n")]
-        for match in re.finditer(r"worker (\d) differs from worker (\d) in '([^']*)'", lines):
+        for match in re.finditer(r"worker (\d) diverged from worker (\d) in '([^']*)'", lines):
             assert int(match[1]) == worker
             found.append((worker, int(match[2]), match[3]))
     return found

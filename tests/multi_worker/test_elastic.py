@@ -121,7 +121,7 @@ REFUSED = {
     ),
     "another version": (
         {"TEST_LATER_VERSION": "1"},
-        "ServiceError: .*Install the same tf_syncdist everywhere",
+        "ServiceError: .*Install the same tf_syncdist version on all machines",
     ),
     "no token": ({"TF_SYNCDIST_TOKEN": ""}, "CredentialsError: .*Set TF_SYNCDIST_TOKEN"),
 }
@@ -160,8 +160,8 @@ def test_workers_join_that_no_cluster_names(tmp_path: Path) -> None:
                 refuse(name, expected, **own)
             (tmp_path / "end").touch()
             # Worker 0 stays, as the other one does.
-            wait_for_page(page, lambda job: "training is over" in str(job["verdict"]))
-            refuse("late", "ServiceError: .*Received: one that is over")
+            wait_for_page(page, lambda job: "Training has finished" in str(job["verdict"]))
+            refuse("late", "ServiceError: Cannot join the job at .*: it has ended")
             (tmp_path / "go").touch()
             for name, process in processes.items():
                 assert process.wait(_DEADLINE_SECONDS) == 0, log(name).read_text()

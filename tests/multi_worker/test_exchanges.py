@@ -14,9 +14,9 @@ SLOW = 1
 NOTICE = "executes the whole training function"
 
 # What a worker says where it cannot replay; `None` where it replays, and has nothing to say.
-OTHERWISE = "its exchanges are not one after the other inside of the same Keras optimizers"
-WRITES = "it writes the variable "
-EAGER = "it runs without a graph"
+OTHERWISE = "the step's all-reduces are not a fixed sequence of Keras optimizer calls"
+WRITES = "the step also writes the variable "
+EAGER = "the step runs eagerly"
 # One for each way into training and for each reason.
 CASES = {
     "gan-fit": None,

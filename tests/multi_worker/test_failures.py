@@ -40,7 +40,7 @@ def test_the_last_worker_goes_on_when_one_raises_and_one_is_killed(jobs: Jobs) -
     # It does not stay for the others, which would take 60 s.
     assert job.ended["worker 1"] < job.ended["worker 0"] + 30
     for log in ("worker 0", "ps 0"):
-        assert "worker 2 is gone" in job.logs[log]
+        assert "worker 2 disconnected" in job.logs[log]
     assert f"worker 2 took part in all {ROUNDS} steps" not in job.logs["worker 0"]
 
 
@@ -50,8 +50,8 @@ def test_the_service_of_a_killed_chief_ends_and_the_others_say_so(jobs: Jobs) ->
     assert job.results == {}
     last = job.logs["worker 1"].splitlines()[-1]
     assert "ServiceError" in last
-    assert f"{job.addresses['worker'][0]} went away" in last
-    assert "lives and dies with worker 0" in last
+    assert f"Lost the connection to the aggregation service at {job.addresses['worker'][0]}" in last
+    assert "the service exits with worker 0" in last
     # It has waited 10 s for worker 0 to be started again.
     assert 4 < job.ended["worker 1"] - job.ended["worker 0"] < 60
     host, _, port = job.addresses["worker"][0].rpartition(":")

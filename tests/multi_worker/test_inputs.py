@@ -82,7 +82,8 @@ def test_whole_batches_are_made_by_one_worker_each(tmp_path: Path) -> None:
     batches, examples = set(range(60)), list(range(240))
     # Keras looks at one or two more.
     assert all({*found} == batches and len(found) < 124 for found in job.each("as_it_is", "made"))
-    assert job.logs["worker 0"].count("With whole_batches=True, each prepares every N-th one") == 1
+    hint = "With whole_batches=True, each of N workers prepares only every N-th batch"
+    assert job.logs["worker 0"].count(hint) == 1
     for name in ("py_dataset", "mapped"):
         assert sorted(sum(job.each(name, "seen"), [])) == examples
         # Some are read ahead, and not used.

@@ -53,7 +53,7 @@ def test_what_a_worker_writes_its_learners_take_over(all_needed: JobResult) -> N
     for found in all_needed.each("outside"):
         assert found["after_set_weights"] == [0.0, 0.0]
         assert found["from_worker_0"] < 1e-6
-    assert "worker 1 differs from worker 0" in all_needed.logs["worker 1"]
+    assert "worker 1 diverged from worker 0" in all_needed.logs["worker 1"]
 
 
 def test_statistics_are_averaged_over_learners_and_after_an_epoch_over_workers(

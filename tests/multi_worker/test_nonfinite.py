@@ -51,7 +51,7 @@ def test_the_service_counts_alike_and_the_report_says_so(jobs: Jobs) -> None:
     assert job.each("local", "nonfinite") == totals
     for text in job.each("report_text"):
         for worker, line in enumerate(text.splitlines()[1:]):
-            assert f"kept back gradients with NaN or Inf in {totals[worker]}" in line
+            assert f"withheld gradients with NaN or Inf in {totals[worker]}" in line
 
 
 def test_an_error_names_the_variable_and_the_others_go_on(jobs: Jobs) -> None:
@@ -62,5 +62,5 @@ def test_an_error_names_the_variable_and_the_others_go_on(jobs: Jobs) -> None:
     assert job.common("error", "finite")
     last = job.logs["worker 1"].strip().splitlines()[-1]
     assert "NonFiniteGradientError" in last
-    assert "of exchange 0 in run 5 on worker 1" in last
-    assert "that of 'embedding" in last
+    assert "of all-reduce 0 in step 5 on worker 1" in last
+    assert "variable 'embedding" in last

@@ -39,7 +39,7 @@ ALL = [
 # With a slow worker: those that do not update in every run.
 WITH_SLOW_WORKER = ["accumulation_scaled_sgd", "eager_accumulation_sgd"]
 NOTICE = "executes the whole training function"
-NOT_YET = "because its optimizer has not updated anything so far"
+NOT_YET = "because the optimizer has not applied an update yet"
 
 
 def of(workers: int, backup_workers: int = 0) -> dict[str, Any]:

@@ -68,7 +68,7 @@ def test_no_worker_executes_the_whole_function_or_is_mended(
     for job in (all_needed, one_slow):
         for task, log in job.logs.items():
             assert "executes the whole training function" not in log, task
-            assert "takes over" not in log, task
+            assert "resynchronizing from" not in log, task
 
 
 def _scales(runs_per_update: int) -> list[list[float]]:

@@ -11,7 +11,9 @@ pytestmark = pytest.mark.timeout(560)
 STEPS = 24
 # Large enough that neighbours share some, and small enough that weights are cut.
 PRIORITY = {"slice_elements": 20, "credit_bytes": 64}
-SAID = "the update of a training function is made at its end, not in the next run: "
+SAID = (
+    "the weight update cannot overlap with the next step and is applied at the end of each step: "
+)
 
 # How often there is a look at whether an update waits.
 DEFERRED = {
@@ -21,9 +23,9 @@ DEFERRED = {
     "graph_loop": 2,
 }
 NOT_DEFERRED = {
-    "adversaries": "it has several exchanges",
-    "accumulation": "its update is in a condition, a loop or a function of its own",
-    "average": "it uses the variable 'adam_",
+    "adversaries": "the step has several all-reduces",
+    "accumulation": "the update is in a condition, a loop or a nested tf.function",
+    "average": "the step uses the variable 'adam_",
 }
 ALL = [*DEFERRED, *NOT_DEFERRED]
 
@@ -117,7 +119,7 @@ def _check_equal(fifo: JobResult, priority: JobResult, case: str) -> None:
     for job in (fifo, priority):
         assert job.common(case, "moved") > 1e-2
         assert not job.results[0][case]["replayed"]
-        assert "takes over" not in "\n".join(job.logs.values())
+        assert "resynchronizing from" not in "\n".join(job.logs.values())
 
 
 def _said(job: JobResult) -> dict[str, list[str]]:

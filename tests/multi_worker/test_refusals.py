@@ -8,14 +8,14 @@ from .harness import JobResult, Jobs
 
 pytestmark = pytest.mark.timeout(260)
 
-NO_RUN = r"in a function that `strategy\.run` calls.*Received: .*"
+NO_RUN = r"must be computed and applied inside `strategy\.run`.*Received: .*"
 # Mistake: the kind of its error, and what the message has to say.
 MISTAKES = {
-    "jit_compile_in_loop": ("ValueError", r"tf\.function\(jit_compile=True\).*jit_compile out"),
+    "jit_compile_in_loop": ("ValueError", r"tf\.function\(jit_compile=True\).*Remove jit_compile"),
     "model_outside": ("ValueError", r"built outside of any scope.*with strategy\.scope\(\):"),
     "fit_within_scope_only": (
         "ValueError",
-        r"Received: '[^']+', which was made outside.*with strategy\.scope\(\):",
+        r"Received: '[^']+', which was created outside.*with strategy\.scope\(\):",
     ),
     "no_run": ("ValueError", NO_RUN + r"the optimizer 'sgd"),
     "no_run_in_function": ("ValueError", NO_RUN + r"the optimizer 'sgd"),
@@ -24,14 +24,14 @@ MISTAKES = {
         "ValueError",
         r"the optimizer 'adam[^']*' built outside.*with strategy\.scope\(\):",
     ),
-    "all_gather": ("NotImplementedError", r"no `all_gather`.*Use `all_reduce`"),
+    "all_gather": ("NotImplementedError", r"`all_gather` is not supported.*Use `all_reduce`"),
     "variant": ("TypeError", r"dtype variant.*Do not return TensorArrays"),
     "batch_sizes": ("ModelMismatchError", r"batch_size is 8 on worker 0 and 16 on worker 1.*seed"),
     "batches": ("ModelMismatchError", r"steps_per_epoch is \d+ on worker 0 and \d+ on worker 1"),
     "momenta": ("ModelMismatchError", r"optimizer\.momentum is 0 on worker 0 and 0\.5 on worker 1"),
-    "shares_evaluated": ("ValueError", r"`x` of `evaluate`.*each worker has a share"),
-    "shares_as_validation": ("ValueError", r"`validation_data` of `fit`.*each worker has a share"),
-    "shares_weighted": ("ValueError", r"with `class_weight`.*Pass the dataset that it was made of"),
+    "shares_evaluated": ("ValueError", r"`x` of `evaluate`.*not be a distributed"),
+    "shares_as_validation": ("ValueError", r"`validation_data` of `fit`.*not be a distributed"),
+    "shares_weighted": ("ValueError", r"`class_weight` cannot be used.*Pass the original dataset"),
     "cache_in_use": ("ValueError", r"cache\(filename\).*another worker.*strategy\.worker_index"),
 }
 
@@ -78,4 +78,4 @@ def test_an_unequal_number_of_exchanges_is_refused(jobs: Jobs) -> None:
     # alone, unless the service has gone with worker 0.
     told = [e for e in job.each("error") if "Every worker must" in e]
     assert told, job.each("error")
-    assert all(re.search(r"Expected .*\d.* in run 0", error) for error in told), told
+    assert all(re.search(r"Expected \d.* all-reduce.* in step 0", error) for error in told), told

@@ -63,7 +63,7 @@ def test_all_go_on_when_the_worker_with_the_service_was_killed(tmp_path: Path) -
         timeout=250,
     )
     assert job.returncode == 0, job.stdout
-    assert "worker 0 was killed by SIGKILL; starting it again in 0.5 s (1 of 2)" in job.stdout
+    assert "worker 0 was killed by SIGKILL; restarting it in 0.5 s (1 of 2)" in job.stdout
     found = dict(re.findall(r"\[worker (\d)\] RESULT (.*)", job.stdout))
     ends = {worker: end.rpartition("]") for worker, end in found.items()}
     # Worker 1 has gone on, as far as it could until the service had ended with worker 0, and worker

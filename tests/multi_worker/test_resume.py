@@ -56,6 +56,13 @@ def assert_same_course(result, expected):
         assert result["history"][name] == pytest.approx(values, rel=1e-4), name
 
 
+# This test comes first, so that `whole` and `resumed` do not share one test's time limit.
+def test_trained_batches_of_a_py_dataset_are_not_created_again(whole, tmp_path):
+    positions = {"py_dataset": [[2, 1], [2, 4]]}
+    early, late = resume(whole, tmp_path, 0, positions).results[0]["py_dataset"]
+    assert early["created"] - late["created"] == 3
+
+
 @pytest.mark.parametrize("case", CASES)
 def test_the_same_workers_end_with_the_same_bits(whole, resumed, case):
     assert "may not be exact" not in resumed.logs["worker 0"]
@@ -63,12 +70,6 @@ def test_the_same_workers_end_with_the_same_bits(whole, resumed, case):
         for result in results:
             assert result["sha256"] == expected["sha256"]
             assert_same_course(result, expected)
-
-
-def test_trained_batches_of_a_py_dataset_are_not_created_again(whole, tmp_path):
-    positions = {"py_dataset": [[2, 1], [2, 4]]}
-    early, late = resume(whole, tmp_path, 0, positions).results[0]["py_dataset"]
-    assert early["created"] - late["created"] == 3
 
 
 @pytest.mark.parametrize("workers", [1, 3])

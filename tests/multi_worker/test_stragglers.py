@@ -126,7 +126,7 @@ def test_the_page_tells_who_is_slow(job: JobResult) -> None:
     assert status["received_bytes"] > 0
     assert status["cutoff"]["policy"] == "BackupWorkers(b=1)"
     assert "<html" in job.results[0]["page"] and job.results[0]["healthz"] == "ok\n"
-    assert "the job's page is at http://127.0.0.1:" in job.logs["ps 0"]
+    assert "the status page is at http://127.0.0.1:" in job.logs["ps 0"]
 
 
 def test_the_page_agrees_with_the_report(job: JobResult) -> None:

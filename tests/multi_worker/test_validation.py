@@ -33,7 +33,7 @@ DIVIDED = {
 WHOLE = {
     "generator": "can be read only once",
     "own_logs": "`test_step` does not return exactly the model's metrics",
-    "moving": "the state 'moving/state' is neither a sum",
+    "moving": "the variable 'moving/state' is not a metric's sum",
 }
 CASES = (*DIVIDED, *WHOLE, "shuffled")
 FEW = ("arrays", "largest")

@@ -14,7 +14,8 @@ def test_learners_of_one_worker() -> None:
     found = MixingReport(0, 1, 12, own, learners=(0.01234, 0.02), rounds=Report(12, ()))
     assert str(found) == (
         "12 steps by a single worker with 2 learners, averaged in 4 of them without staleness\n"
-        "learners of worker 0 are 0.0123 to 0.02 of the central model's length away from it"
+        "learners of worker 0 are at a distance of 0.0123 to 0.02 from the central model, "
+        "relative to its norm"
     )
     assert found.own.mean_staleness == 0
 
@@ -28,5 +29,6 @@ def test_learners_of_several_workers_and_who_was_in_time() -> None:
         "12 steps with 2 workers",
         "worker 0 took part in all 12 steps, 250 ms faster than the median",
         "worker 1 took part in 10 of 12 steps, was absent from 2, 250 ms slower than the median",
-        "learners of worker 1 are 0.25 to 0.5 of the central model's length away from it",
+        "learners of worker 1 are at a distance of 0.25 to 0.5 from the central model, "
+        "relative to its norm",
     ]

@@ -33,7 +33,7 @@ def test_rounds_that_values_were_kept_back_from_are_told_if_there_are_any() -> N
     assert str(report).splitlines() == [
         "20 steps with 2 workers",
         "worker 0 took part in all 20 steps, as fast as the median",
-        "worker 1 took part in 17 of 20 steps, was too late for 3, kept back gradients with NaN or "
+        "worker 1 took part in 17 of 20 steps, was too late for 3, withheld gradients with NaN or "
         "Inf in 3, as fast as the median",
     ]
 
@@ -65,7 +65,9 @@ def test_what_was_refused_has_a_line_of_its_own() -> None:
 def test_a_machine_without_gradients_is_told() -> None:
     workers = (WorkerReport(0, 2, 0, 0, 0, 0, 0.0),)
     *_, line = str(Report(2, workers, idle=("the machine of worker 3",))).splitlines()
-    assert line == "the machine of worker 3 adds up no gradients, because its network is slow"
+    assert line == (
+        "the machine of worker 3 is excluded from gradient aggregation, because its network is slow"
+    )
 
 
 def test_a_worker_whose_counts_were_lost_is_not_said_to_have_been_absent_all_the_time() -> None:
@@ -100,7 +102,7 @@ def test_what_a_cutoff_policy_has_chosen_is_a_line() -> None:
     told = told._replace(expected_seconds=0.4567, reason="of the test", failure="it broke")
     *_, line = str(Report(20, workers, cutoff=told)).splitlines()
     assert line.endswith(
-        "after 0.5 s where 0.457 s were expected; of the test; then full sync, because it broke"
+        "after 0.5 s (predicted: 0.457 s); of the test; fell back to full sync, because it broke"
     )
     *_, line = str(Report(0, workers, cutoff=told._replace(rounds=0, failure=""))).splitlines()
     assert line == "Deadline(seconds=1) has not closed a round yet"

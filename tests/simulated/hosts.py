@@ -202,8 +202,8 @@ class Host:
             self._train()
         except ServiceError as e:
             # The other process has come first, or while this one was away.
-            is_second = self.session is before and "to connect once" in str(e)
-            if not (self.rival and (is_second or "followed by another" in str(e))):
+            is_second = self.session is before and "is already connected" in str(e)
+            if not (self.rival and (is_second or "replaced by a newer process" in str(e))):
                 raise
             self.rival.end()
             self.kill_worker()

@@ -198,6 +198,10 @@ def test_jobs_end_well(seed: int, settings: Settings) -> None:
         42004056,
         # A worker was a member again before it had caught up, and went on alone from where it was.
         43009527,
+        # A tie between two result histories discarded the one that was in a checkpoint.
+        41003335,
+        # A worker that two recoveries had left behind waited 30 s for its second state transfer.
+        41001308,
     ],
 )
 def test_drawn_jobs_end_well(seed: int) -> None:

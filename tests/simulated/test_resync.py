@@ -30,6 +30,6 @@ def test_a_diverged_worker_waits_for_a_source_that_is_one_step_behind(seed: int)
     result = SlowChiefJob(seed, Settings((), workers=2, compute_seconds=0.01), on_batch_end).run()
     assert not result.wrong
     log = "\n".join(text for *_, text in result.log)
-    assert "worker 0 gives its state to worker 1" in log
+    assert "worker 0 sends its training state to worker 1" in log
     # The comparison at the end of the epoch has nothing left to repair.
-    assert "keeps its variables" not in log and "differs from" not in log
+    assert "keeps its variables" not in log and "diverged from" not in log

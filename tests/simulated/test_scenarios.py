@@ -61,7 +61,7 @@ def test_a_network_that_splits_does_not_split_the_job(
 def test_who_is_cut_off_says_every_ten_seconds_why_it_waits(host: int) -> None:
     result = run(1, 4, 0, (5.0, cut([host], 35.0)))
     assert not result.wrong
-    causes = ("has not reached most", "have to be there")
+    causes = ("unable to reach a majority", ": no quorum after")
     said = [
         when
         for when, who, text in result.log
@@ -152,7 +152,7 @@ def test_who_comes_back_after_the_end_of_the_job_ends_with_the_reason() -> None:
 
     result = run(1, 5, 0, (5.0, act))
     assert result.wrong.startswith("worker 2: ServiceError")
-    assert "no process of it on the other machines" in result.wrong
+    assert "none of the job's processes on the other machines" in result.wrong
 
 
 def test_who_is_left_by_all_others_that_have_ended_elsewhere_does_not_go_on_alone() -> None:

@@ -63,7 +63,7 @@ def test_nodes_have_several_speeds_or_drift() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", "Expected a law of chen2016, normal"),
+        ("", "must be one of chen2016, normal"),
         ("gamma", "Received: 'gamma'"),
         ("chen2016:0", "chen2016:ALONE"),
         ("normal:", "normal:CV with a positive number"),

@@ -57,7 +57,7 @@ def test_layers_of_a_model_count_by_their_work(tmp_path: Path) -> None:
     assert [layer.share for layer in found] == pytest.approx(work / work.sum())
     file = tmp_path / "model.keras"
     keras.Sequential([keras.Input((8,)), keras.layers.Flatten()]).save(file)
-    with pytest.raises(ValueError, match=r"something to train.*Received: 0 layers"):
+    with pytest.raises(ValueError, match=r"trainable variables.*Received: 0 layers"):
         other_choices.priorities(parsed(model=str(file), compute_seconds=0.1))
 
 

@@ -38,9 +38,9 @@ def run(capsys: pytest.CaptureFixture, **arguments: object) -> str:
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        ("--law=gamma", "Expected a law of chen2016"),
+        ("--law=gamma", "must be one of chen2016"),
         ("--workers=4 --cutoff=backup:4", "at most 3"),
-        ("--trace=/nowhere/trace.npz", "which is not there"),
+        ("--trace=/nowhere/trace.npz", "which does not exist"),
         ("--workers=0", "--workers=0"),
         ("--nodes=0", "--nodes=0"),
     ],
@@ -130,10 +130,10 @@ def test_absent_workers_are_filled_with_their_own_times() -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"law": "trace"}, "--law=trace together with --trace"),
+        ({"law": "trace"}, "--law=trace requires --trace"),
         ({"law": "normal", "trace": "x"}, "--law=normal, --trace=x"),
         ({"rounds": 10, "first_round": 10}, "--first_round=10"),
-        ({"cutoff": ["learned:/nowhere/model.npz"]}, "which is not there"),
+        ({"cutoff": ["learned:/nowhere/model.npz"]}, "which does not exist"),
     ],
 )
 def test_arguments_that_make_no_sense_are_refused(arguments: dict, message: str) -> None:
@@ -149,7 +149,7 @@ def test_traces_that_do_not_fit_are_refused(tmp_path) -> None:
     with pytest.raises(ValueError, match="at most 20 rounds"):
         console.run(parsed(trace=str(path), rounds=21))
     path.write_bytes(path.read_bytes()[:200])
-    with pytest.raises(TraceError, match="cut off or damaged"):
+    with pytest.raises(TraceError, match="truncated or damaged"):
         console.run(parsed(trace=str(path)))
 
 

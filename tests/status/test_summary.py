@@ -95,11 +95,11 @@ def test_equal_workers_keep_pace() -> None:
 def test_who_is_lost_or_has_not_come_is_said_first() -> None:
     times = [FAST, FAST, FAST]
     gone = status(times, places=["here", "away", "here"])
-    assert gone["verdict"]["text"] == "Worker 1 is gone."
+    assert gone["verdict"]["text"] == "Worker 1 is disconnected."
     waiting = status(times, places=["here", "expected", "here"])
-    assert waiting["verdict"]["text"] == "Waiting for workers: 2 of 3 have come."
+    assert waiting["verdict"]["text"] == "Waiting for workers: 2 of 3 have joined."
     over = status(times, is_over=True)
-    assert over["verdict"]["text"] == "The training is over."
+    assert over["verdict"]["text"] == "Training has finished."
 
 
 def test_a_job_that_stands_still_says_for_whom_it_waits() -> None:
@@ -107,12 +107,12 @@ def test_a_job_that_stands_still_says_for_whom_it_waits() -> None:
     seen = view(job, now + 60, awaited=(1,))
     found = summarize(seen, report_of(job), [], time=0.0)["verdict"]
     assert found["text"] == "No round has ended for 60 s."
-    assert found["detail"] == "Worker 1 is waited for."
+    assert found["detail"] == "Worker 1 is blocking the round."
 
 
 def test_a_service_with_a_part_of_the_gradients_says_where_the_job_is_shown() -> None:
     found = status([FAST, FAST], shard=1, num_shards=3)["verdict"]
-    assert "part 2 of 3" in found["text"] and "first service" in found["detail"]
+    assert "shard 2 of 3" in found["text"] and "first aggregator" in found["detail"]
 
 
 def test_a_service_that_the_job_has_left_says_where_it_goes_on() -> None:

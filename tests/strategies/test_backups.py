@@ -149,7 +149,7 @@ def test_a_directory_of_another_file_system_does_as_well(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("directory", "why"),
     [
-        ("nowhere://bucket/backups", "file system that TensorFlow knows"),
+        ("nowhere://bucket/backups", "file system that TensorFlow supports"),
         (Path("ram://a"), "string"),
     ],
 )

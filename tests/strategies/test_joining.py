@@ -52,7 +52,7 @@ def test_a_program_that_nobody_can_join_trains_alone(
 ) -> None:
     monkeypatch.delenv("TF_CONFIG", raising=False)
     assert joining.resolve(None, CONNECTION, True, 8) == SINGLE_WORKER
-    assert "trains alone, although max_workers=8" in capfd.readouterr().err
+    assert "with a single worker although max_workers=8" in capfd.readouterr().err
 
 
 def test_a_job_of_slurm_may_begin_with_one_node(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -106,7 +106,7 @@ def test_measuring_leaves_no_trace(
     assert strategy.local_report().rounds == 2 * -(-11 // learners)
     printed = capfd.readouterr().err
     check_table(printed, learners)
-    assert ("TF_NUM_INTRAOP_THREADS=1 in the environment" in printed) == devices.cuts_operations()
+    assert ("variable TF_NUM_INTRAOP_THREADS=1" in printed) == devices.cuts_operations()
 
 
 def test_operations_are_cut_unless_somebody_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,7 +160,7 @@ def test_of_data_of_unknown_length_nothing_is_tried(capfd: pytest.CaptureFixture
     parts = tf.data.Dataset.from_tensor_slices((X, Y)).batch(BATCH).filter(lambda x, y: True)
     trace, _ = fit(model, parts, may_end=True)
     assert strategy.num_learners == 1 and trace.runs == 11
-    assert "learners_per_device='auto' is 1, since" in capfd.readouterr().err
+    assert "learners_per_device='auto' uses 1 learner, because" in capfd.readouterr().err
 
 
 def automatic() -> tuple[ModelAveragingStrategy, keras.Model]:

@@ -202,6 +202,6 @@ def test_another_model_is_trained_where_the_program_is(worker: Worker) -> None:
     worker.step(Model("other"))
     worker.fit = 3
     worker.step(Model("one"))
-    with pytest.raises(ValueError, match="to and fro"):
+    with pytest.raises(ValueError, match="cannot alternate"):
         worker.step(Model("other"))
     assert worker.others.asked == [(1, 0), (2, 0), (3, 0)]

@@ -120,5 +120,5 @@ def test_what_does_not_go_with_an_elastic_job_is_refused(given: dict, reason: st
 
 
 def test_pieces_without_an_elastic_job_are_refused() -> None:
-    with pytest.raises(ValueError, match="together with elastic=True"):
+    with pytest.raises(ValueError, match="`pieces` requires `elastic=True`"):
         options.pieces(False, 8, FOUR, FullSync(), FifoPropagation(), USUAL)

@@ -82,7 +82,8 @@ def test_a_strategy_that_is_made_too_late_says_so(
     context._context_handle = object()
     take_own_gpus(ClusterRole("worker", 0, WORKERS, ()))
     (line,) = capfd.readouterr().err.splitlines()
-    assert "because TensorFlow had begun before the strategy was made. Make the strategy" in line
+    assert "because TensorFlow was initialized before the strategy was created" in line
+    assert "Create the strategy first" in line
 
 
 def test_gpus_for_which_tensorflow_lacks_cuda_are_named_once(

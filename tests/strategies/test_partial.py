@@ -58,9 +58,9 @@ def test_workers_that_are_not_there_count_for_nothing() -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"backup_workers": 1}, "without `backup_workers` and `cutoff`"),
-        ({"cutoff": Deadline(1.0)}, "without `backup_workers` and `cutoff`"),
-        ({"propagation": PriorityPropagation()}, "without `propagation`"),
+        ({"backup_workers": 1}, "combined with `backup_workers` or `cutoff`"),
+        ({"cutoff": Deadline(1.0)}, "combined with `backup_workers` or `cutoff`"),
+        ({"propagation": PriorityPropagation()}, "combined with `propagation`"),
     ],
 )
 def test_arguments_that_do_not_fit_are_refused(arguments: dict, message: str) -> None:
@@ -88,7 +88,7 @@ def train_alone(make: Callable, monkeypatch: pytest.MonkeyPatch) -> list[float]:
             lambda: keras.optimizers.LossScaleOptimizer(
                 keras.optimizers.SGD(0.1, gradient_accumulation_steps=2)
             ),
-            "without loss scaling",
+            "cannot be combined with loss scaling",
         ),
     ],
 )

@@ -108,7 +108,7 @@ def test_a_fit_that_bypasses_the_patch_is_refused(strategy):
     with strategy.scope():
         model = keras.Sequential([keras.Input((3, 2)), keras.layers.Dense(2)])
         model.compile("sgd", "mse")
-    with pytest.raises(SyncDistError, match="Keras' original method"):
+    with pytest.raises(SyncDistError, match="Keras' original `fit` or `evaluate`"):
         inspect.unwrap(keras.Model.fit)(model, X, X, verbose=0)
 
 

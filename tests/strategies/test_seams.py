@@ -24,7 +24,7 @@ SEAMS = {
     "keras": (
         "import keras; del keras.optimizers.LossScaleOptimizer.check_finite",
         r"uses `keras\.[\w.]+\.LossScaleOptimizer\.check_finite`, which Keras \S+ does not have\. "
-        r"Install a version of Keras",
+        r"Install a supported version of Keras",
     ),
     "backend": (
         "import keras; keras.config.backend = lambda: 'jax'",
@@ -33,7 +33,7 @@ SEAMS = {
     "tensorflow": (
         "from tensorflow.python.distribute import values; del values.SyncOnReadVariable",
         r"uses `tensorflow\.python\.distribute\.values\.SyncOnReadVariable`, which TensorFlow \S+ "
-        r"does not have\. Install a version of TensorFlow",
+        r"does not have\. Install a supported version of TensorFlow",
     ),
 }
 

@@ -120,7 +120,7 @@ def test_what_was_batched_by_itself_is_cut_by_its_own_length() -> None:
 
 
 def test_tensors_without_common_examples_are_refused() -> None:
-    refused = "one row for each example.*tensors of different lengths.*make its own batches"
+    refused = "one row for each example.*tensors of different lengths.*create per-worker batches"
     dataset = tf.data.Dataset.from_tensors((tf.zeros((8, 2)), tf.zeros((2, 30)), tf.constant(1)))
     with pytest.raises(ValueError, match=refused):
         divide(dataset, 2, 0, 2)

@@ -79,11 +79,13 @@ def test_rounds_that_are_not_finite_are_counted_once_and_kept_back() -> None:
     assert exchanges.nonfinite_rounds == 2
 
 
-@pytest.mark.parametrize("name, expected", [("dense/bias", ", that of 'dense/bias',"), ("", "")])
+@pytest.mark.parametrize(
+    "name, expected", [("dense/bias", r" \(variable 'dense/bias'\)"), ("", "")]
+)
 def test_an_error_says_what_was_not_finite(name: str, expected: str) -> None:
     exchanges = begun(Session(), "error", 7, name)
     exchange(exchanges, [1.0, 1.0])
-    where = rf"tensor 1{expected} of exchange 1 in run 7 on worker 3\."
+    where = rf"tensor 1{expected} of all-reduce 1 in step 7 on worker 3,"
     with pytest.raises(NonFiniteGradientError, match=where):
         exchange(exchanges, [1.0, np.inf])
     assert exchanges.nonfinite_rounds == 1

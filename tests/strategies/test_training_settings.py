@@ -60,7 +60,7 @@ SGD, schedules = keras.optimizers.SGD, keras.optimizers.schedules
         ({"steps": 4}, "steps_per_execution is 1 on worker 0 and 4 on worker 1"),
         ({"extra": (keras.layers.GaussianNoise(0.1),)}, "gaussian_noise"),
         ({"batch_size": 8}, "fit.batch_size is (nothing) on worker 0 and 8 on worker 1"),
-        ({"note": "x" * 99}, "fit.note is another one on worker 1 than on worker 0"),
+        ({"note": "x" * 99}, "fit.note differs between worker 1 and worker 0"),
     ],
 )
 def test_a_difference_is_named(others: dict, said: str) -> None:

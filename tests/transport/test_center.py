@@ -166,7 +166,7 @@ def test_a_new_process_begins_with_the_center(serve: Serve) -> None:
     one = [np.ones_like(v) for v in model(0)]
     sessions[0].mix(one)
     sessions[0].close()
-    service.until(lambda: any("is gone" in n for n in service.notices[1]))
+    service.until(lambda: any("disconnected" in n for n in service.notices[1]))
     sessions[1].mix(one)
     again = service.session(0)
     # Worker 0's own variables are the center at the start only.
@@ -312,7 +312,7 @@ def test_who_has_missed_what_a_program_wrote_is_given_the_newest(serve: Serve) -
         written, key = session.open_center(SPECS, cut(), model(5), (3, 2))
         assert same(written, model(5)) and key == (3, 2)
     sessions[0].close()
-    service.until(lambda: any("is gone" in n for n in service.notices[1]))
+    service.until(lambda: any("disconnected" in n for n in service.notices[1]))
     again = service.session(0)
     found, key = again.open_center(SPECS, cut(), model(0), (4, 0))
     assert same(found, model(5)) and key == (3, 2)

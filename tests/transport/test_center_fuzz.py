@@ -103,13 +103,13 @@ def test_a_stranger_changes_nothing_but_by_its_own_values(messages: list[bytes],
 @pytest.mark.parametrize(
     "messages, why",
     [
-        ([("center_request", {**REQUEST, "action": pb.CENTER_READ})], "have said which variables"),
+        ([("center_request", {**REQUEST, "action": pb.CENTER_READ})], "without first registering"),
         ([("center_open", OPEN), ("center_request", REQUEST)], "Expected a known action"),
         (
             [("center_open", OPEN), ("center_request", {**REQUEST, "action": pb.CENTER_READ})],
-            "a slice of the center that is there",
+            "an existing slice of the central model",
         ),
-        ([("center_open", {**OPEN, "num_slices": 2**31})], "Expected a center of at most"),
+        ([("center_open", {**OPEN, "num_slices": 2**31})], "central model is too large"),
     ],
     ids=["unsaid", "action", "missing", "slices"],
 )
@@ -134,7 +134,7 @@ def test_nobody_gives_the_center_who_was_not_asked() -> None:
     for worker in range(2):
         job.handle(worker, message("center_open", OPEN))
     give = {**REQUEST, "action": pb.CENTER_GIVE, "slice": 0}
-    with pytest.raises(Refused, match="from the worker that was asked for it"):
+    with pytest.raises(Refused, match="from the worker that the service selected"):
         job.handle(1, message("center_request", give, TWO))
 
 
@@ -142,7 +142,7 @@ def test_nobody_gives_the_center_who_was_not_asked() -> None:
     "text", ["", "[]", '{"class_name": "Center", "config": {}}', "[" * 5000, '{"config": 1}']
 )
 def test_unknown_rules(text: str) -> None:
-    with pytest.raises(ValueError, match="Expected a policy of a center as JSON"):
+    with pytest.raises(ValueError, match="central model's update policy as JSON"):
         deserialize(text)
 
 

@@ -21,10 +21,10 @@ def test_a_process_that_was_followed_by_another_is_refused(serve: Serve) -> None
     first, second = service.sessions()
     for heartbeat in second._heartbeats.values():
         heartbeat.close()  # As if the process were stopped.
-    service.until(lambda: any("worker 1 is silent" in n for n in service.notices[0]))
+    service.until(lambda: any("worker 1 missed its heartbeats" in n for n in service.notices[0]))
     anew = service.session(1)
     service.until(lambda: second.has_failed)
-    with pytest.raises(ServiceError, match="ABORTED.*followed by another"):
+    with pytest.raises(ServiceError, match="ABORTED.*replaced by a newer process"):
         second.exchanges_of(0)
     assert not anew.has_failed and not first.has_failed
 
@@ -35,7 +35,7 @@ def test_who_waits_for_the_start_is_told_for_whom(
     monkeypatch.setattr(notices, "_NOTICE_SECONDS", 0.5)
     service = serve(3)
     service.session(1)
-    line = re.compile(r"has not begun after \d+ s; waiting for worker 0 \(never seen\), worker 2")
+    line = re.compile(r"has not started after \d+ s; waiting for worker 0 \(never seen\), worker 2")
     service.until(lambda: any(map(line.search, service.notices[1])))
 
 

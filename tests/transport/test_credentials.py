@@ -76,11 +76,11 @@ def test_who_has_what_is_demanded_trains(
     [
         (tls(), tls(ca="other_ca"), "cannot be trusted .*issuer.* same TLS options"),
         (tls(), NO_CREDENTIALS, "with TLS, while this worker has no .* same TLS options"),
-        (NO_CREDENTIALS, tls(), "without TLS, which this worker has.* same TLS options"),
+        (NO_CREDENTIALS, tls(), "without TLS, while this worker uses TLS.* same TLS options"),
         (tls("expired"), tls(), "cannot be trusted .*expired"),
         (tls("other_host"), tls(), r"not valid for '127.0.0.1'.* IP:127.0.0.1 in `subjectAltName`"),
         (tls("stranger"), tls(), "cannot be trusted .*issuer"),
-        (tls(), tls(""), "wants to see a certificate"),
+        (tls(), tls(""), "requires a client certificate"),
         (tls(), tls("stranger"), "does not accept .*stranger.pem"),
         (tls(), tls("expired"), "does not accept .*expired.pem"),
     ],
@@ -102,7 +102,7 @@ def test_who_cannot_be_trusted_does_not_get_through(
     service = serve(2, credentials=server)
     address = service.config.addresses[0]
     # It says so long before that.
-    with pytest.raises(AggregatorUnreachableError, match=rf"{address}\. Received: .*{why}"):
+    with pytest.raises(AggregatorUnreachableError, match=rf"{address}\. Cause: .*{why}"):
         service.session(0, credentials=worker, connect_timeout_seconds=20.0)
     assert not service.events, "the job has heard nothing of it"
     if server in (tls(), NO_CREDENTIALS):
@@ -206,8 +206,8 @@ def test_a_token_in_a_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "credentials, named",
     [
-        (Credentials(tls_cert=pem("task.pem"), tls_ca=pem("ca.pem")), ["tls_key=''", "Give both"]),
-        (Credentials(tls_key=pem("task.key"), tls_ca=pem("ca.pem")), ["tls_cert=''", "Give both"]),
+        (Credentials(tls_cert=pem("task.pem"), tls_ca=pem("ca.pem")), ["tls_key=''", "Set both"]),
+        (Credentials(tls_key=pem("task.key"), tls_ca=pem("ca.pem")), ["tls_cert=''", "Set both"]),
         (Credentials(tls_ca="/none/ca.pem"), ["tls_ca='/none/ca.pem'", "TF_SYNCDIST_TLS_CA"]),
         (
             Credentials(pem("task.pem"), pem("stranger.key"), pem("ca.pem")),
@@ -242,7 +242,7 @@ def test_nothing_is_exposed_unless_it_is_typed() -> None:
     for credentials in (NO_CREDENTIALS, Credentials(token=TOKEN)):
         with pytest.raises(CredentialsError, match="--insecure") as caught:
             AggregatorServer("0.0.0.0", credentials=credentials)
-        assert ("its token" in str(caught.value)) == bool(credentials.token)
+        assert ("the job's token" in str(caught.value)) == bool(credentials.token)
     with pytest.raises(CredentialsError, match="plain text.*tls_ca.*insecure=True"):
         Credentials(token=TOKEN).channel(BEYOND)
     for credentials in (NO_CREDENTIALS, Credentials(token=TOKEN, insecure=True), tls(token=TOKEN)):

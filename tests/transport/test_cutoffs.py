@@ -93,7 +93,7 @@ def test_a_deadline_closes_rounds_although_nothing_arrives(serve: Serve, shards:
     assert np.diff(began).min() >= 0.15
     for shard in range(shards):
         assert in_time(service, shard, 6) == [6, 0, 0]
-    assert "are over with 1 of 3" in workers[0].session.report().cutoff.reason
+    assert "expired with 1 of 3" in workers[0].session.report().cutoff.reason
 
 
 @pytest.mark.parametrize("shards", [1, 2])
@@ -133,7 +133,7 @@ def test_all_shards_close_as_the_first_one_plans(
 @pytest.mark.parametrize("policy", [Deadline(1.0), OrderStatistics(), cutoff.BackupWorkers(1)])
 def test_sums_in_order_need_all_workers(serve: Serve, policy: CutoffPolicy) -> None:
     service = serve(3, cutoff=cutoff.serialize(policy), deterministic=True)
-    with pytest.raises(ServiceError, match="Expected a policy that waits for all workers"):
+    with pytest.raises(ServiceError, match="requires a cutoff policy that waits for all workers"):
         service.session(0)
 
 
@@ -143,5 +143,5 @@ def test_only_sensible_choices_are_taken(serve: Serve, shard: int) -> None:
     first = service.sessions()[0]
     choice = pb.RoundChoice(workers=[0, 1 if shard == 0 else 3])
     first.shards[shard].tell(pb.ToAggregator(round_choice=choice))  # noqa: SLF001
-    with pytest.raises(ServiceError, match="Expected some of 3 workers"):
+    with pytest.raises(ServiceError, match="non-empty subset of the 3 workers"):
         first.wait_over(0)

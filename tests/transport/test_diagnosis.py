@@ -26,7 +26,7 @@ def other() -> Iterator[str]:
 
 @pytest.mark.parametrize("credentials", [NO_CREDENTIALS, tls()], ids=["plain", "TLS"])
 def test_another_program_is_told_from_a_service(other: str, credentials: Credentials) -> None:
-    expected = f"at {other}. Received: another program, which says .* another port in TF_CONFIG"
+    expected = f"at {other}. Cause: another program, which replied .* another port in TF_CONFIG"
     with pytest.raises(AggregatorUnreachableError, match=expected):
         reach(other, 60.0, credentials, "worker 0", lambda: False)
 

@@ -90,7 +90,7 @@ def test_memory_with_which_the_service_could_be_harmed_is_not_used(
         assert why in error
     before = len(os.listdir("/proc/self/fd"))
     many = answers(job, outbox, *(pb.Segment.FromString(_numbered(good, n)) for n in range(4, 200)))
-    assert not many[0] and "64 segments" in many[-1]
+    assert not many[0] and "64 shared-memory segments" in many[-1]
     assert len(os.listdir("/proc/self/fd")) < before + 70
     monkeypatch.setattr(messages, "MAX_PAYLOAD_BYTES", 2**20)
     body = pb.Contribution(**{**GOOD, "elements": size // 4, "location": pb.Location()})

@@ -147,7 +147,7 @@ def test_a_worker_that_is_killed(seed: int) -> None:
         others = [w for w in workers if w is not victim]
         own = memory_of(victim) - memory_of(others[0])
         victim.kill()
-        service.line("is gone")
+        service.line("disconnected")
         for worker in others:
             worker.forget()
             worker.go_on(8)

@@ -68,48 +68,48 @@ FLOODS: dict[str, tuple[Callable[[int], bytes], int, str]] = {
         2**12,
         "bytes from a worker in a round",
     ),
-    "ends of input": (lambda i: said(enter_pass=pb.EnterPass(end=i + 1)), 256, "up to run 256"),
+    "ends of input": (lambda i: said(enter_pass=pb.EnterPass(end=i + 1)), 256, "by step 256"),
     "far end of input": (lambda i: said(enter_pass=pb.EnterPass(end=2**60)), 0, "end=11529215"),
     "wishes to stop": (
         lambda i: said(stop_request=pb.StopRequest(fit=i)),
         16,
-        "at most 16 trainings",
+        "at most 16 `fit` calls",
     ),
     "segment offers": (
         lambda i: said(segment=pb.Segment(id=i, pid=1, fd=1, size=1)),
         1024,
-        "at most 1024 messages `segment`",
+        "at most 1024 `segment` messages",
     ),
     "goodbyes": (
         lambda i: said(goodbye=pb.Goodbye(reason=pb.PREEMPTED)),
         16,
-        "at most 16 messages `goodbye`",
+        "at most 16 `goodbye` messages",
     ),
     "gathers": (
         lambda i: said(FOUR, gather=pb.Gather(kind=pb.METRICS, serial=i)),
         4,
-        "what comes of 4 gathers",
+        "at most 4 gathers pending",
     ),
-    "manifests": (lambda i: manifest(i, 10_000), 4, "at most 4 answers"),
+    "manifests": (lambda i: manifest(i, 10_000), 4, "at most 4 variable synchronization requests"),
     "variables before the start": (
         lambda i: said(MEGABYTE, state_chunk=chunk(0)) if i else manifest(0),
         1,
-        "once all have agreed on them",
+        "only after all workers have reported",
     ),
     "pieces of nothing": (
         lambda i: said(state_chunk=chunk(i)),
         0,
-        "once all have agreed on them",
+        "only after all workers have reported",
     ),
     "runs without exchange": (
         lambda i: said(run_finished=pb.RunFinished(run=i, outcome=Outcome.CONTRIBUTED)),
         2**10,
-        "runs without any",
+        "steps without an all-reduce",
     ),
     "used results": (
         lambda i: said(run_finished=pb.RunFinished(run=i, reads=range(65))),
         0,
-        "at most 64 runs of which a worker uses results",
+        "keep the results of at most 64 steps",
     ),
     "passes": (lambda i: said(enter_pass=pb.EnterPass(input_pass=i)), MANY, ""),
     "late": (lambda i: said(late=pb.LateContribution()), MANY, ""),
@@ -160,7 +160,7 @@ def test_requests_for_states_do_not_pile_up() -> None:
     ask = said(state_request=pb.StateRequest())
     for _ in range(16):
         job.handle(1, ask)
-    with pytest.raises(Refused, match="at most 16 answers"):
+    with pytest.raises(Refused, match="at most 16 variable synchronization requests"):
         job.handle(1, ask)
     job.lost(0, "it is gone")
 
@@ -241,7 +241,7 @@ def test_a_worker_that_reads_nothing_is_given_up(serve: Serve) -> None:
         for serial in range(12):
             values = np.ones(2**19)
             assert session.gather(pb.METRICS, serial, 0, values=values).contributors == (0,)
-        service.until(lambda: any("worker 1 is gone" in e for e in service.events))
+        service.until(lambda: any("worker 1 disconnected" in e for e in service.events))
         assert service.servers[0].refusals.counts() == {"worker that does not read": 1}
         session.send(0, 0, WAY, [np.ones(4, "f4")])
         assert session.receive(0, 0, WAY, [np.empty(4, "f4")]) == (1, 1)

@@ -39,13 +39,13 @@ def test_all_go_on_with_the_same_variables(serve: Serve, b: int, odd: int) -> No
     sites = [worker.site() for worker in workers]
     train(service, workers, sites, 3)
     assert len({worker.session.exchanges.lineage for worker in workers}) == 1
-    assert not any("gives its state" in event for event in service.events)
+    assert not any("sends its training state" in event for event in service.events)
     # As if it had been given another result in the last round.
     workers[odd].store.values["a"] = workers[odd].store.values["a"] + 1
     workers[odd].session.exchanges.lineage ^= 1
     train(service, workers, sites, 6)
     assert len({worker.bytes for worker in workers}) == 1
-    assert any("gives its state" in event for event in service.events)
+    assert any("sends its training state" in event for event in service.events)
 
 
 def test_a_second_process_of_a_worker_comes_to_no_service(
@@ -57,7 +57,7 @@ def test_a_second_process_of_a_worker_comes_to_no_service(
     sites = [worker.site() for worker in workers]
     train(service, workers, sites, 2)
     service.until(lambda: all(map(service.servers[0].shards.refusal, (0, 1))))
-    told = "connect once.*2 workers runs here since.*other ports"
+    told = "already connected.*2 workers has been running at this address since.*other ports"
     with pytest.raises(ServiceError, match=told):
         service.session(1, detection_seconds=0.1)
     # Worker 0 does not get so far: it has a service to start.

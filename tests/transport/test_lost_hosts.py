@@ -100,7 +100,8 @@ def test_the_others_go_on_without_hosts_that_are_lost(tmp_path: Path) -> None:
         running.allow(rounds := 10)
         running.stall(1, 4.0)
         running.wait(rounds)
-        assert "again" not in running.logs() and "without" not in running.logs()
+        for event in ("again", "without", "reconnected", "continuing with", "excluded from"):
+            assert event not in running.logs()
         for host in (2, 0):
             first = rounds + random.randrange(3, 10)
             rounds = first + 10

@@ -83,8 +83,8 @@ GOOD = messages.encode(HEADERS[2], b"abc")
 @pytest.mark.parametrize(
     "data, why",
     [
-        (b"", "Install the same tf_syncdist everywhere"),
-        (HEADERS[0].SerializeToString(), "Install the same tf_syncdist everywhere"),
+        (b"", "Install the same tf_syncdist version on all machines"),
+        (HEADERS[0].SerializeToString(), "Install the same tf_syncdist version on all machines"),
         (GOOD[:-1], "Expected a frame"),
         (GOOD + b"\0", "Expected a frame"),
         (struct.pack("<IQ", 2**32 - 1, 2**64 - 1), "Expected a frame"),

@@ -54,7 +54,7 @@ def result(session: Session, run: int) -> list[float]:
 
 
 def connected_again(service: object, worker: int) -> int:
-    return sum("is connected again" in notice for notice in service.notices[worker])
+    return sum("reconnected to the service" in notice for notice in service.notices[worker])
 
 
 @pytest.mark.parametrize(
@@ -181,7 +181,7 @@ def test_a_service_may_come_back_at_another_address(vanishes: bool) -> None:
             time.sleep(5.0)
             contribute(slow, 1)
             assert result(fast, 1) == result(slow, 1) == [2.0] * 4, events
-            assert not [event for event in events if "is silent" in event]
+            assert not [event for event in events if "missed its heartbeats" in event]
 
 
 def test_a_service_may_have_no_name_before_it_runs() -> None:

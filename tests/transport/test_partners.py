@@ -122,7 +122,7 @@ def test_others_need_the_token_and_a_certificate() -> None:
 
 def test_workers_of_another_job_or_with_other_variables_are_refused() -> None:
     others = {
-        "Expected a worker of the same job": ModelFormat(SPECS, SEED + 1, 1),
+        "of another job": ModelFormat(SPECS, SEED + 1, 1),
         "Expected a message of at most": ModelFormat(SPECS[:1], SEED, 1),
     }
     for why, models in others.items():
@@ -198,7 +198,7 @@ def test_who_stops_in_the_middle_costs_a_deadline(monkeypatch: pytest.MonkeyPatc
 def test_a_transfer_ends_with_either_worker(ends: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent, serving() as server:
         server.port = silent.getsockname()[1]
-        with calling(server, 0.5 if ends == "the deadline" else 60.0) as (partners, notices):
+        with calling(server, 4.0 if ends == "the deadline" else 60.0) as (partners, notices):
             found: list[Model | None] = []
             thread = threading.Thread(target=lambda: found.append(partners.pull(0)))
             thread.start()

@@ -63,7 +63,7 @@ def test_another_shape_or_dtype_is_refused_and_both_are_named(
     result = np.empty(4, "f4")
     assert session.receive(0, 0, WAY, [result]) == (1, 1)
     assert result.tolist() == [2] * 4
-    service.until(lambda: any("worker 1 is gone" in n for n in service.notices[0]))
+    service.until(lambda: any("worker 1 disconnected" in n for n in service.notices[0]))
 
 
 @pytest.mark.parametrize(

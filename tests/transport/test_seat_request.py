@@ -36,7 +36,7 @@ def test_newcomers_are_given_different_seats(serve: Serve, silent: str) -> None:
     found = [ask_for_seat(addresses, NO_CREDENTIALS, 10) for _ in range(3)]
     assert [one.seat for one in found] == [1, 2, 3]
     assert {(tuple(one.workers), one.num_workers) for one in found} == {((silent,), 4)}
-    with pytest.raises(AggregatorUnreachableError, match="as large as `max_workers` allows"):
+    with pytest.raises(AggregatorUnreachableError, match="reached `max_workers`"):
         ask_for_seat(addresses, NO_CREDENTIALS, 0)
 
 
@@ -63,5 +63,5 @@ def test_nobody_joins_without_the_token(serve: Serve, silent: str) -> None:
 
 
 def test_a_job_that_is_not_there_is_waited_for_in_vain(silent: str) -> None:
-    with pytest.raises(AggregatorUnreachableError, match=f"Expected a running job at {silent} "):
+    with pytest.raises(AggregatorUnreachableError, match=f"join a running job at {silent}: "):
         ask_for_seat([silent], NO_CREDENTIALS, 0.1)

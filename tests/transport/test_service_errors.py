@@ -104,7 +104,7 @@ def test_a_service_that_fails_again_and_again_ends_the_job_with_the_reason(
     Failing(monkeypatch, Rounds, "finish", 1, times=1000)
 
     def fail(index: int) -> None:
-        with pytest.raises(ServiceError, match="errors within a minute.*MemoryError: of the test"):
+        with pytest.raises(ServiceError, match="times within a minute.*MemoryError: of the test"):
             workers[index].do_runs(workers[index].site(), RUNS)
 
     service.together(lambda: fail(0), lambda: fail(1))
@@ -176,7 +176,7 @@ def test_an_error_in_a_thread_of_a_worker_reaches_its_program(
     worker, _ = serve(2).workers()
     Failing(monkeypatch, reconnection, "reach", 0)
     worker.session.connections[0].abandon()
-    with pytest.raises(ServiceError, match="MemoryError while staying in the job: of the test"):
+    with pytest.raises(ServiceError, match="connection to the job raised MemoryError: of the test"):
         worker.do_run(worker.site())
 
 

@@ -251,6 +251,7 @@ def arena(
     """An arena in which no thread may end by an exception, and nothing is logged by gRPC."""
     unhandled: list[object] = []
     monkeypatch.setattr(threading, "excepthook", unhandled.append)
+    monkeypatch.setattr(logging.getLogger("tf_syncdist"), "propagate", True)
     caplog.set_level(logging.WARNING)
     arena = Arena(serve)
     yield arena

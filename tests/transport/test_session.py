@@ -105,10 +105,10 @@ def test_workers_must_believe_in_the_same_job(serve: Serve, name: str, value: ob
 def test_a_worker_that_is_there_is_refused(serve: Serve) -> None:
     service = serve(2)
     first, second = service.sessions()
-    with pytest.raises(ServiceError, match="worker 1, which is connected.*of 2 workers runs here"):
+    with pytest.raises(ServiceError, match="worker 1 is already connected.*of 2 workers has been"):
         service.session(1)
     second.close()
-    service.until(lambda: any("worker 1 is gone" in n for n in service.notices[0]))
+    service.until(lambda: any("worker 1 disconnected" in n for n in service.notices[0]))
     first.send(0, 0, way(), values_of(SPECS, 0))
     assert receive(first)[1] == (4, 4)
 
@@ -132,7 +132,7 @@ def test_an_address_without_service_is_an_error_in_time(
         addresses = (*service.config.addresses, address)
         started = time.monotonic()
         served_by = ("ps 0", "ps 1")
-        hint = "output of ps 1 first.*TLS" if listens else "ps 1 never began to serve there"
+        hint = "log of ps 1.*TLS" if listens else "ps 1 never started listening"
         with pytest.raises(AggregatorUnreachableError, match=f"{address} within 0.5 s.*{hint}"):
             service.session(
                 0, addresses=addresses, served_by=served_by, connect_timeout_seconds=30.0
@@ -146,7 +146,8 @@ def test_a_service_that_goes_away_is_an_error_that_names_it(serve: Serve) -> Non
     session, _ = service.sessions()
     service.be_impatient(connect_timeout_seconds=1.0)
     threading.Timer(0.1, service.servers[0].close, (0,)).start()
-    told = f"{service.config.addresses[0]} went away.* within [1-9].* s.*log of ps 0.*start.* again"
+    address = service.config.addresses[0]
+    told = f"Lost the connection .* {address}.* after [1-9].* s.*log of ps 0.*Restart the job"
     with pytest.raises(ServiceError, match=told):
         receive(session)
     assert session.has_failed

@@ -216,7 +216,7 @@ def test_all_begin_alike_if_worker_0_is_interrupted(
             service.restart(0)
         else:
             session.connections[0].abandon()
-        service.until(lambda: "connected again" in " ".join(service.notices[0]))
+        service.until(lambda: "reconnected to the service" in " ".join(service.notices[0]))
 
     def miss(*_: object) -> bool:
         handlers["manifest_verdict"] = hear

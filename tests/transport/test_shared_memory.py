@@ -112,7 +112,7 @@ def test_a_service_of_another_host_is_not_asked_for_memory(
 ) -> None:
     service = serve(1)
     monkeypatch.setattr(job, "host_id", lambda: "another machine")
-    with pytest.raises(ServiceError, match="same machine.*Leave `transport` out"):
+    with pytest.raises(ServiceError, match="same machine.*Remove the `transport` argument"):
         service.session(0, transport="shared_memory")
 
 

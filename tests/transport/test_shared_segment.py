@@ -128,7 +128,7 @@ def test_what_is_no_segment_is_refused(tmp_path: Path) -> None:
 
 
 def test_memory_that_cannot_be_had_is_an_error() -> None:
-    with pytest.raises(SegmentError, match="cannot be had"):
+    with pytest.raises(SegmentError, match="cannot be allocated"):
         Segment.create(2**55)
 
 

@@ -162,7 +162,7 @@ def test_shares_change_while_workers_are_late_and_services_restart(serve: Serve,
 
         # Where the first shard has moved, some results are gone, so another's state is copied.
         service.together(catch_up, *(functools.partial(w.answer, done) for w in workers[:3]))
-    changes = [line for line in service.events if "without gradients" in line]
+    changes = [line for line in service.events if "shards excluded from" in line]
     assert len(changes) > 5
     assert {w.controller.run for w in workers} == {31 + 10 * b}
     assert len({w.bytes for w in workers}) == 1

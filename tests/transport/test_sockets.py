@@ -246,7 +246,7 @@ def test_a_peer_that_stops_in_the_middle_of_a_message_is_given_up(
     monkeypatch.setattr(message_socket, "_STALL_SECONDS", 1)
     ours, theirs = pair()
     ours._socket.sendall(struct.pack("<IQ", 3, 2**20) + bytes(1000))
-    with pytest.raises(TimeoutError, match="did not come within 1 s"):
+    with pytest.raises(TimeoutError, match="did not arrive within 1 s"):
         theirs.receive()
     ours.close()
     theirs.close()

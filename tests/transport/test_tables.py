@@ -32,8 +32,23 @@ def mine(worker: int, run: int, count: int) -> list[np.ndarray | Rows]:
 
 def whole(values: list[np.ndarray | Rows]) -> list[np.ndarray]:
     """The same as whole tensors."""
-    table = rows.dense(rows.unique(values[1]), NUM_ROWS)
+    table = np.zeros((NUM_ROWS, WIDTH), "f4")
+    np.add.at(table, *values[1])
     return [values[0], table.reshape(SPECS[1].shape), values[2]]
+
+
+def outputs():
+    return [
+        rows.RowCollector(s.dtype, s.shape) if s.by_rows else np.full(s.shape, -7, "f4")
+        for s in SPECS
+    ]
+
+
+def received(out):
+    """Returns results as dense tensors, and checks that no row has arrived twice."""
+    indices, values = out[1].result()
+    assert np.all(np.diff(indices) > 0)
+    return whole([out[0], Rows(indices, values.reshape(-1, WIDTH)), out[2]])
 
 
 @pytest.mark.parametrize("table_bytes", [1 << 26, 5000], ids=["one_slice", "many_slices"])
@@ -57,10 +72,10 @@ def test_everybody_gets_the_sum(
         for run in range(4):
             count = counts[(session.config.worker + run) % 3]
             session.send(run, 0, way, mine(session.config.worker, run, count))
-            out = [np.full(s.shape, -7, "f4") for s in SPECS]
+            out = outputs()
             assert session.receive(run, 0, way, out) == (len(way.slices),) * 2
             session.finish(run, 1, Outcome.CONTRIBUTED)
-            results.append(out)
+            results.append(received(out))
         return results
 
     found = service.together(*(lambda s=s: work(s) for s in service.sessions()))
@@ -85,9 +100,24 @@ def test_few_rows_are_few_bytes(serve: Serve, monkeypatch: pytest.MonkeyPatch) -
     (session,) = serve(1).sessions()
     way = plan(SPECS, 64, 1)
     session.send(0, 0, way, mine(0, 0, 10))
-    out = [np.zeros(s.shape, "f4") for s in SPECS]
+    out = outputs()
     session.receive(0, 0, way, out)
-    for a, b in zip(out, whole(mine(0, 0, 10)), strict=True):
+    for a, b in zip(received(out), whole(mine(0, 0, 10)), strict=True):
         np.testing.assert_array_equal(a, b)
     # 10 rows of 24 bytes, there and back, of a table of 16 kB.
     assert max(sent) < 500
+
+
+def test_the_history_counts_rows_instead_of_tables(serve):
+    """Eight steps fit into a budget that is smaller than one table."""
+    fast, slow = serve(2, b=1, history_rounds=1, history_bytes=10_000).sessions()
+    way = plan(SPECS, 64, 1)
+    for step in range(8):
+        fast.send(step, 0, way, mine(0, step, 10))
+        fast.receive(step, 0, way, outputs())
+        fast.finish(step, 1, Outcome.CONTRIBUTED)
+    for step in range(8):
+        out = outputs()
+        assert slow.receive(step, 0, way, out) is not None
+        np.testing.assert_array_equal(received(out)[1], whole(mine(0, step, 10))[1])
+        slow.finish(step, 1, Outcome.REPLAYED)

@@ -23,7 +23,7 @@ def test_nobody_waits_for_a_link_that_becomes_thin(tmp_path: Path) -> None:
         running.wait(5)
         hosts.limit(0, 0.02)
         rounds = 5
-        while "the machine of worker 0 adds up no gradients" not in running.logs():
+        while "the machine of worker 0 is excluded from gradient aggregation" not in running.logs():
             running.allow(rounds := rounds + 1)
             running.wait(rounds, all_but_one)
         # That holds for the rounds after the one that has just begun.

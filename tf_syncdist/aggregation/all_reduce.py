@@ -1,4 +1,4 @@
-"""The path of gradients through one shard, from the workers' messages to the results."""
+"""All-reduce on one shard: sums the workers' gradient slices and sends the results back."""
 
 import contextlib
 import functools
@@ -25,16 +25,17 @@ from tf_syncdist.aggregation.workers.rejections import invalid
 from tf_syncdist.propagation.slices import ITEM_BYTES
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-# Workers give up before this, by their own `timeout_seconds`.
+# Longest wait for a worker's turn in deterministic mode. Workers normally reach their own
+# `timeout_seconds` first.
 _TURN_SECONDS = 3600.0
 
 
 class AllReduce(JobPart):
-    """Adds up the values of workers, and sends the results.
+    """Aggregates the workers' contributions and sends the results.
 
     Args:
-        after: Does what follows from anything that has happened, and has closed some slices.
-        fail: Called after an error that nobody expected; see `Job.fail`.
+        after: Called after each event with the slices that the event closed.
+        fail: Called with any unexpected exception; see `Job.fail`.
     """
 
     def __init__(
@@ -52,14 +53,14 @@ class AllReduce(JobPart):
             segment=self._on_segment,
         )
         self._after, self._fail = after, fail
-        # Where sums are made in order, whose turn it is may have changed.
+        # In deterministic mode, notified whenever it may be another worker's turn to add.
         self._turned = self._lock.condition()
         self._in_order = self._hello.deterministic
         self._memory = ResultMemory(shard)
         self.local_sums = LocalSums(shard)
         self.delivery = Delivery(shard, self._memory, self.local_sums)
-        # Contributions to rounds for which other workers may be chosen, as of the rounds' stamp,
-        # and those that wait no more.
+        # Contributions that wait until their round's contributors are chosen, the value of
+        # `Rounds.stamp` at their last check, and those that are now ready to be retried.
         self._deferred: list[tuple[int, SliceKey, Callable[[], None]]] = []
         self._deferred_at = 0
         self._due: list[Callable[[], None]] = []
@@ -67,9 +68,10 @@ class AllReduce(JobPart):
 
     @contextlib.contextmanager
     def act(self) -> Iterator[None]:
-        """Holds the lock for something that happens, and sends the results of it.
+        """Holds the job's lock while the caller handles an event, then sends completed results.
 
-        Whatever goes wrong meanwhile that nobody expected ends here, and the job begins anew.
+        An unexpected exception does not propagate. It resets the shard, which then recovers its
+        state from the workers.
         """
         try:
             with self._lock:
@@ -77,11 +79,11 @@ class AllReduce(JobPart):
             self.publish()
         except Refused:
             raise
-        except Exception as e:  # noqa: BLE001 - workers know all that is needed to go on
+        except Exception as e:  # noqa: BLE001 - the shard recovers from worker snapshots
             self._fail(e)
 
     def _take_plan(self, run: int, plan: cutoff.Plan) -> None:
-        """Takes a plan for a round; called by the thread that plans."""
+        """Applies the cutoff plan for round `run`. Called on the planner thread."""
         with self.act():
             self._after(self._rounds.set_plan(run, plan, self._clock()))
 
@@ -91,7 +93,7 @@ class AllReduce(JobPart):
             self._after(())
 
     def close(self, timeout_seconds: float) -> None:
-        """Ends the planning, for which it waits so long, and keeps no values any more."""
+        """Stops the planner thread, waiting up to `timeout_seconds`, and frees all results."""
         self.cutoffs.close(timeout_seconds)
         with self._lock:
             self.delivery.clear()
@@ -100,7 +102,7 @@ class AllReduce(JobPart):
     # Workers.
 
     def catch_up(self, worker: int) -> None:
-        """Tells a worker that comes late what the others have been told."""
+        """Sends a late-joining worker the shared memory, cutoff plans and results it missed."""
         self._memory.offer(worker, *self._memory.segments)
         self.cutoffs.catch_up(worker)
         self.delivery.catch_up(worker)
@@ -113,7 +115,7 @@ class AllReduce(JobPart):
     # Results.
 
     def look(self, closed: tuple[Closed, ...]) -> None:
-        """Does what follows from anything that has happened, and has closed some slices."""
+        """Queues newly closed slices for delivery, and rechecks waiting contributions."""
         if closed:
             self.delivery.close(closed)
         if self._in_order:
@@ -131,7 +133,7 @@ class AllReduce(JobPart):
             self.cutoffs.look(closed)
 
     def publish(self) -> None:
-        """Sends the results that are complete. Takes the lock itself, but not to make them."""
+        """Sends all completed results. Acquires the lock, but finalizes the sums outside it."""
         delivery = self.delivery
         while delivery.ready or self._due:
             with self._lock:
@@ -142,7 +144,7 @@ class AllReduce(JobPart):
                 with self._lock:
                     delivery.publish(slot)
             elif contribute is not None:
-                # Its worker may have left since.
+                # The worker may have left since its contribution was deferred.
                 with contextlib.suppress(RoundError, Refused):
                     contribute()
 
@@ -156,18 +158,19 @@ class AllReduce(JobPart):
         outbox: Outbox,
         is_new: bool = True,
     ) -> None:
-        """Adds a worker's values to a slice. Takes the lock itself, but not to add them.
+        """Adds a worker's gradients to a slice's sum. Acquires the lock, but adds outside it.
 
         Args:
-            outbox: The stream that they have come on; the worker may have opened another one since.
-            is_new: Whether they have just come, so they were not deferred.
+            outbox: The stream on which the message arrived; the worker may have reconnected since.
+            is_new: False when a deferred contribution is retried.
         """
         rounds, delivery, local_sums = self._rounds, self.delivery, self.local_sums
         in_memory = message.HasField("location")
         values = contributions.read(message, payload, self._members[worker].memory, worker)
         key, spec = contributions.slice_of(message)
         with self._lock:
-            # Values that lie in the worker's memory can wait there, at no cost for the service.
+            # Values in the worker's shared memory can stay there until their turn, at no cost to
+            # the service.
             if self._in_order and values is not None and not in_memory:
                 self._await_turn(worker, key, spec, outbox)
             is_late = not is_new and key.run < rounds.runs_over
@@ -202,7 +205,10 @@ class AllReduce(JobPart):
                 outbox.arrived(spec.elements * ITEM_BYTES[spec.dtype])
 
     def _await_turn(self, worker: int, key: SliceKey, spec: SliceSpec, outbox: Outbox) -> None:
-        """Waits until the workers before one have contributed to a slice, if it still needs it."""
+        """Blocks until lower-indexed workers have added to the slice (deterministic mode).
+
+        Returns early if the slice no longer needs this worker's contribution.
+        """
 
         def is_due() -> bool:
             is_there = self._streams.get(worker) is outbox
@@ -211,11 +217,12 @@ class AllReduce(JobPart):
 
         if not self._turned.wait_for(is_due, _TURN_SECONDS):
             raise invalid(
-                f"Expected the workers before worker {worker} to contribute to run {key.run} "
-                f"within {_TURN_SECONDS:g} s. Received: nothing from one of them."
+                "Deterministic aggregation timed out: a worker with a lower index than worker "
+                f"{worker} sent no gradients for step {key.run} within {_TURN_SECONDS:g} s. Check "
+                "the logs of the other workers."
             )
 
-    # What else workers say about rounds.
+    # Other messages about rounds.
 
     def _on_late(self, worker: int, message: pb.LateContribution, *_: object) -> tuple[Closed, ...]:
         contributions.check_seconds(message.elapsed_seconds, worker)
@@ -227,23 +234,23 @@ class AllReduce(JobPart):
     def _on_ack(self, worker: int, message: pb.Ack, *_: object) -> None:
         self._streams[worker].acknowledge(message.bytes)
 
-    # Memory that workers share with the service.
+    # Shared memory.
 
     def _on_segment(self, worker: int, message: pb.Segment, *_: object) -> None:
         memory = self._members[worker].memory
         if memory is None or self._streams[worker].opened is None:
             raise invalid(
-                "Expected memory from workers of the service's own host only. Received: segment "
-                f"{message.id} from worker {worker}, which has not said that it is one."
+                "Only workers on the service's own host can use shared memory. Received: segment "
+                f"{message.id} from worker {worker}, which did not connect as a local worker."
             )
         answer = memory.open(message)
         if answer.error:
-            self._log(f"worker {worker} sends over gRPC: {answer.error}")
+            self._log(f"worker {worker} sends over gRPC instead of shared memory: {answer.error}")
         self._streams.tell(worker, pb.ToWorker(segment_answer=answer))
 
 
 def report_of(rounds: Rounds, cutoff: pb.CutoffReport | None = None) -> pb.ReportReply:
-    """Returns what rounds have counted, and what the cutoff policy has chosen if it chooses."""
+    """Builds the job report from per-worker round counters and optional cutoff statistics."""
     return pb.ReportReply(
         rounds=rounds.rounds,
         inherited_rounds=rounds.inherited_rounds,

@@ -54,8 +54,8 @@ class Center:
         nbytes = self._bytes + self._num_slices * SLICE_BYTES
         if self._num_slices > MOST_SLICES or nbytes > most_bytes:
             raise invalid(
-                f"Expected a center of at most {MOST_SLICES} slices and {most_bytes} bytes "
-                "(--max_worker_bytes of the service). Received: one of "
+                f"The central model is too large. Expected at most {MOST_SLICES} slices and "
+                f"{most_bytes} bytes (--max_worker_bytes of the service). Received: "
                 f"{self._num_slices} slices and up to {nbytes} bytes from worker {worker}."
             )
 
@@ -91,9 +91,9 @@ class Center:
         is_due = part < self._num_slices and part not in self._slices and values.nbytes <= left
         if worker != self.giver or not is_due:
             raise invalid(
-                f"Expected each of {self._num_slices} slices of the center once, from the worker "
-                f"that was asked for it, and {left} bytes more at most. Received: slice {part} "
-                f"with {values.nbytes} bytes from worker {worker}."
+                f"Invalid upload of the central model. Expected each of {self._num_slices} slices "
+                f"once, from the worker that the service selected, and at most {left} more bytes. "
+                f"Received: slice {part} with {values.nbytes} bytes from worker {worker}."
             )
         self._slices[part] = ModelHolder(Model(request.version, [values.copy()]), self._policy)
 
@@ -104,9 +104,9 @@ class Center:
             if (held.dtype, held.size) == (_DTYPES[request.dtype], request.elements):
                 return part
         raise invalid(
-            "Expected a slice of the center that is there, with its dtype and size. Received: "
-            f"slice {request.slice} with {request.elements} value(s) of dtype {request.dtype} "
-            f"from worker {worker}."
+            "Expected an existing slice of the central model, with matching dtype and size. "
+            f"Received: slice {request.slice} with {request.elements} value(s) of dtype "
+            f"{request.dtype} from worker {worker}."
         )
 
 
@@ -200,7 +200,10 @@ class Centers(JobPart):
         """Lets a worker come to the center that it wants, and tells it when that is there."""
         policy = self.shard.center_policy
         if policy is None:
-            raise invalid(f"Expected a job with a center. Received: worker {worker} asks for one.")
+            raise invalid(
+                f"Worker {worker} requested the central model, but this job has none. Use the same "
+                "strategy on all workers."
+            )
         self.reopen(worker)
         key, mixers = (message.fit, message.revision), self._mixers
         mixer = mixers[worker]
@@ -257,8 +260,8 @@ class Centers(JobPart):
                         mixer.held = None
                     self._tell_there(key)
                     self._log(
-                        f"worker {worker} has given a center of {center.nbytes} bytes, after "
-                        f"{center.version} change(s)"
+                        f"worker {worker} uploaded the central model ({center.nbytes} bytes, "
+                        f"version {center.version})"
                     )
                 return
             if self._lacking and request.action == pb.CENTER_MIX:
@@ -288,8 +291,8 @@ class Centers(JobPart):
         center = self._centers.get(key)
         if center is None or worker not in center.workers or request.layout != center.layout:
             raise invalid(
-                "Expected requests about the center from workers that have said which variables "
-                f"theirs are. Received: one from worker {worker}."
+                f"Worker {worker} sent a request for the central model without first registering "
+                "matching variables."
             )
         return key, center
 
@@ -349,9 +352,9 @@ def values_of(
     actions = (pb.CENTER_READ, pb.CENTER_MIX, pb.CENTER_GIVE)
     if dtype is None or request.action not in actions or data is None or data.nbytes != wanted:
         raise invalid(
-            f"Expected a known action, and {request.elements} value(s) of float32 or float64 "
-            f"unless a slice is only read. Received: action={request.action}, "
-            f"dtype={request.dtype}, {payload.nbytes} bytes for slice {request.slice} from worker "
-            f"{worker}."
+            "Invalid request for the central model. Expected a known action and, except for a "
+            f"read, {request.elements} value(s) of float32 or float64. Received: "
+            f"action={request.action}, dtype={request.dtype}, {payload.nbytes} bytes for slice "
+            f"{request.slice} from worker {worker}."
         )
     return None if is_read else data.view(dtype)

@@ -110,7 +110,7 @@ class Leadership(JobPart):
 
     @property
     def history(self) -> ShardHistory:
-        """What the next life cycle of this shard inherits."""
+        """The state that this shard keeps when it is reset in the same process."""
         return ShardHistory(self._standby_since, self.lifecycle.awaited, self._arbiter.newest_start)
 
     @property
@@ -118,9 +118,9 @@ class Leadership(JobPart):
         """Describes the job to a process that has connected to it by mistake."""
         began = time.gmtime(self._quorum.state.message.began_at or self._created_at)
         return (
-            f"A job of {self._hello.num_workers} workers runs here since "
-            f"{time.strftime('%Y-%m-%d %H:%M:%S', began)} UTC. To run another one beside it, give "
-            "its tasks other ports in TF_CONFIG."
+            f"A job of {self._hello.num_workers} workers has been running at this address since "
+            f"{time.strftime('%Y-%m-%d %H:%M:%S', began)} UTC. To run a second job, assign its "
+            "tasks other ports in TF_CONFIG."
         )
 
     @property
@@ -129,9 +129,10 @@ class Leadership(JobPart):
         return HostedJob(lifecycle.job_state, lifecycle.has_served, bool(self._streams), is_new)
 
     def advertised_term(self, job_seed: int) -> tuple[int, bool] | None:
-        """Answers a probe with the term, and whether the shard is served or only expected here.
+        """Returns `(term, is_serving)` for a worker's leader-discovery probe.
 
-        Returns `None` if a worker should not come here. Takes the lock itself.
+        `is_serving` is false while this service is still waiting for workers. Returns `None` if the
+        worker should not connect to this service. Acquires the lock.
         """
         with self._lock:
             lifecycle = self.lifecycle
@@ -265,11 +266,14 @@ class Leadership(JobPart):
         last_started = step + (step == self.lifecycle.recovered_at) + self._rounds.runs_ahead
         if history := self.placement.rebalance(last_started + 1, self._rounds.kept_from):
             idle = history[-1]
-            self._log(f"shards without gradients from round {idle.run} on: {list(idle.shards)}")
+            self._log(
+                f"shards excluded from gradient aggregation starting at round {idle.run}: "
+                f"{list(idle.shards)}"
+            )
             self._quorum.write(idle_shards=history)
 
     def check_placement(self, may_migrate: bool) -> None:
-        """Reminds misplaced workers of the shards' terms, and leaves a slow link."""
+        """Redirects workers that use the wrong service; moves the coordinator off a slow link."""
         for worker in self.placement.misplaced_workers(self._clock()):
             self._streams.tell(worker, pb.ToWorker(state=self._quorum.state.message))
         term = self.placement.better_coordinator_term(self.lifecycle.term) if may_migrate else None

@@ -1,4 +1,4 @@
-"""What users are told of workers that are waited for, or not any more."""
+"""Log lines for users about lost workers and about workers that block the job."""
 
 from collections.abc import Collection, Mapping
 
@@ -13,35 +13,39 @@ class Notices(JobPart):
     def __init__(self, shard: Shard, detector: FailureDetector) -> None:
         super().__init__(shard)
         self._detector = detector
-        # Since when something is waited for, and when that was said last.
+        # For each pending wait: when it started, and when it was last reported.
         self._waits: dict[str, tuple[float, float]] = {}
 
     def tell(self, text: str) -> None:
-        """Tells users something that all shards notice; the first one says it."""
+        """Sends a log line to all workers. Only shard 0 sends, to avoid duplicates."""
         if not self._hello.shard:
             self._streams.tell_all(pb.ToWorker(notice=pb.Notice(text=text)))
 
     def describe(self, worker: int) -> str:
+        return f"worker {worker} ({self.last_seen(worker)})"
+
+    def last_seen(self, worker: int) -> str:
         """Returns a worker's address and when it was last heard from, for a log line."""
         member = self._members.get(worker)
         if member is None:
-            return f"worker {worker} (never seen)"
+            return "never seen"
         seconds = max(0.0, self._clock() - self._detector.last_heard.get(worker, self._clock()))
         address = f"{member.address}, " if member.address else ""
-        return f"worker {worker} ({address}last seen {seconds:.0f} s ago)"
+        return f"{address}last seen {seconds:.0f} s ago"
 
     def gone(self, worker: int, why: str) -> None:
         left, total = len(self._roster.present - {worker}), self._hello.num_workers
-        text = f"worker {worker} {why}; going on without it ({left} of {total})"
+        text = f"worker {worker} {why}; continuing with {left} of {total} workers"
         self._log(text)
         if left:
             self.tell(text)
 
     def look(self, others: Mapping[str, Collection[int]]) -> None:
-        """Says for whom the job waits, every ten seconds for each wait.
+        """Reports which workers the job is waiting for, every ten seconds per blocked operation.
 
         Args:
-            others: What is waited for besides the round, and for whom.
+            others: Maps the description of each pending operation, other than the current round, to
+                the workers that it is waiting for.
         """
         rounds, now = self._rounds, self._clock()
         run = rounds.runs_over
@@ -51,7 +55,7 @@ class Notices(JobPart):
             needed = rounds.plan.count if rounds.plan else rounds.replicas_to_aggregate
             detail = f": {count} of {needed} contributions"
             if not self._quorum.allows(self._roster.voting):
-                detail = ": most of the workers have to be there, and are not"
+                detail = ": no quorum"
             waits.append((f"round {run}", detail, missing))
         before, self._waits = self._waits, {}
         for what, detail, workers in waits:

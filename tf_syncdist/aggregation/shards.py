@@ -66,7 +66,9 @@ class Shards:
     def join(self, hello: pb.Hello) -> tuple[Job, Outbox]:
         """Admits a worker to its shard, which is created if necessary."""
         if self.failure:
-            raise refused(Rejection(Reason.MOVED, f"This service ends: {self.failure}."))
+            raise refused(
+                Rejection(Reason.MOVED, f"This service is shutting down: {self.failure}.")
+            )
         with self._lock:
             # Without failover a service hosts one shard, which rejects a worker that names another.
             job = self._jobs.get(hello.shard) if hello.standbys > 1 else self.first
@@ -91,10 +93,10 @@ class Shards:
         times = self._failed_at
         times.append(time.monotonic())
         if len(times) == _MAX_FAILURES and times[-1] - times[0] < _MINUTE:
-            self.failure = f"{_MAX_FAILURES} errors within a minute, of which the last is: {why}"
+            self.failure = f"{_MAX_FAILURES} errors within a minute; last error: {why}"
 
     def beat(self, beat: pb.BeatRequest) -> dict[int, float]:
-        """Records a heartbeat; returns when each shard that knows the process wants the next."""
+        """Records a heartbeat; returns the heartbeat interval of each shard that accepts it."""
         intervals, known = {}, self._incarnations.get(beat.worker, _Incarnation())
         for shard, job in list(self._jobs.items()):
             seconds = job.beat(beat.worker, beat.incarnation, beat.lost[:MAX_WORKERS])

@@ -120,9 +120,10 @@ class TrainStream:
         if total >= limits.waiting_streams or own >= limits.waiting_streams_per_peer:
             raise Refused(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
-                f"Expected at most {limits.waiting_streams} streams without Hello at a time, "
-                f"{limits.waiting_streams_per_peer} of them on one connection. Received: one "
-                f"more, while there are {total}, {own} of them on this one. Try again later.",
+                "Too many pending handshakes. The service allows at most "
+                f"{limits.waiting_streams} streams without Hello at a time, "
+                f"{limits.waiting_streams_per_peer} per connection; it has {total}, of which "
+                f"{own} are on this connection. Try again later.",
                 "stream too many",
             )
         self._waits_at = peer
@@ -135,8 +136,8 @@ class TrainStream:
         except queue.Empty:
             raise Refused(
                 grpc.StatusCode.DEADLINE_EXCEEDED,
-                f"Expected Hello within {seconds:g} s from the begin of a stream. Received: "
-                "nothing.",
+                f"Handshake timed out: the client sent no Hello within {seconds:g} s of opening "
+                "the stream.",
             ) from None
         if isinstance(admitted, Refused):
             raise admitted
@@ -158,7 +159,7 @@ class TrainStream:
                 # It may be large, and the next one may be long in coming.
                 del data
         except (Refused, messages.WireError) as e:
-            self._why = "it sent what the service refuses"
+            self._why = "the service rejected one of its messages"
             refusal = e if isinstance(e, Refused) else invalid(str(e))
         except Exception as e:  # noqa: BLE001 - the worker must not take it for an orderly end
             refusal = self._fail(e)
@@ -176,7 +177,7 @@ class TrainStream:
             # The same message comes again, so this counts among the errors of the service.
             self._job.fail(error)
         else:
-            _log.error("in the stream of a worker", exc_info=error)
+            _log.error("unexpected error while serving a worker's stream", exc_info=error)
         return Refused(grpc.StatusCode.INTERNAL, f"{self._why}: {error}")
 
     def _next(self) -> bytes | memoryview | None:

@@ -1,4 +1,4 @@
-"""What a job looks like while it runs."""
+"""Read-only snapshots of a running job, for the status page."""
 
 from typing import NamedTuple
 
@@ -7,13 +7,13 @@ from tf_syncdist.aggregation.rounds.recorded_rounds import Record, RecordedRound
 
 
 class WorkerView(NamedTuple):
-    """Where a worker is.
+    """Status of one worker.
 
     Args:
-        address: "host:port" by which people know it; empty if it has not come.
+        address: The "host:port" shown to users; empty if the worker has never connected.
         presence: See `Roster.describe`.
-        part: Which part of the gradients its machine adds up, if that is known.
-        pieces: How many pieces of the last batch it has computed, if workers share them out.
+        part: Fraction of the gradients that the worker's machine aggregates, if known.
+        pieces: In an elastic job, how many pieces of the last global batch the worker computed.
     """
 
     address: str
@@ -24,17 +24,17 @@ class WorkerView(NamedTuple):
 
 
 class JobView(NamedTuple):
-    """A job at one moment. Times are those of the service's clock, in seconds.
+    """Snapshot of a job. Times are in seconds on the service's clock.
 
     Args:
-        shard: Which part of the gradients this service adds. The first one knows of all rounds.
-        has_rounds: Whether workers train in rounds, or each at its own pace.
-        epoch: The last epoch that was begun, from 0.
-        awaited: Workers that have sent nothing for a round that others have begun.
-        records: The last rounds.
-        spans: The last hour.
-        received_bytes: Size of all gradients and models that have come.
-        moved_to: The workers on the machine of the service that goes on with the job, if known.
+        shard: Index of the shard that this service aggregates. Shard 0 sees every round.
+        has_rounds: Whether training is synchronous.
+        epoch: The most recently started epoch, counted from 0.
+        awaited: Workers that have sent nothing for a round that other workers have started.
+        records: Statistics of recent rounds.
+        spans: Statistics of the last hour.
+        received_bytes: Total size of the gradients and models received.
+        moved_to: After a failover, the workers on the new service's machine, if known.
     """
 
     now: float
@@ -56,7 +56,7 @@ class JobView(NamedTuple):
 
 
 def view_of(job: Job) -> JobView:
-    """Returns a job as it is. Its rounds are to be `RecordedRounds`."""
+    """Returns a snapshot of `job` for the status page. The job must use `RecordedRounds`."""
     shard, hello, rounds = job.shard, job.shard.hello, job.shard.rounds
     assert isinstance(rounds, RecordedRounds)
     with shard.lock:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from tf_syncdist.cluster import watchdog
 
-# Isolated and without site: it must neither import from the job's directory nor take long.
+# -I and -S keep the script from importing from the job's directory, and make it start quickly.
 _SCRIPT = (sys.executable, "-I", "-S", os.path.abspath(watchdog.__file__))
 
 _POLL_SECONDS = 0.01
@@ -18,7 +18,7 @@ _MOST_SECONDS = 5.0
 
 
 def end(process: subprocess.Popen[bytes]) -> None:
-    """Ends a process by the end of its input, or else by force."""
+    """Stops a process by closing its stdin, and kills it if it does not exit in time."""
     assert process.stdin is not None
     for ask in (process.stdin.close, process.kill):
         ask()
@@ -30,7 +30,7 @@ def end(process: subprocess.Popen[bytes]) -> None:
 
 @contextlib.contextmanager
 def guard() -> Iterator[subprocess.Popen[bytes]]:
-    """Starts a watchdog, which ends with its standard input, and so with this process."""
+    """Starts the watchdog, which kills the registered child processes when this process exits."""
     process = subprocess.Popen(
         [*_SCRIPT, "watch"],
         bufsize=0,
@@ -46,22 +46,21 @@ def guard() -> Iterator[subprocess.Popen[bytes]]:
 
 
 def let_others_finish(pid: int) -> None:
-    """Lets a process take no core from another one where it is woken.
+    """Sets a process's scheduling policy so that it does not preempt others when it wakes up.
 
-    A result wakes one worker after the other. The first would take the core from the service before
-    that has told the next, which costs about a tenth of a small model's steps.
+    The aggregator sends a result to one worker after another. Otherwise the first worker would
+    preempt it before it notifies the next, which costs a small model about 10 % of its throughput.
     """
-    # Not everywhere there is such a thing, and a sandbox may not allow it.
+    # The policy is not available on every platform, and a sandbox may forbid it.
     with contextlib.suppress(AttributeError, OSError):
         os.sched_setscheduler(pid, os.SCHED_BATCH, os.sched_param(0))
 
 
 class ChildProcess:
-    """A process that does not outlive this one. It leads a session and process group of its own.
+    """A subprocess, in its own session and process group, that cannot outlive this process.
 
-    The `guard` kills the command, and all that it has started, if this process is gone. The thread
-    that starts a command has to live as long as that does: Linux takes the end of the thread for
-    the end of this process.
+    If this process dies, the watchdog (`guard`) kills the whole group. The thread that starts the
+    subprocess must outlive it, because Linux sends the parent-death signal when that thread exits.
     """
 
     def __init__(
@@ -86,14 +85,14 @@ class ChildProcess:
         self.pid = self._process.pid
 
     def poll(self) -> int | None:
-        """Returns its exit code, or minus the signal that killed it; `None` while it runs.
+        """Returns the exit code (negative for a signal), or `None` while the process runs.
 
-        What it leaves of its process group is killed, as in a container.
+        Once the process has exited, the rest of its process group is killed, as in a container.
         """
         if self._process.returncode is None:
             if os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
                 return None
-            # All this while its id still belongs to it, that is before it is waited for.
+            # Clean up before reaping the process, while its PID cannot be reused.
             self.send_signal(signal.SIGKILL)
             with contextlib.suppress(BrokenPipeError):
                 self._guard.write(b"-%d\n" % self.pid)
@@ -105,7 +104,7 @@ class ChildProcess:
                 os.killpg(self.pid, signum)
 
     def close(self) -> None:
-        """Ends it at once."""
+        """Kills the process immediately."""
         self.send_signal(signal.SIGKILL)
         give_up_at = time.monotonic() + _MOST_SECONDS
         while self.poll() is None and time.monotonic() < give_up_at:

@@ -1,4 +1,4 @@
-"""What the system lets this process have: cores, memory, open files."""
+"""Resource limits of this process: CPU cores, memory and open files."""
 
 import contextlib
 import math
@@ -7,29 +7,26 @@ import resource
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-# What memory.stat calls files that are kept in memory, which the system takes back by itself. In
-# version 1 of control groups, these names are those of a group without the ones below it; what
-# counts for both together begins with "total_".
+# Keys of memory.stat for caches that the kernel can reclaim. In cgroup v1, they exclude child
+# groups; the keys that include them start with "total_".
 _RECLAIMABLE = ("inactive_file", "active_file", "slab_reclaimable")
 
-# The largest job needs far fewer.
+# Cap on the open-file limit; the largest job needs far fewer files.
 _ENOUGH_FILES = 2**16
 
 
 def usable_cores(root: Path = Path("/")) -> int:
-    """Returns for how many cores this process may take time.
+    """Returns the number of CPU cores that this process can use, respecting cgroup quotas.
 
-    A container with a CPU limit sees all cores of the machine, and is stopped for a part of each
-    tenth of a second if it uses more than its limit.
+    A container with a CPU limit sees all cores of the host, but is throttled above its limit.
     """
     return min([len(os.sched_getaffinity(0)), *_in_groups(root, "cpu", _cores_of_group)])
 
 
 def available_bytes(root: Path = Path("/")) -> int | None:
-    """Returns how much memory is left before the system ends a process for it, if it tells.
+    """Returns the memory available before an out-of-memory kill, or `None` if unknown.
 
-    Files that the system keeps in memory because they were read count as free, as they do in what
-    it says of the whole machine: it drops them when memory is asked for.
+    The page cache counts as free, as in `MemAvailable`, because the kernel reclaims it on demand.
     """
     left = list(_in_groups(root, "memory", _bytes_left_in_group))
     # "MemAvailable: 1234 kB"
@@ -39,7 +36,7 @@ def available_bytes(root: Path = Path("/")) -> int | None:
 
 
 def raise_limit() -> int:
-    """Lets this process open as many files as it may; returns how many."""
+    """Raises this process's soft limit on open files; returns the new limit."""
     now, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = min(most, _ENOUGH_FILES)
     if now < wanted:
@@ -50,9 +47,9 @@ def raise_limit() -> int:
 
 
 def _in_groups(root: Path, controller: str, read: Callable[[Path], int]) -> Iterator[int]:
-    """Yields what `read` finds in the folders of this process' control groups and those above.
+    """Yields `read(folder)` for the cgroups of this process and their ancestors.
 
-    It raises an error where there is no limit. In version 1, each controller has its own folders.
+    `read` must raise for a group without a limit. In cgroup v1, each controller has its own tree.
     """
     groups = {}
     with contextlib.suppress(OSError, ValueError):
@@ -61,8 +58,8 @@ def _in_groups(root: Path, controller: str, read: Callable[[Path], int]) -> Iter
             groups.update(dict.fromkeys(names.split(","), path))
     for mount, name in (("sys/fs/cgroup", ""), (f"sys/fs/cgroup/{controller}", controller)):
         group = Path(groups.get(name, "").strip("/"))
-        # A container often sees its own group at the mount point, and not the one that it is told
-        # of. Seen from another namespace, that may lie beside the mount point: "/../other".
+        # A container often has its own cgroup at the mount point instead of the listed path. From
+        # another namespace, the listed path can lie outside the mount point: "/../other".
         parts = [Path()] if ".." in group.parts else [group, *group.parents]
         for part in parts:
             with contextlib.suppress(OSError, ValueError):
@@ -87,12 +84,12 @@ def _bytes_left_in_group(folder: Path) -> int:
     with contextlib.suppress(OSError, ValueError):
         counts = _numbers(folder / "memory.stat")
         free = sum(counts.get(f"total_{n}", counts.get(n, 0)) for n in _RECLAIMABLE)
-        # The two files are not of the same moment.
+        # The two files are not read atomically.
         taken -= min(taken, free)
     return limit - taken
 
 
 def _numbers(path: Path) -> dict[str, int]:
-    """Returns the first number of each line by the word before it."""
+    """Parses a file of `name number` lines, such as memory.stat, into a dictionary."""
     lines = map(str.split, path.read_text().splitlines())
     return {words[0]: int(words[1]) for words in lines if len(words) > 1}

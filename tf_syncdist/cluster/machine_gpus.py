@@ -1,4 +1,4 @@
-"""Which GPUs a machine has, and which worker takes which, without TensorFlow."""
+"""Detects a host's GPUs and assigns them to workers, without importing TensorFlow."""
 
 import contextlib
 import os
@@ -14,7 +14,7 @@ VISIBLE_VARIABLE = "CUDA_VISIBLE_DEVICES"
 
 _DRIVER = Path("/proc/driver/nvidia/gpus")
 _DEVICES = Path("/dev")
-# Where the driver is not kept loaded, it begins anew with every GPU.
+# Timeout for nvidia-smi. Without persistence mode, the driver first initializes every GPU.
 _SECONDS = 30.0
 _WORDS = 200
 
@@ -24,7 +24,7 @@ _MIG = re.compile(r" +MIG (\S+) +Device +(\d+): \(UUID: (MIG-[\w/-]+)\)")
 
 
 class Gpu(NamedTuple):
-    """A GPU, or a MIG device. CUDA_VISIBLE_DEVICES has its name, and people know its label."""
+    """A GPU or MIG device. `name` is for CUDA_VISIBLE_DEVICES, and `label` is for messages."""
 
     name: str
     label: str
@@ -32,11 +32,11 @@ class Gpu(NamedTuple):
 
 
 class UnknownGpusError(Exception):
-    """It cannot be found out which GPUs there are; the message says why."""
+    """GPU detection failed; the message gives the reason."""
 
 
 def find(environment: Mapping[str, str], seconds: float = _SECONDS) -> list[Gpu]:
-    """Returns the GPUs that CUDA_VISIBLE_DEVICES names, or else those that `nvidia-smi` does."""
+    """Returns the GPUs in CUDA_VISIBLE_DEVICES or, if it is unset, those from `nvidia-smi`."""
     if VISIBLE_VARIABLE in environment:
         return named(environment[VISIBLE_VARIABLE])
     program = shutil.which("nvidia-smi", path=environment.get("PATH"))
@@ -48,16 +48,16 @@ def named(visible: str) -> list[Gpu]:
     found: dict[str, Gpu] = {}
     for name in map(str.strip, visible.split(",")):
         if not _VISIBLE.fullmatch(name):
-            # CUDA leaves out what comes after the first that it does not know, such as -1.
+            # CUDA ignores all entries after the first invalid one, such as -1.
             break
         found[name] = Gpu(name, name)
     return list(found.values())
 
 
 def listed(text: str) -> list[Gpu]:
-    """Returns the GPUs in what `nvidia-smi -L` prints.
+    """Parses the output of `nvidia-smi -L`.
 
-    They are called by their UUIDs: CUDA counts GPUs in another order where they differ.
+    GPUs are identified by UUID, because CUDA numbers them differently on a host with mixed models.
     """
     found: list[Gpu] = []
     whole = None
@@ -66,16 +66,16 @@ def listed(text: str) -> list[Gpu]:
             whole = Gpu(gpu[3], gpu[1], gpu[2])
             found.append(whole)
         elif whole is not None and (part := _MIG.match(line)):
-            # What is divided cannot be used as a whole.
+            # A GPU that is partitioned into MIG devices cannot be used as a whole.
             found = [gpu for gpu in found if gpu is not whole]
             found.append(Gpu(part[3], f"{whole.label}:{part[2]}", f"{whole.model} MIG {part[1]}"))
     return found
 
 
 def on_machine(environment: Mapping[str, str]) -> int:
-    """Returns how many GPUs there are for all workers here, also those hidden from this one.
+    """Returns the number of GPUs for all workers on this host, visible or not; 0 if unknown.
 
-    Where Slurm has given the job a part of them, NVIDIA's driver tells of the others, too.
+    Slurm's count takes precedence, because the driver also lists GPUs outside the allocation.
     """
     if (of_the_step := environment.get("SLURM_GPUS_ON_NODE", "")).isdecimal():
         return int(of_the_step)
@@ -85,7 +85,7 @@ def on_machine(environment: Mapping[str, str]) -> int:
 
 
 def unused(environment: Mapping[str, str]) -> int:
-    """Returns how many GPUs a process could use in which TensorFlow finds none."""
+    """Returns the number of GPUs accessible to this process, for when TensorFlow detects none."""
     visible = environment.get(VISIBLE_VARIABLE)
     if visible is not None and not named(visible):
         return 0
@@ -107,12 +107,12 @@ def _output(program: str, environment: Mapping[str, str], seconds: float) -> str
     try:
         text = process.communicate(timeout=seconds)[0].decode(errors="replace")
     except subprocess.TimeoutExpired:
-        # It is not waited for: a process that hangs in the driver does not even end by SIGKILL.
+        # Do not wait for the exit: a process that hangs in the driver survives even SIGKILL.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         assert process.stdout is not None
         process.stdout.close()
-        raise UnknownGpusError(f"nvidia-smi has not answered within {seconds:g} s") from None
+        raise UnknownGpusError(f"nvidia-smi did not respond within {seconds:g} s") from None
     if process.returncode:
         words = " ".join(text.split())[:_WORDS]
         raise UnknownGpusError(f"nvidia-smi failed with status {process.returncode}: {words}")
@@ -120,20 +120,20 @@ def _output(program: str, environment: Mapping[str, str], seconds: float) -> str
 
 
 OWN_GPUS_VARIABLE = "TF_SYNCDIST_OWN_GPUS"
-"""Environment variable, "1" for a worker that sees no GPU but those meant for it."""
+"""Environment variable that is "1" if all visible GPUs are assigned to this worker."""
 
 T = TypeVar("T")
 
 
 def divide(gpus: Sequence[T], workers: int, per_worker: int) -> list[Sequence[T]]:
-    """Returns each worker's GPUs; where there are too few, workers have one in turn."""
+    """Returns each worker's GPUs. With too few GPUs, assigns one per worker, round-robin."""
     if workers * per_worker > len(gpus):
         return [[gpus[worker % len(gpus)]] for worker in range(workers)]
     return [gpus[worker * per_worker :][:per_worker] for worker in range(workers)]
 
 
 class GpuShare(NamedTuple):
-    """The GPUs that a worker takes; `is_shared` is `None` if nobody knows of other users."""
+    """A worker's GPUs. `is_shared` is `None` if it is unknown whether other workers use them."""
 
     gpus: Sequence[int]
     is_shared: bool | None
@@ -142,16 +142,16 @@ class GpuShare(NamedTuple):
 def own_share(
     visible: int, place: int, workers: int, on_machine: int, environment: Mapping[str, str]
 ) -> GpuShare:
-    """Returns what a worker takes that was started on its own, next to others.
+    """Selects the GPUs of the worker with local rank `place` among the `workers` on its host.
 
-    Whoever has started it may have given it GPUs already, or have left it to see those of all. A
-    worker does not know what its neighbours see. But they cannot all see different ones if the
-    machine has not so many (0 stands for an unknown number).
+    A scheduler may already have given each worker its own GPUs, but a worker cannot see which ones
+    the others have. The `visible` GPUs are therefore divided if the host's total (`on_machine`, 0
+    if unknown) is too small for every worker to see a separate set.
     """
     everything = range(visible)
     if workers == 1 or environment.get(OWN_GPUS_VARIABLE) == "1" or _bound_by_slurm(environment):
         return GpuShare(everything, False)
-    # There are more MIG devices than GPUs. Old drivers show a process one of them at the most.
+    # MIG devices can outnumber the GPUs. Old drivers expose at most one to a process.
     is_mig = "MIG-" in environment.get(VISIBLE_VARIABLE, "")
     if visible == 1 if is_mig else visible * workers <= on_machine:
         return GpuShare(everything, None)
@@ -162,9 +162,9 @@ def own_share(
 def _bound_by_slurm(environment: Mapping[str, str]) -> bool:
     """Returns whether `srun` has given each of several tasks GPUs of its own."""
     if environment.get("SLURM_STEP_NUM_TASKS", "1") == "1":
-        # What a batch script was given is not yet divided.
+        # The GPUs of a batch script are not yet divided among tasks.
         return False
-    # The second is that of Slurm 23.11 and later, which binds other things, too.
+    # Slurm 23.11 and later use SLURM_TRES_BIND, which also covers other resources.
     binding = environment.get("SLURM_GPU_BIND", "")
     for part in environment.get("SLURM_TRES_BIND", "").split("+"):
         binding = binding or part.partition("gres/gpu:")[2]

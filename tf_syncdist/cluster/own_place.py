@@ -1,4 +1,4 @@
-"""Whether a task is on the machine that TF_CONFIG names for it."""
+"""Checks that a task runs on the host that TF_CONFIG assigns to it."""
 
 import socket
 
@@ -8,10 +8,11 @@ from tf_syncdist.errors import ClusterConfigError
 
 
 def check_index(role: ClusterRole) -> None:
-    """Raises a `ClusterConfigError` if a task has the index of one on another machine.
+    """Raises a `ClusterConfigError` if this task uses the index of a worker on another host.
 
-    Else the task that is right could be refused. An address need not be one of this machine's, as
-    with the service of a Kubernetes pod. But then it is not that of another task either.
+    Otherwise the aggregator could reject the worker that owns the index. A non-local address alone
+    is not an error (it may be a Kubernetes service), so the check fails only if another worker's
+    address belongs to this host.
     """
     own = host_of(role.address)
     if not role.is_named or _is_surely_own(own) or is_own(own):
@@ -19,9 +20,9 @@ def check_index(role: ClusterRole) -> None:
     for index, address in enumerate(role.workers):
         if _is_surely_own(host_of(address)):
             raise ClusterConfigError(
-                f"Expected worker {role.task_index} on the machine that TF_CONFIG names for it, "
-                f"{own}. Received: this one, which is that of worker {index}, {address}. Set "
-                "`index` in its TF_CONFIG to that of its own task."
+                f"TF_CONFIG assigns worker {role.task_index} to {own}, but this process runs on "
+                f"the host of worker {index}, {address}. Correct the task `index` in this host's "
+                "TF_CONFIG."
             )
 
 

@@ -125,8 +125,8 @@ def reserve_ports(count: int, wanted_by_others: int = 0) -> Iterator[list[int]]:
             raise OSError(
                 errno.EADDRINUSE,
                 f"Expected {count} free ports between {candidates[0]} and {candidates[-1]}. "
-                f"Received: {len(reserved)} free ports. End other programs that listen there, or "
-                "start fewer tasks.",
+                f"Received: {len(reserved)} free ports. Stop other programs that use this range, "
+                "or start fewer tasks.",
             )
         yield reserved
 
@@ -144,8 +144,8 @@ def port_of_page(given: int | None) -> int:
         return int(text)
     name = f"{STATUS_PORT_VARIABLE}=" if given is None else "status_port="
     raise ValueError(
-        "Expected the port of the job's page, from 1 to 65535, or 0 for no page. "
-        f"Received: {name}{text}."
+        "The status page's port must be from 1 to 65535, or 0 to disable the page. Received: "
+        f"{name}{text}."
     )
 
 
@@ -155,6 +155,6 @@ def check_free(port: int) -> None:
         listen(ANY_HOST, port, 1).close()
     except OSError as e:
         raise ValueError(
-            f"Expected a free port for the job's page. Received: status_port={port}, which "
-            f"cannot be had ({e.strerror}). Give another one, or end what listens there."
+            f"The status page needs a free port. Received: status_port={port}, which is "
+            f"unavailable ({e.strerror}). Choose another port, or stop the process that uses it."
         ) from e

@@ -53,9 +53,9 @@ def slurm_step(environment: Mapping[str, str], may_grow: bool = False) -> dict[s
     if not is_known:
         received = {name: value for name, value in environment.items() if _TELLS.match(name)}
         raise ClusterConfigError(
-            "Expected a step of Slurm whose tasks are distributed by block, cyclic or plane. "
-            f"Received: {received}. Set TF_CONFIG for each task, or TF_CONFIG={{}} if each is to "
-            "train alone."
+            "The Slurm job step must use the task distribution block, cyclic or plane. Received: "
+            f"{received}. Set TF_CONFIG for each task, or TF_CONFIG={{}} to train each task "
+            "independently."
         )
     return {"cluster": {"worker": workers}, "task": {"type": "worker", "index": index}}
 
@@ -228,9 +228,9 @@ def _role(config: Mapping[str, Any]) -> ClusterRole:
     if config.get(_SPARSE) and not config.get("cluster"):
         # An update is the mean over a known number of workers.
         raise ClusterConfigError(
-            "Expected `cluster` in TF_CONFIG, which says how many workers the job has. Received: "
-            f"`{_SPARSE}`, as Kubeflow writes it for `enableDynamicWorker: true`. Take that out of "
-            "the TFJob; workers may come late and come back without it."
+            f"TF_CONFIG must contain `cluster`, which lists all workers. Received: `{_SPARSE}`, "
+            "which Kubeflow writes for `enableDynamicWorker: true`. Remove that setting from the "
+            "TFJob; workers can join late and rejoin without it."
         )
     return role_in(config.get("cluster") or {}, task_type, task_index)
 

@@ -66,10 +66,10 @@ def command(
         return args
     if not insecure:
         raise ClusterConfigError(
-            "Expected the aggregation service at a loopback address, because without TLS anybody "
-            f"who reaches the port could take part in the job. Received: {address!r}. Give "
-            "certificates (`tls_cert`, `tls_key` and `tls_ca`; see docs/security.md), or pass "
-            "`insecure=True` on a network that you trust."
+            "Without TLS, the aggregation service must use a loopback address, because any client "
+            f"that reaches the port could join the job. Received: {address!r}. Pass certificates "
+            "(`tls_cert`, `tls_key` and `tls_ca`; see docs/security.md), or pass `insecure=True` "
+            "on a network that you trust."
         )
     return [*args, "--insecure"]
 
@@ -157,9 +157,9 @@ class ChildAggregator:
                 unless_it_serves.pop_all()
                 return process
         raise AggregatorUnreachableError(
-            f"Expected the aggregation service to start at {self._address} within "
-            f"{self._timeout_seconds:g} s. Received: exit code {process.poll()}. Is the "
-            "port in use, or left over from another job? It has said why above."
+            f"The aggregation service failed to start at {self._address} within "
+            f"{self._timeout_seconds:g} s (exit code {process.poll()}). See its output above, and "
+            "check whether the port is in use, for example by an earlier job."
         )
 
     def _watch(self) -> None:
@@ -170,9 +170,9 @@ class ChildAggregator:
                 continue
             now = time.monotonic()
             if len(started) >= _MOST_STARTS and now - started[-_MOST_STARTS] < _MINUTE:
-                self._on_event("the aggregation service dies again and again; giving up")
+                self._on_event("the aggregation service keeps crashing; giving up")
                 return
-            self._on_event(f"the aggregation service ended with {code}; starting it again")
+            self._on_event(f"the aggregation service exited with code {code}; restarting it")
             with self._lock:
                 if self._closed.is_set():
                     return
@@ -181,4 +181,4 @@ class ChildAggregator:
                 try:
                     self._process = self._start(len(started))
                 except (SyncDistError, OSError) as e:
-                    self._on_event(f"it did not start: {e}")
+                    self._on_event(f"could not restart the aggregation service: {e}")

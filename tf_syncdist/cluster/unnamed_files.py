@@ -1,4 +1,4 @@
-"""Files without a name in any directory, which vanish however their owner ends."""
+"""Anonymous temporary files, which the kernel deletes even if their owner crashes."""
 
 import os
 import tempfile

@@ -1,13 +1,13 @@
-"""The two small processes which see to it that no other one outlives its parent.
+"""Helper processes that ensure that no child process outlives its parent.
 
-`child_process.py` runs this file as a script, and it must not import tf_syncdist: it starts before
-every task, so it has to be quick. Its roles:
+`child_process.py` runs this file as a script before every task, so it must start quickly and must
+not import tf_syncdist. It has two modes:
 
-`watch` is the watchdog. It reads `+PID` and `-PID` lines and kills the process groups that are left
-when its input ends, which it does when the parent is gone, however it went.
+`watch` is the watchdog. It reads `+PID` and `-PID` lines, which register and unregister process
+groups. When its input closes, because the parent has exited, it kills the registered groups.
 
-`run FD COMMAND...` becomes the command, after it has told the watchdog its own id. As it does so
-itself, there is no moment at which the parent could die and leave it behind unknown.
+`run FD COMMAND...` registers its own PID with the watchdog and then executes the command, so the
+command never runs unregistered, even if the parent dies while starting it.
 """
 
 import os

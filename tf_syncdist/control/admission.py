@@ -32,8 +32,9 @@ def check_hello(hello: pb.Hello, protocol: int) -> Rejection | None:
     if hello.protocol != protocol:
         return Rejection(
             Reason.INVALID,
-            f"Expected version {protocol} of the contract. Received: protocol={hello.protocol} "
-            f"from worker {hello.worker}. Install the same tf_syncdist everywhere.",
+            f"Protocol version mismatch: the service uses version {protocol}. Received: "
+            f"protocol={hello.protocol} from worker {hello.worker}. Install the same tf_syncdist "
+            "version on all machines.",
         )
     for name, value, lowest, highest in (
         ("num_workers", hello.num_workers, 1, MAX_WORKERS),
@@ -62,9 +63,9 @@ def option_mismatch(hello: pb.Hello, first: pb.Hello) -> str:
         expected, received = getattr(first, name), getattr(hello, name)
         if expected != received:
             return (
-                f"Expected every worker to be given the same `{name}`: {expected!r}, as worker "
-                f"{first.worker} said. Received: {name}={received!r} from worker "
-                f"{hello.worker}. Start every task with the same arguments and cluster."
+                f"Expected every worker to use the same `{name}`: {expected!r}, as on worker "
+                f"{first.worker}. Received: {name}={received!r} from worker {hello.worker}. Start "
+                "every task with the same arguments and cluster."
             )
     return ""
 
@@ -72,8 +73,8 @@ def option_mismatch(hello: pb.Hello, first: pb.Hello) -> str:
 def rejection_for(match: JobMatch, worker: int, mismatch: str = "") -> Rejection | None:
     """Returns the rejection that follows from comparing a worker's job with the hosted one."""
     leftover = (
-        "Expected a worker of the job that this service serves. Received: worker "
-        f"{worker} of another job. End this process."
+        f"This process is worker {worker} of another job and cannot join the job on this service. "
+        "Stop this process."
     )
     occupied = "This service hosts an older job. Try the next standby."
     return {
@@ -87,8 +88,8 @@ def rejection_for(match: JobMatch, worker: int, mismatch: str = "") -> Rejection
 def slot_taken(worker: int) -> str:
     """Returns the message for a process whose worker is already connected."""
     return (
-        "Expected every worker of a job to connect once. Received: another process of worker "
-        f"{worker}, which is connected. Start one process per task."
+        f"Cannot join the job: another process of worker {worker} is already connected. Start one "
+        "process per task."
     )
 
 
@@ -112,8 +113,8 @@ class Admission:
         if self._membership.is_superseded(worker, incarnation):
             return Rejection(
                 Reason.WRONG_PROCESS,
-                f"Expected the newest process of worker {worker}. Received: one that was followed "
-                "by another, which takes its place in the job. End this process.",
+                f"This process has been replaced by a newer process of worker {worker} and cannot "
+                "rejoin the job. Stop this process.",
             )
         if worker not in self._roster.here or self._membership.is_current(worker, incarnation):
             return None
@@ -148,8 +149,8 @@ def check_job_state(state: pb.JobState, num_workers: int) -> Rejection | None:
         return None
     return Rejection(
         Reason.INVALID,
-        f"Expected a state with members below {num_workers} and a term of at most {MAX_TERM}. "
-        f"Received: {len(workers)} members up to {highest}, term={state.term}.",
+        f"Invalid job metadata. Expected member indices below {num_workers} and a term of at most "
+        f"{MAX_TERM}. Received: {len(workers)} members up to {highest}, term={state.term}.",
     )
 
 
@@ -161,7 +162,7 @@ def check_places(report: pb.Places, worker: int, num_standbys: int) -> Rejection
         return None
     return Rejection(
         Reason.INVALID,
-        f"Expected at most {MAX_WORKERS} terms up to {MAX_TERM}, and some of {num_standbys} "
-        f"places. Received: {len(report.terms)} terms up to {term} and {len(report.thin)} places "
-        f"up to {standby} from worker {worker}.",
+        f"Invalid shard placement report. Expected at most {MAX_WORKERS} terms up to {MAX_TERM}, "
+        f"and standby indices below {num_standbys}. Received: {len(report.terms)} terms up to "
+        f"{term} and {len(report.thin)} standbys up to {standby} from worker {worker}.",
     )

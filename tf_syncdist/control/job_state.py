@@ -1,21 +1,21 @@
-"""On what the workers of a job have agreed, as services and workers know it. Pure."""
+"""The job metadata that is replicated on services and workers. No I/O, clocks or locks."""
 
 from collections import Counter
 from collections.abc import Iterable
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-# Of each kind of decision. Who was cut off for a while comes back in a pass over the input that the
-# others have left long ago.
+# Number of decisions kept per kind. A worker that was partitioned may rejoin in an input pass that
+# the other workers left long ago.
 _MOST_DECIDED = 300
 # Failures carry a message, and no worker gets past one before all workers know of it.
 _MAX_FAILURES = 4
 
 
 class JobState:
-    """The newest state that is known here, and what follows from it.
+    """The newest job metadata that this process knows, with queries on it.
 
-    It is `message` as it travels, which nobody changes; by default it is older than all others.
+    `message` is the protobuf, which must not be modified. The default is older than any other.
     """
 
     def __init__(self, message: pb.JobState | None = None) -> None:
@@ -27,7 +27,7 @@ class JobState:
 
     @property
     def order(self) -> tuple[int, int]:
-        """What tells which of two states is the newer one."""
+        """The state's version as `(term, number)`; a newer state compares greater."""
         return _order(self.message)
 
     def for_shard(self, shard: int) -> pb.JobState:
@@ -40,28 +40,28 @@ class JobState:
         return trimmed
 
     def take(self, message: pb.JobState) -> bool:
-        """Takes over a state, unless a newer one is known; returns whether none is."""
+        """Adopts a job state unless a newer one is known; returns whether it was adopted."""
         if _order(message) < self.order:
             return False
         self._hold(message)
         return True
 
     def term_of(self, shard: int) -> int:
-        """Returns the newest term in which a shard is known to go on; 0 if that is not known."""
-        # The first shard writes states itself, in its own term.
+        """Returns the newest term in which a shard is known to be served; 0 if unknown."""
+        # The coordinator's term is that of the state itself.
         terms = (*self.message.terms[shard : shard + 1], 0 if shard else self.message.term)
         return max(terms)
 
     @property
     def partners(self) -> tuple[dict[int, str], dict[int, str]]:
-        """Where workers serve their models: those that take part, and those that are done."""
+        """The gossip addresses by worker, as two maps: active workers and finished workers."""
         found: tuple[dict[int, str], dict[int, str]] = ({}, {})
         for one in self.message.partners:
             found[one.is_done][one.worker] = one.address
         return found
 
     def choice(self, kind: int, serial: int) -> tuple[pb.GatherResult, memoryview] | None:
-        """Returns what came of a gather from which workers have chosen something for good."""
+        """Returns a gather result that is stored permanently in the job metadata, or `None`."""
         for one in self.message.choices:
             if (one.result.kind, one.result.serial) == (kind, serial):
                 return one.result, memoryview(one.values)
@@ -69,16 +69,16 @@ class JobState:
 
     @property
     def epoch(self) -> pb.EpochBegun:
-        """The last epoch that was begun."""
+        """The most recently started epoch."""
         return self.message.epoch
 
     @property
     def job_over(self) -> pb.FromRun | None:
-        """Where the job ends, if a worker's program is done."""
+        """The decision on the job's last step, once a worker's script has finished."""
         return self._decided.get((pb.RUNS_END, 0))
 
     def run_of(self, kind: pb.Change, about: int) -> int | None:
-        """Returns from which run on something holds for a training or a pass, if it is decided."""
+        """Returns the step at which a decision on a `fit` or input pass applies, or `None`."""
         found = self._decided.get((kind, about))
         return None if found is None else found.run
 
@@ -88,14 +88,14 @@ class JobState:
         return found if found is not None and found.HasField("error") else None
 
     def decided_with(self, entry: pb.FromRun) -> list[pb.FromRun]:
-        """Returns what is decided once an entry is, which replaces one about the same."""
+        """Returns the job's decisions with `entry` added or replaced, and the oldest pruned."""
         entries = self._decided | {(entry.kind, entry.about): entry}
         kept = _MAX_FAILURES if entry.kind == pb.FIT_FAILS else _MOST_DECIDED
         too_old = sorted(key for key in entries if key[0] == entry.kind)[:-kept]
         return [entries[key] for key in sorted(entries.keys() - too_old)]
 
     def pass_at(self, run: int) -> int:
-        """Returns the newest input pass that is known to have begun by a run."""
+        """Returns the newest input pass that is known to have started by step `run`."""
         ends = (one.run for one in self.message.decided if one.kind == pb.PASS_ENDS)
         return max((b for b in (self.message.entered_pass, *ends) if b <= run), default=0)
 
@@ -104,14 +104,14 @@ class JobState:
         return (epoch.fit, epoch.epoch) > (self.epoch.fit, self.epoch.epoch)
 
     def trains(self, wanted: Counter[int], held: Iterable[int]) -> bool:
-        """Returns whether workers train the `wanted` variables besides those that one has `held`.
+        """Returns whether the job trains the `wanted` variables in addition to those in `held`.
 
-        Both are fingerprints. A program may build equal models one by one, so each is counted.
+        Both are fingerprints. A script may build several identical models, so duplicates count.
         """
         return wanted <= Counter(self.message.variables) - Counter(held)
 
     def idle_shards(self, run: int | None = None) -> pb.IdleShards | None:
-        """Returns what was decided last on shards without gradients, for a run or for good."""
+        """Returns the shards excluded from aggregation at step `run` (default: the latest)."""
         decided = self.message.idle_shards
         return next((one for one in reversed(decided) if run is None or one.run <= run), None)
 
@@ -164,7 +164,7 @@ def id_of(state: pb.JobState) -> pb.StateId:
 
 
 def newest(states: Iterable[pb.JobState]) -> pb.JobState:
-    """Returns the newest of some states, which takes the place of all others."""
+    """Returns the job state with the highest term and sequence number."""
     return max(states, key=_order, default=pb.JobState())
 
 

@@ -101,7 +101,10 @@ class ShardMembership:
         self._wait_for_members()
 
     def _is_unique(self) -> bool:
-        """Returns whether no other standby can start this job: it would need worker 0, too."""
+        """Returns whether this is the only service that can start the job.
+
+        Without `ps` tasks, that is the service to which worker 0 is connected.
+        """
         return self._config.has_ps or 0 in self._roster.connected
 
     # Changes.

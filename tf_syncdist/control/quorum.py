@@ -1,12 +1,12 @@
-"""The members of a job, of whom a majority decides who goes on without whom. Pure.
+"""Job membership by majority vote. No I/O, clocks or locks.
 
-A service that most members cannot reach gets no majority, so it does nothing without them, whatever
-it believes. The rules are those of joint consensus in Ongaro and Ousterhout, "In Search of an
-Understandable Consensus Algorithm", 2014, section 6. The workers hold what was agreed on, and take
-it with them from one service to the next.
+A service that a majority of the members cannot reach has no quorum and makes no progress.
+Membership changes use joint consensus (Ongaro and Ousterhout, "In Search of an Understandable
+Consensus Algorithm", 2014, section 6). The workers store the agreed job metadata and carry it to
+the next service on failover.
 
-A member is one process of a worker. The next one is another member, on which the others have to
-agree first: it knows nothing of what this one has agreed on.
+A member is one incarnation of a worker. A restarted process knows nothing of its predecessor's
+votes, so it is a new member that the others must admit first.
 """
 
 import itertools
@@ -16,17 +16,15 @@ from typing import Any
 from tf_syncdist.control.job_state import JobState
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-# The members of a job, each with its process as `incarnation` names it; 0 stands for any.
+# Maps each member's worker index to its incarnation; 0 matches any incarnation.
 Group = Mapping[int, int]
 
 
 def may_go_on(there: Collection[int], members: Collection[int], half: bool | None = None) -> bool:
-    """Returns whether workers may go on without the other members of their job.
-
-    More than half of them may.
+    """Returns whether the workers in `there` are a majority of `members`.
 
     Args:
-        half: Whether half of them may; by default the half with the lowest member.
+        half: Whether exactly half is enough. By default, the half with the lowest member wins.
     """
     present = set(members).intersection(there)
     if members and 2 * len(present) == len(members):
@@ -40,12 +38,12 @@ def may_take_over(
     half: bool | None = None,
     processes: Group | None = None,
 ) -> bool:
-    """Returns whether workers may go on at another service, by the newest state that they hold.
+    """Returns whether the workers in `there` form a quorum for failover under job `state`.
 
-    As long as nobody knows that the members before have agreed, it takes most of those, too.
+    During a membership change, this also requires a majority of the previous members.
 
     Args:
-        processes: The process of each worker; by default that which the state names.
+        processes: Each worker's incarnation; by default, the one recorded in `state`.
     """
     return _are_most(there, _groups(state), half, processes)
 
@@ -53,7 +51,7 @@ def may_take_over(
 def _are_most(
     there: Collection[int], groups: Iterable[Group], half: bool | None, processes: Group | None
 ) -> bool:
-    """Returns whether most members of each group are there."""
+    """Returns whether the workers in `there` include a majority of every group."""
     for group in groups:
         named = there
         if processes is not None:
@@ -64,25 +62,25 @@ def _are_most(
 
 
 def _groups(state: pb.JobState) -> list[Group]:
-    """Returns the members, and those before if these may not have agreed yet."""
+    """Returns the current members and, during a membership change, the previous members."""
     both = (state.members, state.processes), (state.before, state.processes_before)
     return [dict(itertools.zip_longest(who, names, fillvalue=0)) for who, names in both if who]
 
 
 class Quorum:
-    """The members of a job on one shard. The first shard writes who they are, the others are told.
+    """One shard's view of the membership. The coordinator writes it, and other shards follow.
 
     Args:
-        is_alone: Whether nobody can go on elsewhere, so nobody has to agree.
-        job_seed: The job's, if this is the first shard.
-        tell: Called with each new state, which all workers are to be told.
+        is_alone: Whether failover is impossible, so that no vote is needed.
+        job_seed: The job's seed, if this is the coordinator shard.
+        tell: Called with each new job state, to broadcast it to the workers.
 
     Attributes:
-        members: Without whom nobody goes on before most of them agree. Without any, as all have
-            said goodbye, the job goes on nowhere.
-        processes: The newest process of each worker that has been here.
-        state: The newest state.
-        left: Workers that have said goodbye, or whose process has ended.
+        members: Workers that only a majority can evict. If it is empty, all workers have left and
+            the job cannot continue on any service.
+        processes: The newest incarnation of each worker that has connected.
+        state: The newest job metadata.
+        left: Workers that have left gracefully or whose process has exited.
     """
 
     def __init__(
@@ -100,36 +98,36 @@ class Quorum:
         self._holders: set[int] = set()
         self.processes: dict[int, int] = {}
         self.left: set[int] = set()
-        # Who has to hold a state of this service before anybody goes on.
+        # Workers that must acknowledge a job state from this service before the job continues.
         self._unsure: set[int] = set()
         self._ask(_groups(self.state.message))
 
     def allows(self, there: Collection[int]) -> bool:
-        """Returns whether these workers may go on without the others."""
+        """Returns whether the workers in `there` form a quorum."""
         if self.is_alone:
             return True
         return not self._unsure and _are_most(there, self._groups, self._half, self.processes)
 
     def lacks_former(self, there: Collection[int]) -> bool:
-        """Returns whether these workers cannot go on for want of processes that they replace."""
+        """Returns whether all members are connected but lack a quorum because some restarted."""
         is_all = self.members <= {*there} and not (self.is_alone or self._unsure)
         return is_all and not self.allows(there)
 
     def enter(self, worker: int, process: int) -> None:
-        """Takes note that a worker has come, perhaps as another process than before."""
+        """Records a connecting worker's incarnation, discarding the vote of a previous one."""
         if self.processes.get(worker) != process:
             self._holders.discard(worker)
         self.processes[worker] = process
         self.left.discard(worker)
 
     def leave(self, worker: int) -> None:
-        """Removes a member that goes on nowhere else: it has said goodbye, or its process ended."""
+        """Removes a member without a vote, because it left gracefully or its process exited."""
         self.left.add(worker)
         self._unsure.discard(worker)
         self._ask(self._groups)
 
     def begin(self, members: Collection[int], began_at: float = 0.0) -> None:
-        """Lets the job begin. Workers that have never come have no say."""
+        """Starts the job with `members`. Workers that never connected have no vote."""
         group = self._named(members)
         self._ask([group])
         self.write(
@@ -137,18 +135,20 @@ class Quorum:
         )
 
     def restore(self, state: pb.JobState, term: int | None, has_all: bool = False) -> None:
-        """Takes over at another service, by the newest state of those that may.
+        """Restores the membership after a failover, from the quorum's newest job state.
 
         Args:
-            term: That of a service that writes states, so that its own are newer.
-            has_all: Whether this is only so because all workers are there. Nobody else can know
-                more then, so their newest processes are the members, as soon as all hold that.
+            term: The coordinator's new term, which makes its states the newest; `None` on other
+                shards.
+            has_all: Whether the failover is allowed only because all workers are connected. No
+                newer state can exist then, so their current incarnations become the members once
+                all have acknowledged that.
         """
         mine = pb.JobState()
         mine.CopyFrom(state)
         if term is not None:
             mine.term, mine.number, mine.has_begun = term, 0, True
-            # Other shards may have moved since; workers tell where most of them have found them.
+            # Other shards may have failed over since; the workers will report their current terms.
             mine.ClearField("terms")
             if has_all:
                 group = self._named({*state.members, *state.before})
@@ -160,9 +160,9 @@ class Quorum:
         self._ask(_groups(mine) or self._groups)
 
     def propose(self, members: Collection[int], terms: Sequence[int] = ()) -> None:
-        """Proposes who the members are to be, and writes the term of each shard, if it is news.
+        """Proposes a new membership and publishes the shards' terms, if either has changed.
 
-        Where another service had begun a change, it has to be known first what came of that.
+        A membership change that a previous service started must complete first.
         """
         if not members:
             return
@@ -182,7 +182,7 @@ class Quorum:
         )
 
     def write(self, **fields: Any) -> None:
-        """Writes a new state with these fields, unless they are so already; all are told."""
+        """Updates `fields` of the job metadata and broadcasts it, unless nothing changes."""
         wanted, state = pb.JobState(**fields), pb.JobState()
         if all(getattr(self.state.message, name) == getattr(wanted, name) for name in fields):
             return
@@ -196,9 +196,9 @@ class Quorum:
         self._tell(state)
 
     def hold(self, worker: int, state: pb.JobState) -> bool:
-        """Takes the newest state that a worker holds; returns whether that settles a change."""
+        """Counts a worker's vote for a job state; returns whether the membership has changed."""
         if state is self.state.message and self._holders and not state.before:
-            # The first vote for this state has done all that follows from it.
+            # Fast path: the first vote for this state has already applied it.
             self._holders.add(worker)
             self._unsure.discard(worker)
             return False
@@ -215,7 +215,7 @@ class Quorum:
         return self._groups != before
 
     def _ask(self, groups: Iterable[Group]) -> None:
-        """Asks most members of each group from now on."""
+        """Sets the member groups in each of which a quorum needs a majority."""
         self._groups = self._without_left(groups)
         self.members = frozenset().union(*self._groups)
 

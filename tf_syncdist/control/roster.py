@@ -1,41 +1,41 @@
-"""Who is there. Pure."""
+"""Tracks the connection state and liveness of each worker. No I/O, clocks or locks."""
 
 import enum
 from collections.abc import Collection
 
 
 class Presence(enum.Enum):
-    EXPECTED = "It has not come yet, and is waited for."
-    HERE = "It takes part."
-    AWAY = "Its stream broke, and it may come back to where it was."
-    DONE = "It has said goodbye, and can still be asked for its state."
-    LEFT = "It comes back as a new process, if at all."
+    EXPECTED = "The job is waiting for the worker's first connection."
+    HERE = "The worker is connected."
+    AWAY = "The worker's stream broke; it may reconnect and resume at its step."
+    DONE = "The worker has left gracefully, but can still serve its training state."
+    LEFT = "The worker can rejoin only as a new process."
 
 
 class Roster:
-    """Knows of every worker where it is, whether it is heard of, and whether it has a state.
+    """Tracks whether each worker is connected, is responsive and has a valid training state.
 
-    Everything that depends on who is there asks this, and keeps no account of its own.
+    Other components query the roster instead of tracking workers themselves.
 
     Attributes:
-        version: Grows whenever something changes.
-        present: The workers that take part, or are expected.
-        away: Those that may come back to where they were.
-        reading: Both: those for which results are kept.
-        connected: Those that have a stream.
-        here: Of these, those that are not silent.
-        live: The present ones that are not silent.
-        settled: Of the live ones, those that are not new processes without a state.
-        behind: Those that have come back late, until they take part in a run or get a state.
-        counted: The live ones, and the members without whom most others have not agreed to go on.
-        awaited: Of the live ones, those that a round can count on.
-        needed: Of the counted ones, those that a round waits for.
-        there: Those that count for `min_workers`. Who keeps its values back is there, and so is who
-            waits for a state: it can have one only when the round is over. Who has one may have no
-            input for the round.
-        done: Those that have said goodbye and are connected. They still decide with the others.
-        voting: Both: those that decide who goes on without whom.
-        givers: Those that have a state to give. Also who has said goodbye gives it.
+        version: Incremented on every change.
+        present: Workers that take part in training or are expected to connect.
+        away: Disconnected workers that may resume at their step.
+        reading: `present` and `away`: the workers for which results are kept.
+        connected: Workers with an open stream.
+        here: Connected workers that have not missed their heartbeats.
+        live: Present workers that have not missed their heartbeats.
+        settled: Live workers, except new processes without a training state.
+        behind: Workers that rejoined late, until they take part in a round or restore from a peer.
+        counted: Live workers, plus members that a majority has not yet agreed to evict.
+        awaited: Live workers that are not catching up.
+        needed: Counted workers that a round waits for.
+        there: Workers that count toward `min_workers`. This includes workers that withhold their
+            gradients, have no input for the round, or await a state transfer (which is possible
+            only after the round).
+        done: Workers that have left gracefully but are still connected. They still vote.
+        voting: `there` and the responsive part of `done`: the voters on membership changes.
+        givers: Workers that can be the source of a state transfer, including those in `done`.
     """
 
     def __init__(self, num_workers: int) -> None:
@@ -43,44 +43,44 @@ class Roster:
         self._presences = [Presence.EXPECTED] * num_workers
         self._silent: set[int] = set()
         self._members: frozenset[int] = frozenset()
-        # Workers that catch up with the others and are not waited for meanwhile. Some of them have
-        # no state yet and will ask for another's, and some have asked.
+        # Workers that are catching up, for which rounds do not wait. Some have no training state
+        # yet (`_stateless`), and some have requested it from a peer (`_asking`).
         self._suspended: set[int] = set()
         self._stateless: set[int] = set()
         self._asking: set[int] = set()
         self.behind: set[int] = set()
         self._change()
 
-    # Coming and going.
+    # Connections and liveness.
 
     def connect(self, worker: int) -> None:
-        """Takes note that a worker has opened a stream, perhaps in place of another one."""
+        """Marks a worker as connected and responsive after it has opened a new stream."""
         self._silent.discard(worker)
         self._move(worker, Presence.HERE)
 
     def lose(self, worker: int) -> None:
-        """Takes note that a worker's stream is gone."""
+        """Marks a worker as disconnected after its stream has ended."""
         self._silent.discard(worker)
         self._asking.discard(worker)
         self._move(worker, Presence.AWAY if worker in self.present else Presence.LEFT)
 
     def leave(self, worker: int) -> None:
-        """Takes note that a worker has said goodbye, or that nobody expects it any more."""
+        """Marks a worker as having left the job, either gracefully or by eviction."""
         self._move(worker, Presence.DONE if worker in self.connected else Presence.LEFT)
 
     def silence(self, workers: Collection[int]) -> None:
-        """Takes note of which workers nothing is heard, and of all others something."""
+        """Marks `workers` as unresponsive, and all other workers as responsive."""
         self._silent = set(workers)
         self._change()
 
     def bind(self, members: frozenset[int]) -> None:
-        """Counts members also while nothing is heard of them; see `Quorum`."""
+        """Sets the quorum's members, which rounds count even while they are unresponsive."""
         if members != self._members:
             self._members = members
             self._change()
 
     def describe(self) -> list[str]:
-        """Returns where each worker is, in a word or two for a human."""
+        """Returns a short status label for each worker, such as "catching up"."""
         found = [presence.name.lower() for presence in self._presences]
         for worker in self.live & self._suspended:
             found[worker] = "catching up"
@@ -88,48 +88,49 @@ class Roster:
             found[worker] = "silent"
         return found
 
-    # Having a state.
+    # Training state.
 
     def begin(self, worker: int, is_new: bool, is_behind: bool = False) -> None:
-        """Takes note that a worker goes on, perhaps as a process that has no state yet.
+        """Records that a worker starts or resumes; `is_new` means it has no training state yet.
 
-        One that is behind may not have found all shards yet, so it is not waited for either.
+        Rounds do not wait for a new worker, nor for one that `is_behind`, which may not have found
+        all shards yet.
         """
         if is_new or is_behind:
             self._suspended.add(worker)
             self.behind.add(worker)
         if is_new:
-            # It may have asked already, while the service collected what the others know.
+            # Keep `_asking`: the worker may have requested a state during the service's recovery.
             self._stateless.add(worker)
         else:
-            # It asks again for what it still waits for.
+            # The worker repeats any request that is still pending.
             self._asking.discard(worker)
         self._change()
 
     def suspend(self, worker: int) -> None:
-        """Takes note that a worker waits for another's state."""
+        """Stops waiting for a worker in rounds while it restores its state from a peer."""
         self._suspended.add(worker)
         self._asking.add(worker)
         self._change()
 
     def resume(self, worker: int) -> None:
-        """Takes note that a worker has another's state, and catches up with the others."""
+        """Records that a worker has restored its state from a peer and is catching up."""
         self._stateless.discard(worker)
         self.behind.discard(worker)
         self._asking.discard(worker)
         self._change()
 
     def take_part(self, worker: int) -> None:
-        """Takes note that a worker was heard of in a round.
+        """Marks a worker as caught up because it has taken part in a round.
 
-        Of one that waits for a state this says nothing: it had sent that before it asked. Whoever
-        waited for it could not give the state that it waits for.
+        This does not apply to a worker that awaits a state transfer, whose message predates its
+        request. A peer that waited for that worker could never send it the state.
         """
         if worker in self._suspended and worker not in self._asking:
             self._suspended.discard(worker)
             self.resume(worker)
 
-    # How.
+    # Helpers.
 
     def _move(self, worker: int, presence: Presence) -> None:
         self._presences[worker] = presence
@@ -153,5 +154,5 @@ class Roster:
         self.needed = self.counted - self._suspended
         self.there = self.settled | (self.live & self._asking)
         self.voting = self.there | (self.done - self._silent)
-        # The variables of who waits for another's are not those of the run that it is in.
+        # A worker that awaits a state transfer has variables that do not match its step.
         self.givers = self.here - self._stateless - self._asking

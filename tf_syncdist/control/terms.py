@@ -39,6 +39,9 @@ class Terms:
         self.is_announced = False
         self._unreachable_terms: set[int] = set()
         self._unreachable_since: float | None = None
+        # The term of a `ps` task that did not restart in time. A new coordinator may still name
+        # that term, which must not start the wait again.
+        self._expired_term: int | None = None
 
     @property
     def standby(self) -> int:
@@ -50,7 +53,7 @@ class Terms:
 
     @property
     def attempt_seconds(self) -> float:
-        if self.is_announced:
+        if self.is_announced and self.term != self._expired_term:
             return _ANNOUNCED_ATTEMPT_SECONDS
         return min(self._timer_scale * _ATTEMPT_SECONDS, _ANNOUNCED_ATTEMPT_SECONDS)
 
@@ -68,6 +71,7 @@ class Terms:
         """Records that a service has admitted this worker in a term."""
         self.follow(term)
         self.accepted, self.is_announced = term, False
+        self._expired_term = None
 
     def follow(self, term: int) -> None:
         """Targets a term in which the shard is known to be served."""
@@ -90,7 +94,12 @@ class Terms:
         self.is_announced = False
         if self._unreachable_since is None:
             self._unreachable_since = now
-        if now - self._unreachable_since >= self._patience_seconds():
+        waited = now - self._unreachable_since
+        if waited >= self._patience_seconds():
+            is_awaited_ps = self.term == self._last_known and self._standby_in(self.term).is_ps
+            # After `be_impatient`, the task has not had its time yet.
+            if is_awaited_ps and math.isfinite(waited):
+                self._expired_term = self.term
             self.skip()
             self._unreachable_since = now
 
@@ -99,7 +108,7 @@ class Terms:
         self._unreachable_since = -math.inf
 
     def _patience_seconds(self) -> float:
-        if self.term != self._last_known:
+        if self.term != self._last_known or self.term == self._expired_term:
             return _CANDIDATE_SECONDS
         return self._ps_restart_seconds if self._standby_in(self.term).is_ps else _RESTART_SECONDS
 

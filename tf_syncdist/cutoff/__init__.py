@@ -1,4 +1,4 @@
-"""When to stop waiting: pure policies that decide how many contributions close a round."""
+"""Straggler policies: how many workers' gradients a round (one global step) waits for."""
 
 from tf_syncdist.cutoff.planning import CutoffPolicy, Decision, Plan, Planner, RoundTimes, SliceView
 from tf_syncdist.cutoff.policies.learned import LearnedCutoff

@@ -40,26 +40,26 @@ def load(
             arrays = {name: file[name] for name in file.files}
     except FileNotFoundError as e:
         raise error(
-            f"Expected the file of a {kind}. Received: {str(path)!r}, which is not there."
+            f"Expected the file of a {kind}. Received: {str(path)!r}, which does not exist."
         ) from e
     except Exception as e:  # noqa: BLE001 - NumPy and zipfile raise anything about damaged files
         raise error(
             f"Expected the file of a {kind}, as tf_syncdist writes it. Received: {str(path)!r}, "
-            f"which cannot be read ({type(e).__name__}: {e}). It is something else, or it was cut "
-            "off or damaged; write it again."
+            f"which cannot be read ({type(e).__name__}: {e}). The file has another format, or is "
+            "truncated or damaged; write it again."
         ) from e
     found = str(arrays.pop("kind", "something else"))
     if found != kind:
         raise error(
-            f"Expected the file of a {kind}. Received: {str(path)!r}, which says that it is "
-            f"{found!r}. Give the right file."
+            f"Expected the file of a {kind}. Received: {str(path)!r}, which contains {found!r}. "
+            "Check the path."
         )
     number = arrays.pop("version", np.array(None))
     if number.shape != () or number.dtype.kind not in "iu" or int(number) not in versions:
         raise error(
             f"Expected a {kind} of format {versions[-1]}. Received: {str(path)!r}, which has "
-            f"format {number}. It is of another version of tf_syncdist; write it again with this "
-            "one."
+            f"format {number}. It was written by another version of tf_syncdist; write it again "
+            "with this one."
         )
     missing = [name for name in names if name not in arrays]
     if missing:

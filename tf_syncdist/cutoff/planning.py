@@ -9,19 +9,17 @@ import numpy as np
 
 
 class RoundTimes(NamedTuple):
-    """How long each worker took for one round.
+    """The step time of each worker in one round.
 
-    A round *opens* when the one before is closed or, if all workers begin later, with the first of
-    them: time that everybody spends elsewhere, in an evaluation for instance, does not count.
+    A round opens when the previous one closes or, if all workers start later, when the first worker
+    starts. Time that all workers spend outside training, such as in evaluation, is excluded.
 
-    Args:
-        run: The run that the round is of.
-        seconds: float64, [num_workers]. Seconds from the opening until all values of the worker had
-            arrived; NaN where they had not when the round was over.
-        closed_seconds: Seconds from the opening until the round was closed. A worker that is
-            present and has no time of its own needed more than this.
-        present: bool, [num_workers]. Whether the worker could take part. Nothing is known of the
-            time of one that could not.
+    Attributes:
+        run: Step number of the round.
+        seconds: float64, shape `(num_workers,)`. Time from the opening until all of a worker's
+            gradients arrived; NaN if they had not arrived when the round closed.
+        closed_seconds: Duration of the round. A present worker with a NaN time took longer.
+        present: bool, shape `(num_workers,)`. Whether each worker was able to take part.
     """
 
     run: int
@@ -31,13 +29,12 @@ class RoundTimes(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What a policy wants of a round before its first contribution has come.
+    """An adaptive policy's cutoff for a round, chosen before the first gradient arrives.
 
-    Args:
-        count: With how many contributions the round closes, 1 to workers.
-        expected_seconds: When the policy expects that, in seconds from the round's opening; `None`
-            if it does not say.
-        reason: One clause that tells a human why.
+    Attributes:
+        count: Number of contributions to wait for, from 1 to the number of workers.
+        expected_seconds: Predicted duration of the round, or `None` without a prediction.
+        reason: Short explanation for reports.
     """
 
     count: int  # type: ignore[assignment]  # It hides a method of tuples.
@@ -46,26 +43,25 @@ class Plan(NamedTuple):
 
 
 class Planner(Protocol):
-    """The memory of an adaptive policy. Pure: the same rounds give the same plans."""
+    """The state of an adaptive policy. The same observed rounds always yield the same plans."""
 
     def observe(self, times: RoundTimes) -> None:
-        """Takes note of a round that is over; rounds come in order."""
+        """Records the step times of a completed round. Rounds are passed in order."""
 
     def plan(self) -> Plan:
         """Returns the plan for the next round."""
 
 
 class SliceView(NamedTuple):
-    """What a policy may look at when it decides about one slice of a round.
+    """The input to a policy's decision about one gradient slice of a round.
 
-    Args:
-        now: Time of the decision, in seconds of the service's monotonic clock.
+    Attributes:
+        now: Time of the decision, in seconds on the aggregator's monotonic clock.
         opened_at: Time of the round's first arrival, on the same clock.
-        contributions: How many contributions the slice has.
-        possible: How many it can have at most, now that some workers may have left.
-        num_workers: How many workers the job was started with.
-        plan: What the policy's planner has planned for the round; `None` if it has none, or as long
-            as it has not.
+        contributions: Number of workers whose gradients for the slice have arrived.
+        possible: Maximum number of contributions, given that workers may have left.
+        num_workers: Number of workers that the job started with.
+        plan: The plan for this round, or `None` if there is no planner or no plan yet.
     """
 
     now: float
@@ -77,14 +73,14 @@ class SliceView(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """A policy's answer.
+    """A policy's decision on whether to stop waiting for a gradient slice.
 
-    Args:
-        close: Whether the slice closes now, with what it has.
-        wait_until: When to ask again if nothing arrives before; `None` for never.
-        reason: One clause that tells a human why.
-        ask_at: With how many contributions to ask again, if neither the plan nor how many are
-            possible changes before; `None` for one more.
+    Attributes:
+        close: Whether to close the slice now, with the contributions received so far.
+        wait_until: When to call the policy again if nothing arrives; `None` for no timeout.
+        reason: Short explanation for reports.
+        ask_at: Number of contributions at which to call the policy again, unless the plan or the
+            number of possible contributions changes first; `None` for the next contribution.
     """
 
     close: bool
@@ -94,18 +90,18 @@ class Decision(NamedTuple):
 
 
 class CutoffPolicy(Protocol):
-    """What the service needs of a policy. All that there are are frozen dataclasses."""
+    """The interface of a straggler policy. All built-in policies are frozen dataclasses."""
 
     def replicas_to_aggregate(self, num_workers: int) -> int:
         """Returns N, by which `all_reduce(SUM)` is scaled: by default all workers."""
         return num_workers
 
     def planner(self, num_workers: int) -> Planner | None:
-        """Returns a new memory of rounds that are over; `None` if the policy needs none."""
+        """Returns a new planner, or `None` if the policy does not adapt to past rounds."""
         return None
 
     def decide(self, view: SliceView) -> Decision:
-        """Decides whether a slice closes."""
+        """Decides whether to stop waiting for contributions to a gradient slice."""
 
     def get_config(self) -> dict[str, Any]:
         """Returns the arguments that recreate the policy."""
@@ -113,7 +109,7 @@ class CutoffPolicy(Protocol):
 
     @classmethod
     def from_config(cls, config: Mapping[str, Any]) -> Any:
-        """Returns the policy whose `get_config` gave this."""
+        """Creates a policy from the output of `get_config`."""
         return cls(**config)
 
 
@@ -124,7 +120,7 @@ class PlannedPolicy(CutoffPolicy):
     min_fraction: float = 0.25
 
     def decide(self, view: SliceView) -> Decision:
-        """Closes a slice with as many contributions as are planned, or all as long as none are."""
+        """Closes a slice at the planned count. Without a plan, waits for all workers."""
         plan = view.plan
         if plan is None:
             decision = close_after(view.num_workers, view)
@@ -144,7 +140,7 @@ def close_after(count: int, view: SliceView) -> Decision:
         return Decision(False, None, f"{view.contributions} of {needed} contributions", needed)
     if needed < count:
         return Decision(True, None, f"only {needed} of {count} workers are left to wait for")
-    return Decision(True, None, f"the first {needed} of {view.num_workers} are in")
+    return Decision(True, None, f"the first {needed} of {view.num_workers} have arrived")
 
 
 def least_count(min_fraction: float, num_workers: int) -> int:

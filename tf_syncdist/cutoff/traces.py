@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tf_syncdist.cutoff import files
+from tf_syncdist.cutoff.files import load as load_arrays
+from tf_syncdist.cutoff.files import save as save_arrays
 from tf_syncdist.cutoff.planning import RoundTimes
 from tf_syncdist.errors import TraceError
 
@@ -63,7 +64,7 @@ def checked(trace: Trace, num_workers: int | None = None) -> Trace:
     seconds, closed, present = trace
     if seconds.ndim != 2 or 0 in seconds.shape or seconds.dtype != np.float64:
         raise TraceError(
-            "Expected `seconds` as float64 of shape [rounds, workers] with a round at least. "
+            "Expected `seconds` as float64 of shape [rounds, workers] with at least one round. "
             f"Received: shape {list(seconds.shape)}, {seconds.dtype}."
         )
     if closed.shape != seconds.shape[:1] or closed.dtype != np.float64:
@@ -78,12 +79,10 @@ def checked(trace: Trace, num_workers: int | None = None) -> Trace:
         )
     if num_workers is not None and num_workers != seconds.shape[1]:
         raise TraceError(
-            f"Expected a trace of {num_workers} workers, because each is learned by its number. "
-            f"Received: a trace of {seconds.shape[1]}. Record one with as many workers."
+            f"Expected a trace of {num_workers} workers, because the model identifies workers by "
+            f"index. Received: a trace of {seconds.shape[1]}. Record one with as many workers."
         )
-    _refuse(
-        np.isinf(seconds) | (seconds < 0), seconds, "times of 0 seconds or more, below infinity"
-    )
+    _refuse(np.isinf(seconds) | (seconds < 0), seconds, "finite, non-negative step times")
     _refuse(~(np.isfinite(closed) & (closed >= 0)), closed, "the time at which each round closed")
     _refuse(
         np.isnan(seconds).all(axis=1),
@@ -99,26 +98,26 @@ def save(path: str | os.PathLike, trace: Trace) -> None:
     Raises:
         TraceError: If the trace makes no sense, see `checked`.
     """
-    files.save(path, _KIND, _VERSION, checked(trace)._asdict())
+    save_arrays(path, _KIND, _VERSION, checked(trace)._asdict())
 
 
 def load(path: str | os.PathLike, num_workers: int | None = None) -> Trace:
-    """Reads a trace from a file.
+    """Loads a trace of step times.
 
     Args:
-        path: The file.
-        num_workers: Of how many workers it has to be; `None` if that does not matter.
+        path: File written by a job with `record_trace`.
+        num_workers: Required number of workers, or `None` to accept any.
 
     Raises:
-        TraceError: If the file is missing, damaged, something else or of another version, or if the
-            trace makes no sense, see `checked`.
+        TraceError: If the file is missing, corrupt, not a trace or in an unsupported format
+            version, or if it has invalid times or a different number of workers.
     """
-    arrays = files.load(path, _KIND, (_VERSION,), Trace._fields, TraceError)
+    arrays = load_arrays(path, _KIND, (_VERSION,), Trace._fields, TraceError)
     trace = Trace(*(arrays[name] for name in Trace._fields))
     try:
         return checked(trace, num_workers)
     except TraceError as e:
-        raise TraceError(f"{e} This is about {str(path)!r}.") from e
+        raise TraceError(f"{e} File: {str(path)!r}.") from e
 
 
 class Recorder:
@@ -170,9 +169,8 @@ def _refuse(wrong: np.ndarray, values: np.ndarray, expected: str) -> None:
         first = [int(i) for i in np.argwhere(wrong)[0]]
         place = f"round {first[0]}" + (f", worker {first[1]}" if len(first) > 1 else "")
         raise TraceError(
-            f"Expected {expected}. Received: {values[tuple(first)]} in {place}. "
-            "NaN stands for a worker that was late or absent, for nothing else. "
-            "Record the trace again."
+            f"Expected {expected}. Received: {values[tuple(first)]} in {place}. NaN is allowed "
+            "only for a late or absent worker. Record the trace again."
         )
 
 

@@ -65,19 +65,18 @@ def run(
             `__cause__` has the worker's traceback. The other workers are stopped.
         JobFailedError: If the job cannot start, or fails without an exception from `fn`.
 
-    Example:
+    Examples:
+        ```python
+        def train(epochs):
+            strategy = tf_syncdist.SyncReplicasStrategy()
+            with strategy.scope():
+                model = keras.Sequential([keras.layers.Dense(1)])
+                model.compile(optimizer="adam", loss="mse")
+            model.fit(x, y, batch_size=64, epochs=epochs)
+            return model
 
-    ```python
-    def train(epochs):
-        strategy = tf_syncdist.SyncReplicasStrategy()
-        with strategy.scope():
-            model = keras.Sequential([keras.layers.Dense(1)])
-            model.compile(optimizer="adam", loss="mse")
-        model.fit(x, y, batch_size=64, epochs=epochs)
-        return model
-
-    model = tf_syncdist.run(train, args=(5,), num_workers=2)[0]
-    ```
+        model = tf_syncdist.run(train, args=(5,), num_workers=2)[0]
+        ```
     """
     if not callable(fn):
         raise TypeError(
@@ -178,7 +177,7 @@ def _environment(call_file: IO[bytes], results: Sequence[IO[bytes]]) -> dict[str
 
 
 def _is_library_directory(entry: str, prefixes: Sequence[str]) -> bool:
-    """Returns whether a new interpreter has an entry of `sys.path` anyway."""
+    """Returns whether a `sys.path` entry is on a new interpreter's path by default."""
     folders = [os.path.join(prefix, "lib") for prefix in prefixes[:2]]
     return os.fspath(entry).startswith((*folders, prefixes[2])) or entry in site.getsitepackages()
 

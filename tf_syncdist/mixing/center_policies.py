@@ -66,8 +66,8 @@ class AsyncCenter:
         whole = isinstance(bound, int) and not isinstance(bound, bool)
         if bound is not None and not (whole and bound >= 0):
             raise ValueError(
-                "`max_staleness` must be a whole number from 0, or None for no bound. "
-                f"Received: max_staleness={bound!r}."
+                "`max_staleness` must be a non-negative integer, or None for no bound. Received: "
+                f"max_staleness={bound!r}."
             )
 
     def mix(self, center: np.ndarray, received: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -94,6 +94,6 @@ def deserialize(text: str) -> CenterPolicy:
         return _CLASSES[given["class_name"]](**given["config"])
     except (ValueError, KeyError, TypeError, RecursionError) as e:
         raise ValueError(
-            f"Expected a policy of a center as JSON, one of {', '.join(_CLASSES)}. Received: "
-            f"{text[:200]!r} ({type(e).__name__}: {e})."
+            f"Expected the central model's update policy as JSON, one of {', '.join(_CLASSES)}. "
+            f"Received: {text[:200]!r} ({type(e).__name__}: {e})."
         ) from e

@@ -6,18 +6,18 @@ from tf_syncdist.observability.reports import Report
 
 
 class Exchanges(NamedTuple):
-    """What one worker has counted.
+    """Statistics of one worker's model exchanges with the central model or with gossip peers.
 
-    Args:
-        exchanges: How often it was to mix its model with others.
-        mixed: How many times that has happened; with gossip, with how many models of others.
-        with_itself: How often it has drawn itself as its partner.
-        failed: How often its partner did not answer.
-        too_stale: How often some of its values were left out because they were too stale.
-        staleness_sum: How many other exchanges there were at the center between reading it and
-            mixing with it, summed up; with gossip by how many steps what it pulled differed from
-            its own.
-        staleness_max: The most of that.
+    Attributes:
+        exchanges: Number of attempted exchanges.
+        mixed: Number of successful exchanges; with gossip, the number of peer models averaged in.
+        with_itself: Number of times that the worker drew itself as its gossip peer.
+        failed: Number of times that the peer did not respond.
+        too_stale: Number of exchanges in which some values were dropped as too stale.
+        staleness_sum: Total staleness. Staleness is the number of other updates to the central
+            model between the worker's read and its update; with gossip, the difference in steps
+            between the two models.
+        staleness_max: Maximum staleness of an exchange.
     """
 
     exchanges: int = 0
@@ -30,27 +30,27 @@ class Exchanges(NamedTuple):
 
     @property
     def mean_staleness(self) -> float:
-        """Mean staleness of what was mixed."""
+        """The mean staleness of the successful exchanges."""
         return self.staleness_sum / max(1, self.mixed)
 
 
 class MixingReport(NamedTuple):
-    """What has become of models that are mixed.
+    """Statistics of a job that uses model averaging or an asynchronous strategy.
 
-    Args:
-        worker: The worker that reports.
-        num_workers: How many workers the job has.
-        runs: How many runs this worker has done.
-        own: What this worker has counted.
-        workers: For every worker, what the service has counted; empty where models do not pass
-            through it. It counts from its last start, by the first slice of the center.
-        distance: The root mean square of the differences between this worker's model and the
-            center, or the mean of all models, when it was looked at last; `None` if it never was.
-            With model averaging, between all its learners and the central model.
-        centre_bytes: How many bytes the first process of the service holds for the center.
-        learners: With model averaging, how far each learner of this worker is from the central
-            model, in lengths of that.
-        rounds: With model averaging, in which every run waits for all workers, who was in time.
+    Attributes:
+        worker: Index of the reporting worker.
+        num_workers: Number of workers in the job.
+        runs: Number of steps that this worker has completed.
+        own: This worker's exchanges.
+        workers: Each worker's exchanges since the aggregator last started, counted on the first
+            slice of the central model. Empty if models do not pass through the aggregator.
+        distance: Latest root mean square difference between this worker's model and the central
+            model (or the mean of all models); `None` if never measured. With model averaging, it
+            covers all learners (local replicas) of this worker.
+        centre_bytes: Memory that the first aggregator uses for the central model.
+        learners: With model averaging, each local learner's distance from the central model,
+            relative to the norm of the central model.
+        rounds: With model averaging, the `Report` of the synchronous rounds.
     """
 
     worker: int
@@ -65,7 +65,7 @@ class MixingReport(NamedTuple):
 
     @property
     def center_bytes(self) -> int:
-        """`centre_bytes`, which keeps the name that it had in the first release."""
+        """An alias of `centre_bytes`."""
         return self.centre_bytes
 
     def __str__(self) -> str:
@@ -83,8 +83,8 @@ class MixingReport(NamedTuple):
         ]
         if self.distance is not None:
             lines.append(
-                f"root mean square distance of worker {self.worker}'s model to that of all: "
-                f"{self.distance:.3g}"
+                f"root mean square distance of worker {self.worker}'s model to the consensus "
+                f"model: {self.distance:.3g}"
             )
         return "\n".join(lines)
 
@@ -101,8 +101,8 @@ class MixingReport(NamedTuple):
             lines.append(str(self.rounds))
         least, most = min(self.learners), max(self.learners)
         lines.append(
-            f"learners of worker {self.worker} are {least:.3g} to {most:.3g} of the central "
-            "model's length away from it"
+            f"learners of worker {self.worker} are at a distance of {least:.3g} to {most:.3g} from "
+            "the central model, relative to its norm"
         )
         return "\n".join(lines)
 
@@ -118,5 +118,5 @@ def _line(counts: Exchanges) -> str:
     if counts.failed:
         parts.append(f"{counts.failed} without an answer")
     if counts.too_stale:
-        parts.append(f"{counts.too_stale} left out as too stale")
+        parts.append(f"{counts.too_stale} dropped as too stale")
     return ", ".join(parts)

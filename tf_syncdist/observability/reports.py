@@ -10,21 +10,20 @@ _MENTIONED_SHARE = 0.05
 
 
 class WorkerReport(NamedTuple):
-    """Counts of one worker.
+    """One worker's statistics in a `Report`. A round is one global step.
 
-    Args:
+    Attributes:
         worker: Index of the worker.
-        contributed: Rounds whose every slice has its values.
-        late: Rounds for which it computed, and at least one slice was closed without it.
-        partly_used: Late rounds that have its values in some slices.
-        replayed: Rounds whose result it applied without computing (missed ones included).
-        missed: Rounds that it skipped by taking over another worker's state.
-        mean_delay_seconds: Mean delay of its arrival behind the first worker's, over the rounds
-            for which it computed.
-        nonfinite: Rounds from which it kept its values back, because some were not finite.
-        step_seconds: How long its steps have taken in all, with the time in which it waited for
-            their input.
-        input_seconds: That time alone.
+        contributed: Rounds that used all of the worker's gradients.
+        late: Rounds in which at least one of its gradient slices arrived too late.
+        partly_used: Late rounds that still used some of its slices.
+        replayed: Rounds whose result it applied without computing gradients, including `missed`.
+        missed: Rounds that it skipped by restoring its training state from a peer.
+        mean_delay_seconds: Mean arrival delay behind the first worker, over the rounds in which it
+            computed gradients.
+        nonfinite: Rounds in which it withheld its gradients because they contained NaN or Inf.
+        step_seconds: Total step time, including the wait for input.
+        input_seconds: Total time spent waiting for input.
     """
 
     worker: int
@@ -40,23 +39,23 @@ class WorkerReport(NamedTuple):
 
     @property
     def input_share(self) -> float:
-        """The part of its steps in which it waited for input, 0 to 1."""
+        """The fraction of step time that the worker waited for input, from 0 to 1."""
         return self.input_seconds / self.step_seconds if self.step_seconds else 0.0
 
 
 class CutoffReport(NamedTuple):
-    """What a cutoff policy has chosen lately.
+    """The recent decisions of an adaptive straggler policy.
 
-    Args:
-        policy: The policy.
-        rounds: Over how many of the last rounds the numbers are; with 0 they mean nothing.
-        mean_count: Mean number of contributions with which they were closed.
-        least: The least of them.
-        most: The most of them.
-        closed_seconds: How long the rounds were; the median.
-        expected_seconds: How long the policy expected them to be, if it has said; the median.
-        reason: Why the last plan was made, or the last slice was closed.
-        failure: Why full sync has taken its place; empty if it has not.
+    Attributes:
+        policy: Description of the policy.
+        rounds: Number of recent rounds covered. If it is 0, the statistics are undefined.
+        mean_count: Mean number of contributions per round.
+        least: Minimum number of contributions per round.
+        most: Maximum number of contributions per round.
+        closed_seconds: Median duration of a round.
+        expected_seconds: Median predicted duration, or `None` without predictions.
+        reason: Explanation of the latest plan or decision.
+        failure: Why the job fell back to full sync; empty if it did not.
     """
 
     policy: str
@@ -70,7 +69,7 @@ class CutoffReport(NamedTuple):
     failure: str
 
     def describe(self, num_workers: int) -> str:
-        """Returns all of it as a line."""
+        """Returns a one-line summary of the report."""
         if not self.rounds:
             line = f"{self.policy} has not closed a round yet"
         else:
@@ -80,29 +79,28 @@ class CutoffReport(NamedTuple):
                 f"{self.closed_seconds:.3g} s"
             )
             if self.expected_seconds is not None:
-                line += f" where {self.expected_seconds:.3g} s were expected"
+                line += f" (predicted: {self.expected_seconds:.3g} s)"
             if self.reason:
                 line += f"; {self.reason}"
-        return f"{line}; then full sync, because {self.failure}" if self.failure else line
+        return f"{line}; fell back to full sync, because {self.failure}" if self.failure else line
 
 
 class Report(NamedTuple):
-    """Counts of a job.
+    """Statistics of a synchronous job. Print the report for a readable summary.
 
-    Args:
-        rounds: Rounds that are over.
-        workers: One entry per worker, in order.
-        refused: How often the first process of the service has refused a call, a stream or a
-            message, by the reason in words.
-        cutoff: What the cutoff policy has chosen; `None` if it always waits for the same number.
-        used_work: With `partial`, which part of each worker's microbatches was used, 0 to 1, as
-            counted by the worker that reports; else empty.
-        idle: What adds up no gradients, because its network is much slower than that of the others,
-            such as "the machine of worker 3" or "ps 2".
-        unreached: The addresses of machines that add up no gradients, because some worker did not
-            reach a service there when the job began.
-        inherited_rounds: Rounds that were over when the service took the job over from one that
-            was lost. Counts of these are known only of the workers that have outlived it.
+    Attributes:
+        rounds: Number of completed rounds (global steps).
+        workers: One entry per worker, ordered by index.
+        refused: Number of calls, streams and messages rejected by the first aggregator, by reason.
+        cutoff: Decisions of the straggler policy; `None` if it waits for a fixed number of workers.
+        used_work: With `partial`, the fraction of each worker's microbatches that was used, as
+            counted by the reporting worker; otherwise empty.
+        idle: Hosts excluded from gradient aggregation because of a slow network link, such as "the
+            machine of worker 3" or "ps 2".
+        unreached: Addresses of hosts excluded from gradient aggregation because a worker could not
+            reach their aggregator when the job started.
+        inherited_rounds: Rounds completed before the job failed over to the current aggregator.
+            Statistics for these rounds cover only the workers that survived the failover.
     """
 
     rounds: int
@@ -136,7 +134,7 @@ class Report(NamedTuple):
             if absent > 0:
                 line += f", was absent from {absent}"
             if w.nonfinite:
-                line += f", kept back gradients with NaN or Inf in {w.nonfinite}"
+                line += f", withheld gradients with NaN or Inf in {w.nonfinite}"
             than = "slower than" if behind > 0 else "faster than"
             delay = "as fast as" if abs(behind) < 0.5 else f"{abs(behind):.0f} ms {than}"
             line += f", {delay} the median"
@@ -153,10 +151,13 @@ class Report(NamedTuple):
             lines.append(line)
         if self.cutoff is not None:
             lines.append(self.cutoff.describe(len(self.workers)))
-        lines += [f"{host} adds up no gradients, because its network is slow" for host in self.idle]
         lines += [
-            f"the machine at {address} adds up no gradients, because not all workers reach a "
-            "service there"
+            f"{host} is excluded from gradient aggregation, because its network is slow"
+            for host in self.idle
+        ]
+        lines += [
+            f"the machine at {address} is excluded from gradient aggregation, because some workers "
+            "cannot reach its aggregator"
             for address in self.unreached
         ]
         if self.refused:
@@ -201,18 +202,18 @@ def _input_share(before: WorkerReport | None, after: WorkerReport) -> float:
 
 
 class LocalReport(NamedTuple):
-    """One worker's own counts.
+    """Statistics that a worker counts locally. A round is one global step.
 
-    Args:
-        rounds: Rounds that this worker has taken part in, one way or another:
-            contributed + late + replayed.
-        contributed: Rounds whose every slice has its values.
-        late: Rounds for which it computed, and at least one slice was closed without it.
-        replayed: Rounds whose result it applied without computing.
-        missed: Rounds among the replayed ones that it skipped by taking over another worker's
-            state.
-        wall_seconds: Time from the end of its first run to the end of its last.
-        nonfinite: Rounds in which its gradients were not finite, if it was to look at them.
+    Attributes:
+        worker: Index of this worker.
+        num_workers: Number of workers in the job.
+        rounds: The sum of `contributed`, `late` and `replayed`.
+        contributed: Rounds that used all of this worker's gradients.
+        late: Rounds in which at least one of its gradient slices arrived too late.
+        replayed: Rounds whose result it applied without computing gradients, including `missed`.
+        missed: Rounds that it skipped by restoring its training state from a peer.
+        wall_seconds: Time from the end of its first step to the end of its last step.
+        nonfinite: Rounds in which its gradients contained NaN or Inf, if that check is enabled.
     """
 
     worker: int

@@ -1,4 +1,4 @@
-"""What travels as what, and in which order: buckets, slices, priorities. Pure."""
+"""Communication scheduling: how gradients are sliced, and in which order they are sent."""
 
 from tf_syncdist.propagation.policies import (
     AutoPropagation,

@@ -27,13 +27,13 @@ def _check(name: str, value: object, most: int, advice: str) -> None:
 
 @dataclasses.dataclass(frozen=True)
 class FifoPropagation:
-    """Sends gradients in the order in which backpropagation computes them. Right for fast networks.
+    """Sends gradients in the order in which backpropagation computes them. Suits fast networks.
 
     Args:
-        overlap: Whether gradients are sent while others are still being computed. `False` is only
-            for comparison. Default: `True`.
-        slice_elements: Cuts tensors into slices of so many elements, as `PriorityPropagation` does.
-            Only for comparison. Default: `None`, for messages of some megabytes.
+        overlap: Whether to overlap communication with backpropagation. `False` is only useful for
+            benchmarks. Default: `True`.
+        slice_elements: Number of elements per slice, as in `PriorityPropagation`. Only useful for
+            benchmarks. Default: `None`, for messages of a few megabytes.
 
     Raises:
         ValueError: If `slice_elements` is below 1 or too large for a message.
@@ -48,7 +48,7 @@ class FifoPropagation:
             _check("slice_elements", self.slice_elements, MAX_SLICE_ELEMENTS, advice)
 
     def get_config(self) -> dict[str, Any]:
-        """Returns the arguments that recreate it."""
+        """Returns the arguments that recreate the policy."""
         return dataclasses.asdict(self)
 
 
@@ -56,16 +56,15 @@ class FifoPropagation:
 class PriorityPropagation:
     """Sends the gradients of the first layers first, because the next step needs them first (P3).
 
-    Each layer is updated when the next step begins, just before it is used. So gradients are still
-    on their way while the first layers compute. The result is the same as without it. Use it if the
-    network is slow; it takes more CPU time.
+    Each layer is updated in the next step, just before it is used, so communication overlaps with
+    the forward pass. The training result is unchanged. Use it on slow networks; it costs CPU time.
 
     Args:
-        slice_elements: Into slices of how many elements tensors are cut. Larger ones take less CPU
-            time, but an urgent one waits longer for the one before it. Default: 50,000.
-        credit_bytes: How many bytes may be on their way unconfirmed. An urgent slice waits behind
-            them. Raise it for networks with a long delay, to at least the bandwidth times the round
-            trip. Default: 512 KiB.
+        slice_elements: Number of elements per slice. Larger slices cost less CPU time, but delay
+            high-priority slices for longer. Default: 50,000.
+        credit_bytes: Maximum number of unacknowledged bytes in flight, behind which a high-priority
+            slice has to wait. On high-latency networks, raise it to at least the bandwidth-delay
+            product. Default: 512 KiB.
 
     Raises:
         ValueError: If an argument is out of range.
@@ -85,7 +84,7 @@ class PriorityPropagation:
         _check("credit_bytes", self.credit_bytes, MAX_CREDIT_BYTES, advice)
 
     def get_config(self) -> dict[str, Any]:
-        """Returns the arguments that recreate it."""
+        """Returns the arguments that recreate the policy."""
         return dataclasses.asdict(self)
 
 
@@ -93,8 +92,8 @@ class PriorityPropagation:
 class AutoPropagation(PriorityPropagation):
     """Measures the first 16 steps, and then chooses `FifoPropagation` or `PriorityPropagation`.
 
-    Worker 0 says which one, and why. If the update of a training function cannot wait for the next
-    step, it is `FifoPropagation`.
+    Worker 0 logs the choice and its reason. A training function whose update cannot be deferred to
+    the next step always uses `FifoPropagation`.
     """
 
 
@@ -132,6 +131,6 @@ def cutter(
 
 
 def serialize(propagation: Propagation) -> str:
-    """Returns text that is the same exactly for equal objects; workers compare it."""
+    """Serializes a policy to canonical JSON, with which workers compare their settings."""
     text = {"class_name": type(propagation).__name__, "config": propagation.get_config()}
     return json.dumps(text, sort_keys=True)

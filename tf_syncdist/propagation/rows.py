@@ -23,12 +23,42 @@ class Rows(NamedTuple):
         return self.indices.size * _INDEX_BYTES + self.values.nbytes
 
 
+class RowCollector:
+    """Collects the sparse result for one table, whose slices may arrive in any order."""
+
+    def __init__(self, dtype: str, shape: tuple[int, ...]) -> None:
+        self.dtype = np.dtype(dtype)
+        self._row_shape = shape[1:]
+        self._slices: dict[int, Rows] = {}
+
+    def put(self, first_row: int, rows: Rows) -> None:
+        """Stores the rows of the slice that starts at `first_row`, and is numbered from there."""
+        values = rows.values.reshape(len(rows.indices), *self._row_shape)
+        self._slices[first_row] = Rows(rows.indices + first_row, values)
+
+    def result(self) -> Rows:
+        """Returns a copy of the collected rows, in ascending order."""
+        empty = Rows(np.zeros(0, np.int64), np.zeros((0, *self._row_shape), self.dtype))
+        return concatenate([empty, *(self._slices[first] for first in sorted(self._slices))])
+
+
+def concatenate(parts: Sequence[Rows]) -> Rows:
+    indices = np.concatenate([part.indices for part in parts])
+    return Rows(indices, np.concatenate([part.values for part in parts]))
+
+
 def unique(rows: Rows) -> Rows:
     order = np.argsort(rows.indices, kind="stable")
-    indices, values = rows.indices[order], rows.values[order]
+    indices = rows.indices[order]
     starts = np.flatnonzero(np.diff(indices, prepend=indices[:1] - 1))
+    values = rows.values.take(order[starts], axis=0)
     if starts.size < indices.size:
-        values = np.add.reduceat(values, starts, axis=0)
+        # `reduceat` is slow for each result row, so it gets only the rows that repeat.
+        counts = np.diff(starts, append=indices.size)
+        repeats = counts > 1
+        repeated = rows.values.take(order[np.repeat(repeats, counts)], axis=0)
+        offsets = np.cumsum(counts[repeats]) - counts[repeats]
+        values[repeats] = np.add.reduceat(repeated, offsets, axis=0)
     return Rows(indices[starts], values)
 
 
@@ -62,8 +92,8 @@ def unpack(data: np.ndarray, dtype: np.dtype, row_elements: int, num_rows: int) 
     in_order = bool(np.all(indices[1:] > indices[:-1]))
     if not in_order or (count and not 0 <= indices[0] <= indices[-1] < num_rows):
         raise ValueError(
-            f"Expected numbers of rows from 0 to {num_rows - 1} in ascending order. Received: "
-            f"{count} others."
+            f"Expected row indices in ascending order, from 0 to {num_rows - 1}. Received: {count} "
+            "indices that violate this rule."
         )
     values = np.frombuffer(data[split:], dtype).reshape(count, row_elements)
     return Rows(indices, values)
@@ -75,7 +105,9 @@ def add(parts: Sequence[Rows], num_rows: int) -> Rows | np.ndarray:
     Returns rows in ascending order, or the whole table if that is smaller.
     """
     first = parts[0].values
-    where = np.unique(np.concatenate([p.indices for p in parts]))
+    # A stable sort merges the sorted parts, which is several times as fast as `np.unique`.
+    merged = np.sort(np.concatenate([p.indices for p in parts]), kind="stable")
+    where = merged[np.diff(merged, prepend=-1) > 0]
     row_bytes = first.shape[1] * first.itemsize
     whole = where.size * (_INDEX_BYTES + row_bytes) >= num_rows * row_bytes
     total = np.zeros((num_rows if whole else where.size, first.shape[1]), first.dtype)
@@ -83,5 +115,5 @@ def add(parts: Sequence[Rows], num_rows: int) -> Rows | np.ndarray:
         at = part.indices if whole else np.searchsorted(where, part.indices)
         # Several workers may overflow to infinity together; the training program sees the value.
         with np.errstate(over="ignore", invalid="ignore"):
-            total[at] += part.values
+            total[at] = total.take(at, axis=0) + part.values
     return total if whole else Rows(where, total)

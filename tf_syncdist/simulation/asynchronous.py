@@ -1,9 +1,8 @@
-"""From how many workers on it is worth waiting for one another: time to a loss, by strategy.
+"""Simulates the time to reach a target loss with synchronous and asynchronous strategies.
 
-The problem is a noisy quadratic with curvatures from 0.05 to 1. A worker's gradient has noise, and
-every strategy has the learning rate with which it is fastest. Where noise decides, those who never
-wait win. The more workers there are, the less noise their mean has, and the more it costs that
-others have changed the model in the meantime.
+The objective is a quadratic with curvatures from 0.05 to 1 and noisy gradients. Each strategy uses
+its best learning rate. Asynchronous strategies win while gradient noise dominates. With more
+workers, the mean gradient is less noisy and staleness costs more.
 
 References:
     Jin, Yuan, Iandola, Keutzer: How to scale distributed deep learning?, arXiv 1611.04581.
@@ -27,13 +26,13 @@ _MOST_STEPS = 600
 
 
 class Strategy(NamedTuple):
-    """How workers learn together.
+    """The update rule and communication pattern of a simulated strategy.
 
     Args:
-        step: Given all workers' models, what is common, and a function that returns what a worker's
-            step adds to a model, it returns both after a step of each worker.
-        waits: Whether a step takes as long as that of the slowest worker.
-        meets_at_service: Whether one place exchanges with all workers, one after the other.
+        step: Takes the workers' models, the central model and a function that computes a local
+            update. Returns the workers' models and the central model after one step per worker.
+        waits: Whether each step waits for the slowest worker.
+        meets_at_service: Whether a single server handles all workers' exchanges sequentially.
     """
 
     step: Callable[..., tuple[np.ndarray, np.ndarray]]
@@ -91,9 +90,9 @@ STRATEGIES = {
 def steps_to_loss(
     strategy: Strategy, workers: int, noise: float, target: float, seed: int = 0
 ) -> int | None:
-    """Returns after how many steps of each worker the common model has a share of the first loss.
+    """Returns the steps per worker until the loss falls to `target` times its initial value.
 
-    That is with the best learning rate; `None` if none gets there.
+    Uses the best learning rate. Returns `None` if no learning rate reaches the target.
     """
     fewest = None
     for rate in _RATES:
@@ -115,11 +114,11 @@ def steps_to_loss(
 
 
 def step_seconds(strategy: Strategy, seconds: np.ndarray, exchange_seconds: float) -> float:
-    """Returns how long a step takes on average, until the exchange that belongs to it is over.
+    """Returns the mean duration of a step, including communication.
 
     Args:
-        seconds: float64, [steps, workers]. How long each worker computes for each step.
-        exchange_seconds: How long a model takes over a link, in one direction.
+        seconds: float64, [steps, workers]. Compute time of each step.
+        exchange_seconds: Time to transfer the model over a link, in one direction.
     """
     num_steps, workers = seconds.shape
     if strategy.waits:
@@ -142,7 +141,7 @@ def step_seconds(strategy: Strategy, seconds: np.ndarray, exchange_seconds: floa
 
 
 def staleness(seconds: np.ndarray, layers: int = 1) -> np.ndarray:
-    """Returns how many others have changed each layer since a worker has read it, on average.
+    """Returns each layer's mean staleness: the updates between a worker's read and its write.
 
     The forward pass reads the first layer first, and the backward pass changes it last. All layers
     take equally long.
@@ -160,7 +159,7 @@ def staleness(seconds: np.ndarray, layers: int = 1) -> np.ndarray:
         between = np.searchsorted(everybody, written) - np.searchsorted(
             everybody, read, side="right"
         )
-        # Not the first and the last ones, when not everybody was there.
+        # Skip the first and last steps, during which not all workers are running.
         part = slice(len(seconds) // 4, 3 * len(seconds) // 4)
         found[layer] = between[part].mean()
     return found

@@ -169,12 +169,12 @@ def drops(row: Row) -> str:
     order = np.argsort(-shares, kind="stable")
     what, of = ("left out", "work") if row.is_partial else ("late", "rounds")
     summary = (
-        f"{what} per worker: least {shares.min():.1f} %, median {np.median(shares):.1f} %, "
-        f"most {shares.max():.1f} % of the {of}"
+        f"{what} per worker: min {shares.min():.1f} %, median {np.median(shares):.1f} %, max "
+        f"{shares.max():.1f} % of the {of}"
     )
     shown = order[:_MOST_WORKERS]
     named = ", ".join(f"{w}: {shares[w]:.1f} %" for w in shown)
-    which = "by worker" if len(shown) == len(order) else f"the {_MOST_WORKERS} latest workers"
+    which = "by worker" if len(shown) == len(order) else f"the {_MOST_WORKERS} slowest workers"
     return f"{summary}\n{which}: {named}"
 
 
@@ -209,8 +209,8 @@ def check() -> Any:
         from matplotlib import pyplot
     except ImportError as e:
         raise ValueError(
-            f"Expected matplotlib for --plot. Received: {e}. "
-            "Install it with `pip install matplotlib`, or leave --plot out."
+            f"--plot requires matplotlib ({e}). Install it with `pip install matplotlib`, or omit "
+            "--plot."
         ) from e
     return pyplot
 
@@ -234,7 +234,7 @@ def draw(
         for row in rows:
             shares = 100 * np.sort(row.dropped)[::-1] / row.rounds
             right.plot(np.arange(len(shares)), shares, label=row.policy)
-        right.set(xlabel="workers, latest first", ylabel="late, % of the rounds")
+        right.set(xlabel="workers, slowest first", ylabel="late, % of the rounds")
     right.legend()
     figure.tight_layout()
     figure.savefig(path)

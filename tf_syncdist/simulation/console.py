@@ -64,7 +64,7 @@ def cutoff(text: str, num_workers: int) -> CutoffPolicy:
     try:
         found.replicas_to_aggregate(num_workers)
     except ValueError as e:
-        raise ValueError(f"{e} This is about {text!r}.") from e
+        raise ValueError(f"{e} Check the cutoff {text!r}.") from e
     return found
 
 
@@ -99,7 +99,7 @@ def run(arguments: flags.FlagValues) -> None:
         )
     print(f"{source}: {seconds.shape[1]} workers, {len(seconds)} rounds", flush=True)
     if first_round:
-        print(f"measured from round {first_round} on; policies learn from those before")
+        print(f"results start at round {first_round}; policies learn from the earlier rounds")
     busy = arguments.late_workers_stay_busy
     if parts is not None and arguments.sweep:
         best = microbatches.best_threshold(parts[first_round:], busy)
@@ -130,7 +130,7 @@ def _times(arguments: flags.FlagValues) -> tuple[np.ndarray, str, np.ndarray | N
     name = arguments.law or ("trace" if arguments.trace else "chen2016")
     if (name == "trace") != bool(arguments.trace):
         raise ValueError(
-            "Expected --law=trace together with --trace=FILE, and no other law with a trace. "
+            "--law=trace requires --trace=FILE, and --trace cannot be combined with another --law. "
             f"Received: --law={name}, --trace={arguments.trace}."
         )
     if arguments.trace:
@@ -158,7 +158,7 @@ def _recorded(path: str, arguments: flags.FlagValues) -> tuple[np.ndarray, str, 
         print(
             f"note: {filled.late + filled.absent} of {filled.seconds.size} times were not measured "
             f"({filled.late} of late workers, {filled.absent} of absent ones) and are drawn from "
-            "those that were. Record with full sync to know them all."
+            "those that were. Record with full sync to measure them all."
         )
     return filled.seconds, f"trace {Path(path).name}", parts
 

@@ -166,8 +166,8 @@ class _Job:
             if closed := rounds.contribute(worker, key, _SPEC, at, took[worker]).closed:
                 return closed[0], at
         raise RuntimeError(
-            f"Expected round {run} to be closed when all {rounds.num_workers} workers are in. "
-            f"Received: nothing of the kind from {rounds.cutoff.policy!r}."
+            f"The policy {rounds.cutoff.policy!r} did not close round {run}, although all "
+            f"{rounds.num_workers} workers contributed."
         )
 
     def _return_late(self, worker: int) -> None:

@@ -129,7 +129,7 @@ def law(text: str, nodes: int | None = None) -> Law:
     """
     name, colon, value = text.partition(":")
     if name not in _LAWS:
-        raise ValueError(f"Expected a law of {', '.join(NAMES)}. Received: {text!r}.")
+        raise ValueError(f"`law` must be one of {', '.join(NAMES)}. Received: {text!r}.")
     draw, unit, number = _LAWS[name]
     if colon:
         number = positive_number(value, f"{name}:{unit}", text)

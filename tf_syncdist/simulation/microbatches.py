@@ -1,4 +1,4 @@
-"""Jobs whose workers contribute the microbatches that they have finished."""
+"""Simulates jobs in which slow workers contribute only the microbatches they have finished."""
 
 import dataclasses
 import math
@@ -10,35 +10,35 @@ from tf_syncdist.cutoff.policies.compute_threshold import ComputeThreshold, is_b
 from tf_syncdist.errors import TraceError
 from tf_syncdist.simulation.jobs import SimulatedJob
 
-# So many fixed thresholds are tried.
+# Number of fixed thresholds that `best_threshold` compares.
 _CANDIDATES = 200
 
 
 @dataclasses.dataclass(frozen=True)
 class FixedThreshold:
-    """The same threshold in every round."""
+    """A compute threshold that is the same in every round."""
 
     seconds: float
 
     def observe(self, seconds: np.ndarray) -> None:
-        """Ignores a round."""
+        """Does nothing, because a fixed threshold does not adapt to measured times."""
 
     def plan(self) -> float:
         return self.seconds
 
 
-# Says until when workers begin microbatches.
+# Sets the time after which workers start no more microbatches.
 Threshold = ComputeThreshold | FixedThreshold
 
 
 def simulate(
     seconds: np.ndarray, threshold: Threshold, finishes: bool = False, first_round: int = 0
 ) -> SimulatedJob:
-    """Runs a job whose workers contribute a part of their microbatches.
+    """Simulates a job whose workers start no microbatch after a compute threshold.
 
-    A worker `finishes` the microbatch that it is in, as a real one does, and all wait for it. By
-    default that is broken off, and the round ends at the threshold, but not before somebody has
-    finished one. `seconds` are those of each microbatch, [rounds, num_workers, microbatches].
+    With `finishes`, the round waits for the microbatches in progress, as in a real job. Otherwise
+    they are aborted and the round ends at the threshold, but not before one microbatch is complete.
+    `seconds` holds the microbatch times, [rounds, num_workers, microbatches].
     """
     numbers = np.arange(seconds.shape[2])
     used, lengths, limit = [], [], math.inf
@@ -60,12 +60,12 @@ def simulate(
         parts.sum(axis=0),
         (1 - parts).sum(axis=0),
         np.zeros(parts.shape[1], np.int64),
-        f"no microbatch was begun after {limit:.3g} s",
+        f"no microbatch was started after {limit:.3g} s",
     )
 
 
 def best_threshold(seconds: np.ndarray, finishes: bool = False) -> FixedThreshold:
-    """Returns the best threshold if it has to be the same in all rounds, in hindsight."""
+    """Returns the fixed compute threshold with the highest throughput on the given times."""
     times = np.quantile(seconds.cumsum(axis=2), np.linspace(0, 1, _CANDIDATES))
     tried = [FixedThreshold(float(t)) for t in times]
     return max(tried, key=lambda fixed: simulate(seconds, fixed, finishes).throughput)
@@ -92,7 +92,7 @@ def load(path: str | os.PathLike) -> np.ndarray | None:
     if wrong.any():
         place = [int(i) for i in np.argwhere(wrong)[0]]
         raise TraceError(
-            f"Expected times above 0 seconds, below infinity. Received: {seconds[tuple(place)]} in "
-            f"round {place[0]}, worker {place[1]}, microbatch {place[2]}, in {str(path)!r}."
+            f"Expected positive, finite times. Received: {seconds[tuple(place)]} in round "
+            f"{place[0]}, worker {place[1]}, microbatch {place[2]}, in {str(path)!r}."
         )
     return seconds.astype(np.float64)

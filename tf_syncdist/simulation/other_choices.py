@@ -1,4 +1,4 @@
-"""What `simulate` says of other things than cutoffs: asynchronous strategies, and priorities."""
+"""Implements `simulate --strategies` (sync or async) and `--model` (gradient priorities)."""
 
 from collections.abc import Sequence
 
@@ -7,12 +7,12 @@ from absl import flags
 
 from tf_syncdist.simulation import asynchronous, comparison, laws, propagation
 
-# A share of the first loss, and gradients so noisy that two workers do not get there.
+# Target loss as a fraction of the initial loss, and a noise level at which two workers miss it.
 _TARGET, _NOISE = 0.05, 3.0
 
 _STEPS = 300
 
-# How long all gradients take over the link, by the computing of a step.
+# Simulated ratios of gradient transfer time to compute time.
 _RATIOS = 2.0 ** np.arange(3, -3.5, -0.5)
 
 
@@ -36,18 +36,18 @@ def strategies(arguments: flags.FlagValues) -> None:
         fastest[workers] = min(times, key=times.__getitem__)
         lines.append([str(workers), *(f"{t:.1f}" for t in times.values()), fastest[workers]])
         workers *= 2
-    print("seconds until the loss of a noisy quadratic is a twentieth, each with its best rate")
+    print("seconds to reduce a noisy quadratic loss to 5 %, at each strategy's best learning rate")
     print(comparison.aligned(lines))
 
 
 def priorities(arguments: flags.FlagValues) -> None:
-    """Prints and plots the speed-up by priorities over bandwidth for the user's own model."""
+    """Prints and plots the speed-up of `PriorityPropagation` for --model at each bandwidth."""
     import keras
 
     layers = propagation.layers_of(keras.models.load_model(arguments.model, compile=False))
     if not layers or arguments.workers == 1:
         raise ValueError(
-            "Expected a model that has something to train, and at least 2 machines (--workers). "
+            "Expected a model with trainable variables, and at least 2 machines (--workers). "
             f"Received: {len(layers)} layers with variables in {arguments.model!r}, "
             f"--workers={arguments.workers}."
         )

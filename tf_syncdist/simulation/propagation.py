@@ -1,4 +1,4 @@
-"""What priorities of gradients are worth on a link of some bandwidth, for the layers of a model."""
+"""Simulates a model's step time with FIFO or priority-based gradient communication."""
 
 import heapq
 import math
@@ -15,7 +15,7 @@ from tf_syncdist.propagation.slices import (
     plan_evenly,
 )
 
-# What a message costs besides its bytes.
+# Fixed overhead per message.
 _MESSAGE_SECONDS = 10e-6
 
 # A third of a step is its forward pass.
@@ -23,7 +23,7 @@ _FORWARD = 1 / 3
 
 
 class Layer(NamedTuple):
-    """A layer that has variables, and which share of a step is spent on it."""
+    """A layer's variable shapes and its fraction of a step's compute time."""
 
     shapes: tuple[tuple[int, ...], ...]
     share: float
@@ -61,12 +61,12 @@ def step_seconds(
     order: str,
     slice_elements: int = 50_000,
 ) -> float:
-    """Returns how long a step takes where every machine has a worker and a part of the service.
+    """Returns the step time of a job with one worker and one aggregator shard per machine.
 
     Args:
-        order: "fifo": gradients leave in the order of backpropagation, and the next step begins
-            when all results are there. "sliced": the same in small slices. "priority": in these,
-            the first layers' first, and each layer waits for its own variables only.
+        order: "fifo" sends gradients in backpropagation order, and the next step waits for all
+            results. "sliced" does the same in small slices. "priority" sends the first layers'
+            slices first, and each layer waits only for its own variables.
     """
     tensors = [(number, shape) for number, layer in enumerate(layers) for shape in layer.shapes]
     specs = [TensorSpec("float32", shape) for _, shape in tensors]
@@ -76,7 +76,7 @@ def step_seconds(
     else:
         plan = plan_evenly(specs, machines)
     shares = np.array([layer.share for layer in layers]) * compute_seconds
-    # When backpropagation has come to a layer, from its beginning on.
+    # When each layer's gradient is ready, measured from the start of backpropagation.
     ready = (1 - _FORWARD) * shares[::-1].cumsum()[::-1]
     arrived = _arrivals(plan, [float(ready[n]) for n, _ in tensors], gbps, machines, priority)
     if not priority:
@@ -92,14 +92,14 @@ def step_seconds(
 def _arrivals(
     plan: ExchangePlan, ready: Sequence[float], gbps: float, machines: int, priority: bool
 ) -> np.ndarray:
-    """Returns when the sum of each tensor is there.
+    """Returns the time at which each tensor's aggregated gradient arrives.
 
-    All machines do the same at the same time. Of every slice, a machine sends its values unless it
-    adds them up itself, which is as often as it sends the others the sum.
+    All machines behave identically. Each sends its gradients for the slices that other machines
+    aggregate, and an equal volume of results for its own slices.
     """
     arrived = np.zeros(len(ready))
     share = (machines - 1) / machines
-    # Values, and later their sums: those that are not there yet, by time, and those that are.
+    # Heaps of gradient and result messages: not yet ready (by time), and ready to send.
     coming: list[tuple[float, int, bool, Slice]] = []
     waiting: list[tuple[float, float, int, bool, Slice]] = []
     for bucket in plan.buckets:

@@ -1,1 +1,1 @@
-"""What a job does at the moment, for people and machines that look at it over HTTP."""
+"""The status page: a job's live dashboard, JSON status and Prometheus metrics over HTTP."""

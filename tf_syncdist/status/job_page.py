@@ -1,4 +1,4 @@
-"""What a service shows of its job."""
+"""HTTP endpoints of an aggregator: the dashboard, /status.json, /metrics and /healthz."""
 
 import base64
 import collections
@@ -22,14 +22,14 @@ from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials
 
 
 def answer(status: Mapping[str, Any]) -> Answer:
-    """Returns what /metrics answers with, given what /status.json says."""
+    """Converts the contents of /status.json to the OpenMetrics response of /metrics."""
     try:
         from prometheus_client import core
         from prometheus_client.openmetrics import exposition
     except ImportError:
         text = (
-            "Expected the library prometheus-client. Received: none. Install it where the service "
-            "runs: pip install prometheus-client\n"
+            "/metrics requires the package prometheus-client. Install it on the aggregator's host: "
+            "pip install prometheus-client\n"
         )
         return Answer(text.encode(), status=501)
     registry = types.SimpleNamespace(collect=lambda: _metrics(status, core))
@@ -40,7 +40,7 @@ def _metrics(status: Mapping[str, Any], core: types.ModuleType) -> Iterator[Any]
     counter, gauge = core.CounterMetricFamily, core.GaugeMetricFamily
 
     def metric(kind: type, name: str, text: str, values: Mapping[Any, float], *labels: str) -> Any:
-        """Returns a metric, given its values by those of its labels."""
+        """Builds a metric family from `values`, which maps tuples of label values to samples."""
         family = kind(f"tf_syncdist_{name}", text, labels=labels)
         for key, value in values.items():
             family.add_metric(key, value)
@@ -51,49 +51,49 @@ def _metrics(status: Mapping[str, Any], core: types.ModuleType) -> Iterator[Any]
     workers = {str(worker["worker"]): worker for worker in status["workers"]}
     if not workers:
         return
-    yield metric(counter, "rounds", "Rounds that are over.", {(): status["rounds"]})
+    yield metric(counter, "rounds", "Completed global steps.", {(): status["rounds"]})
     size = "Size of the gradients and models received."
     yield metric(counter, "received_bytes", size, {(): status["received_bytes"]})
     yield metric(gauge, "epoch", "The epoch in progress, from 0.", {(): status["epoch"]})
     used = status["last_rounds"]["contributions"]
     last = {(): used[-1]} if used else {}
     yield metric(gauge, "contributions", "Gradients used in the last round.", last)
-    # Missed rounds are among the replayed ones there, and apart from them here.
+    # The report counts missed rounds as replayed too; the metric's outcomes are disjoint.
     outcomes = {
         (name, outcome): worker[outcome] - (worker["missed"] if outcome == "replayed" else 0)
         for name, worker in workers.items()
         for outcome in ("contributed", "late", "replayed", "missed")
     }
-    became = "What became of each worker's part in the rounds."
+    became = "Rounds per worker, by outcome."
     yield metric(counter, "worker_rounds", became, outcomes, "worker", "outcome")
     here = {(name,): worker["place"] == "here" for name, worker in workers.items()}
-    yield metric(gauge, "worker_here", "1 if the worker takes part.", here, "worker")
+    yield metric(gauge, "worker_here", "1 if the worker is active.", here, "worker")
     delays = {
         (name,): worker["delay_milliseconds"] / 1000
         for name, worker in workers.items()
         if worker["delay_milliseconds"] is not None
     }
     for name, text in (
-        ("step", "How long the worker's steps have taken, with their input."),
-        ("input", "How long the worker has waited for input."),
+        ("step", "Total step time of the worker, including the wait for input."),
+        ("input", "Total time that the worker has waited for input."),
     ):
         seconds = {(worker,): row[f"{name}_seconds"] for worker, row in workers.items()}
         yield metric(counter, f"worker_{name}_seconds", text, seconds, "worker")
-    behind = "How long after the first worker it arrives; the median of the last rounds."
+    behind = "Median arrival delay behind the first worker, over recent rounds."
     yield metric(gauge, "worker_delay_seconds", behind, delays, "worker")
 
 
 _MOST_EVENTS = 200
 
-# However many people look, numbers are put together no more often than this.
+# How long the status is cached, so that the cost does not grow with the number of clients.
 _LEAST_SECONDS = 0.5
-# Simulations take turns with the service's own threads, so they get no more than a fiftieth.
+# Simulations compete with the aggregator's threads, so they are limited to 1/50 of the time.
 _SIMULATION_SECONDS = 10.0
 _SHARE = 50.0
 
 
 class Events:
-    """The service's log, of which the page shows the last lines."""
+    """A log callback that forwards each line and keeps the most recent ones for the status page."""
 
     def __init__(self, on_event: Callable[[str], None]) -> None:
         self._on_event = on_event
@@ -105,7 +105,7 @@ class Events:
 
 
 class JobPage:
-    """Looks at a service's job when it is asked to."""
+    """Computes the status of an aggregator's job on demand, and caches it briefly."""
 
     def __init__(self, service: AggregatorServer, events: Events) -> None:
         self._service = service
@@ -118,7 +118,7 @@ class JobPage:
         self._simulate_at = 0.0
 
     def status(self) -> dict[str, Any]:
-        """Returns what /status.json says."""
+        """Returns the contents of /status.json."""
         with self._lock:
             now = time.monotonic()
             if not self._status or now - self._looked_at >= _LEAST_SECONDS:
@@ -131,7 +131,7 @@ class JobPage:
         if job is None:
             nobody = {
                 "level": "waiting",
-                "text": "No worker has come to this service yet. A single worker needs none.",
+                "text": "No worker has connected yet. A job with one worker uses no aggregator.",
             }
             status: dict[str, Any] = {"time": time.time(), "verdict": nobody, "workers": []}
         else:
@@ -155,7 +155,7 @@ class JobPage:
             self._simulate_at = ended + max(pause, _SHARE * (ended - began))
 
     def _bytes_per_second(self, view: JobView) -> float | None:
-        """Returns the speed since a look some seconds ago; `None` at the first one."""
+        """Returns the receive rate over up to 30 s, or `None` without an earlier sample."""
         looks = self._received
         looks.append((view.now, view.received_bytes))
         while view.now - looks[0][0] > 30 or view.received_bytes < looks[0][1]:
@@ -167,7 +167,7 @@ class JobPage:
 def serve(
     service: AggregatorServer, events: Events, host: str, port: int, credentials: Credentials
 ) -> str:
-    """Serves the page as long as this process lives; returns its address."""
+    """Serves the status page in the background until the process exits; returns its URL."""
     page = JobPage(service, events)
     shown = html()
 
@@ -189,11 +189,11 @@ def serve(
 
 
 def serve_for_another_machine(port: int, ask: Callable[[str], tuple[str, str, int]]) -> str:
-    """Serves the page of a job elsewhere, for people on this machine; returns its address.
+    """Serves a remote job's status page on localhost; returns its URL.
 
     Args:
-        port: Where.
-        ask: Returns what the job's own page has at a path: text, content type and status.
+        port: Local port to listen on.
+        ask: Fetches a path from the remote job; returns the body, content type and HTTP status.
     """
 
     def page(path: str) -> Page:

@@ -1,4 +1,4 @@
-"""A small HTTP server beside the service: few threads, short requests, and nothing but reading."""
+"""A read-only HTTP server for the status page, with limits on request count, size and time."""
 
 import base64
 import binascii
@@ -21,14 +21,14 @@ from tf_syncdist.cluster.ports import ANY_HOST, is_loopback, listen
 from tf_syncdist.transport.wire.call_guard import Refusals
 from tf_syncdist.transport.wire.credentials import TOKEN_KEY, Credentials
 
-# So many requests are answered at a time, each of which may take so long to come and to leave.
+# Limits on concurrent requests, on the time to read or answer a request, and on its size.
 _MOST_REQUESTS = 32
 _REQUEST_SECONDS = 5.0
 _MOST_REQUEST_BYTES = 16 * 2**10
 
 _log = logging.getLogger("tf_syncdist")
 
-# Names, with commas between them, by which a proxy may ask for a page that is on loopback.
+# Comma-separated host names under which a proxy may request a page that is bound to loopback.
 NAMES_VARIABLE = "TF_SYNCDIST_STATUS_NAMES"
 
 OTHER_NAME = "page asked for by a name that is not its own"
@@ -46,22 +46,21 @@ class Answer(NamedTuple):
 
 
 class Page(NamedTuple):
-    """A path that can be asked for, by everybody who reaches the port if it is open."""
+    """An HTTP endpoint. If `is_open` is true, it requires no authentication."""
 
     answer: Callable[[], Answer]
     is_open: bool = False
 
 
 class StatusServer(http.server.ThreadingHTTPServer):
-    """Serves pages over HTTP, or HTTPS where the credentials have a certificate.
+    """Serves endpoints over HTTP, or over HTTPS if the credentials include a certificate.
 
-    With a token, a page wants it: as the password of HTTP's own login (the user's name does not
-    matter) or as a bearer token. With a CA and no token, it wants a certificate. On loopback it
-    refuses names that are not its own, because a website may let its name lead there, and would be
-    shown the job by the browser of somebody on this machine.
+    If the job has a token, clients must send it as a bearer token or as the Basic authentication
+    password (with any user name). With a CA and no token, they must present a certificate. On
+    loopback, the server rejects unknown `Host` headers to prevent DNS rebinding.
     """
 
-    # Nobody waits for readers, nor for the server: both end with the process.
+    # Neither the server nor open requests may delay the exit of the process.
     daemon_threads = True
     block_on_close = False
 
@@ -79,7 +78,7 @@ class StatusServer(http.server.ThreadingHTTPServer):
         self.refusals = refusals
         self.tls = credentials.tls_context(serves=True)
         if self.tls is not None and self.tls.verify_mode is ssl.CERT_REQUIRED:
-            # Probes have no certificate, and people who have the token should not need one.
+            # Health probes have no certificate, and clients with the token do not need one.
             self.tls.verify_mode = ssl.CERT_NONE if credentials.token else ssl.CERT_OPTIONAL
         self._free = threading.Semaphore(_MOST_REQUESTS)
         self.names: set[str] | None = None
@@ -92,9 +91,9 @@ class StatusServer(http.server.ThreadingHTTPServer):
             self.socket = listen(host, port, _MOST_REQUESTS)
         except OSError as e:
             raise OSError(
-                f"Expected a free port for the job's page. Received: {host}:{port}, which cannot "
-                f"be bound ({e.strerror}). Give another one (--status_port, or `status_port` of "
-                "the strategy)."
+                f"The status page needs a free port. Received: {host}:{port}, which cannot be "
+                f"bound ({e.strerror}). Choose another port with --status_port or the strategy's "
+                "`status_port`."
             ) from e
         self.port: int = self.socket.getsockname()[1]
         name = f"[{host}]" if ":" in host else host
@@ -107,7 +106,7 @@ class StatusServer(http.server.ThreadingHTTPServer):
         if self._free.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
-            self.refusals.add(TOO_MANY, f"Expected at most {_MOST_REQUESTS} requests at a time.")
+            self.refusals.add(TOO_MANY, f"More than {_MOST_REQUESTS} concurrent requests.")
             self.shutdown_request(request)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
@@ -122,13 +121,13 @@ class StatusServer(http.server.ThreadingHTTPServer):
             self._free.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Says what went wrong here; a browser that went away is no event."""
+        """Logs an exception from a request handler, except I/O errors such as a disconnect."""
         if not isinstance(sys.exc_info()[1], OSError):
-            _log.exception("while answering a request for the job's page")
+            _log.exception("unexpected error while serving the status page")
 
 
 class _Request(io.RawIOBase):
-    """What comes of a request in time, however few bytes come at once, and up to a size."""
+    """Reads a request from a socket, enforcing an overall deadline and a size limit."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
@@ -147,7 +146,7 @@ class _Request(io.RawIOBase):
         except TimeoutError:
             if self._left < _MOST_REQUEST_BYTES:
                 raise
-            # Browsers keep connections ready that they may never use.
+            # Browsers open speculative connections that they may never use.
             return 0
         finally:
             self._connection.settimeout(_REQUEST_SECONDS)
@@ -172,14 +171,14 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     do_HEAD = do_GET
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Writes no line for each request."""
+        """Disables the access log."""
 
     def log_error(self, format: str, *args: Any) -> None:
-        """Is told of requests that are too slow, too large or none at all."""
+        """Counts a slow, oversized or malformed request as refused."""
         text = format % args
-        self.server.refusals.add(BAD_REQUEST, f"{text} It came from {self.client_address[0]}.")
+        self.server.refusals.add(BAD_REQUEST, f"{text} Client: {self.client_address[0]}.")
 
-    # How.
+    # Routing and authentication.
 
     def _page(self) -> Answer:
         path = self.path.partition("?")[0]
@@ -190,17 +189,17 @@ class _Handler(http.server.BaseHTTPRequestHandler):
                 return refusal
         if page is None:
             known = ", ".join(self.server.pages)
-            text = f"Expected one of {known}. Received: another path.\n"
+            text = f"Unknown path. Use one of {known}.\n"
             return Answer(text.encode(), status=404)
         return page.answer()
 
     def _refusal(self) -> Answer | None:
-        """Returns what a stranger is told; `None` if it is none."""
+        """Returns the HTTP error for an unauthorized request, or `None` if it is allowed."""
         names, credentials = self.server.names, self.server.credentials
         if names is not None and not _is_for(self.headers.get("Host"), names):
             expected = (
-                "Expected localhost, an IP address or a name in the service's environment variable "
-                f"{NAMES_VARIABLE}, which is for proxies."
+                "The Host header must be localhost, an IP address or, behind a proxy, a name "
+                f"listed in the aggregator's environment variable {NAMES_VARIABLE}."
             )
             return self._refuse(403, OTHER_NAME, f"{expected} Received: another name")
         if credentials.token:
@@ -208,7 +207,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             if credentials.accepts([(TOKEN_KEY, shown)]):
                 return None
             expected = "Expected the job's token, as the password of any user or as a bearer token."
-            answer = self._refuse(401, NO_TOKEN, f"{expected} Received: another one, or none")
+            answer = self._refuse(401, NO_TOKEN, f"{expected} Received: a wrong token, or none")
             login = {"WWW-Authenticate": 'Basic realm="job", charset="UTF-8"'}
             return answer._replace(headers=login)
         if isinstance(self.connection, ssl.SSLSocket) and credentials.tls_ca:
@@ -218,7 +217,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         return None
 
     def _refuse(self, status: int, reason: str, text: str) -> Answer:
-        self.server.refusals.add(reason, f"{text}, of {self.client_address[0]}.")
+        self.server.refusals.add(reason, f"{text}, from {self.client_address[0]}.")
         return Answer(f"{text}.\n".encode(), status=status)
 
     def _answer(self, answer: Answer) -> None:
@@ -235,7 +234,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
 
 def _is_for(host: str | None, names: Container[str]) -> bool:
-    """Returns whether a request's `Host` is an IP address, one of some names, or not there."""
+    """Returns whether a `Host` header is absent, an IP address or one of `names`."""
     if host is None:
         return True
     name = re.sub(r":\d*$", "", host.strip().lower())

@@ -1,4 +1,4 @@
-"""What a job looks like, in numbers and words: who is slow, and what it costs. Pure."""
+"""Summarizes a job for the status page: throughput, stragglers and their cost. No I/O."""
 
 import math
 import statistics
@@ -22,12 +22,12 @@ from tf_syncdist.simulation.jobs import simulate
 
 _BACKUP_WORKERS = (0, 1, 2)
 _LEAST_ROUNDS = 5
-# A simulated contribution takes some 30 us, during which the service's own threads may wait.
+# Bounds a simulation: each contribution takes about 30 us and can delay the aggregator's threads.
 _MOST_CONTRIBUTIONS = 2000
 
 
 class Alternative(NamedTuple):
-    """What so many backup workers would have given: updates, and the contributions to them."""
+    """The simulated throughput of the job with a given number of backup workers."""
 
     backup_workers: int
     rounds_per_second: float
@@ -35,9 +35,9 @@ class Alternative(NamedTuple):
 
 
 def alternatives(records: Sequence[Record]) -> list[Alternative]:
-    """Returns what 0, 1, 2 and as many backup workers as the job has had would have given.
+    """Simulates recent rounds with 0, 1, 2 and the job's current number of backup workers.
 
-    Only workers count that are there. Without enough rounds nothing is returned.
+    Only connected workers are included. Returns an empty list if there are too few rounds.
     """
     known = [(r, r.times) for r in records if r.times is not None]
     if len(known) < _LEAST_ROUNDS:
@@ -52,7 +52,7 @@ def alternatives(records: Sequence[Record]) -> list[Alternative]:
         np.array([times.closed_seconds for _, times in known]),
         np.array([times.present[here] for _, times in known]),
     )
-    # What is between the end of a round and the beginning of the next takes its time in any case.
+    # The gap between two rounds does not depend on the number of backup workers.
     intervals = np.diff([record.closed_at for record, _ in known])
     pause = max(0.0, float(np.mean(intervals - trace.closed_seconds[1:])))
     seconds = fill(trace).seconds + pause
@@ -68,7 +68,7 @@ def alternatives(records: Sequence[Record]) -> list[Alternative]:
 
 
 def _seconds(record: Record) -> np.ndarray:
-    """Returns how long the workers took, also those that came when the round was over."""
+    """Returns each worker's step time in a round, including workers that arrived late."""
     assert record.times is not None
     seconds = record.times.seconds.copy()
     for worker, elapsed in record.late.items():
@@ -77,23 +77,23 @@ def _seconds(record: Record) -> np.ndarray:
     return seconds
 
 
-# A worker is slow that is behind most others by this fraction of their time, ...
+# A worker is a straggler if it lags the median by this fraction of the median step time ...
 _SLOW = 0.25
-# ... and not by much less than the slowest one, ...
+# ... and by this fraction of the slowest worker's lag, ...
 _LIKE_SLOWEST = 0.25
-# ... or that is in time this much less often than chance would have it.
+# ... or if its on-time rate is below this fraction of the average rate.
 _SELDOM = 0.3
-# Where nothing can be gained, so little is no matter.
+# Shorter delays are ignored if backup workers would not help.
 _NOISE_SECONDS = 0.01
-# Less than this is not worth a change.
+# Minimum speed-up for which the page recommends a change.
 _LEAST_GAIN = 1.1
-# More than this part of a step is worth a look at how the input is made.
+# The page points to the input pipeline if workers wait for it for this fraction of a step.
 _MUCH_INPUT = 0.2
 _MOST_NAMED = 3
 
 
 class Headline(NamedTuple):
-    """What is to be read first; with the level "waiting" nothing can be said."""
+    """The diagnosis at the top of the status page. Level "waiting" means that there is none yet."""
 
     level: str
     text: str
@@ -108,13 +108,14 @@ def _of_training(
     contributions: int,
     alternatives: Sequence[Alternative],
 ) -> Headline:
-    """Returns what is to be said of a job that trains.
+    """Returns the headline for a running job: lost workers, stragglers and their cost.
 
     Args:
-        here: What is told of each worker that is there.
-        first_seconds: When the first of them is typically done.
-        contributions: For how many of them rounds wait.
-        alternatives: They begin with no backup worker.
+        here: Status rows of the connected workers.
+        gone: Indices of the workers that are unresponsive, disconnected or have left.
+        first_seconds: Median time until the first gradient of a round arrives.
+        contributions: Median number of gradients used per round.
+        alternatives: Simulated throughputs, starting with zero backup workers.
     """
     waits = contributions >= len(here)
     gain = _best_gain(alternatives) if waits else None
@@ -123,20 +124,20 @@ def _of_training(
     reading = _reading(slow, here, first_seconds)
     said, cost = [], []
     if gone:
-        said.append(f"{names(sorted(gone), 'is', 'are')} gone.")
+        said.append(f"{names(sorted(gone), 'is', 'are')} disconnected.")
     if reading:
         said.append(f"{names(reading, 'waits', 'wait')} for input.")
     others = [worker for worker in slow if worker not in reading]
     if others:
         said.append(f"{names(others, 'is', 'are')} slow.")
     if gain is not None and not slow:
-        said.append("Workers take turns at being slow.")
+        said.append("The straggler varies from step to step.")
     if gain is not None:
         best, factor = gain
         cost.append("Every round waits for the slowest worker.")
         cost.append(f"With backup_workers={best} the job would be {factor:.1f} times as fast.")
     elif waits and slow:
-        cost.append("Waiting is worth it: with backup workers the job would not be faster.")
+        cost.append("Backup workers would not make this job faster.")
     elif not waits and alternatives:
         cost.append(_cost_of_waiting(len(here) - contributions, alternatives))
     usual = _usual_input_share(here)
@@ -148,7 +149,7 @@ def _of_training(
 
 
 def _cost_of_waiting(spared: int, alternatives: Sequence[Alternative]) -> str:
-    """Returns what a job is spared that does not wait for so many workers."""
+    """Describes how much slower the job would be without its `spared` backup workers."""
     speeds = {a.backup_workers: a.rounds_per_second for a in alternatives}
     factor = speeds.get(spared, speeds[0]) / speeds[0]
     if factor < _LEAST_GAIN:
@@ -182,7 +183,7 @@ def _slow(
 def _reading(
     slow: Sequence[int], here: Sequence[Mapping[str, Any]], first_seconds: float
 ) -> list[int]:
-    """Returns those of the slow workers that would not be slow without waiting for their input."""
+    """Returns the workers in `slow` whose delay is mostly due to their input pipeline."""
     usual, found = _usual_input_share(here), []
     for row in here:
         delay = (row["delay_milliseconds"] or 0.0) / 1000
@@ -197,7 +198,7 @@ def _usual_input_share(here: Sequence[Mapping[str, Any]]) -> float:
 
 
 def _best_gain(alternatives: Sequence[Alternative]) -> tuple[int, float] | None:
-    """Returns the best number of backup workers, and how much faster than none it is."""
+    """Returns the best number of backup workers and its speed-up, or `None` if that is small."""
     if not alternatives:
         return None
     best = max(alternatives, key=lambda a: a.gradients_per_second)
@@ -210,20 +211,20 @@ def names(workers: Sequence[int], one: str, many: str) -> str:
     if len(workers) == 1:
         return f"Worker {workers[0]} {one}"
     if len(workers) > _MOST_NAMED:
-        return f"{len(workers)} workers, first of all worker {workers[0]}, {many}"
+        return f"{len(workers)} workers, including worker {workers[0]}, {many}"
     *others, last = map(str, workers)
     return f"Workers {', '.join(others)} and {last} {many}"
 
 
-# The speed is that of the last seconds, or of the last rounds if they take longer.
+# Throughput is measured over this time window, extended to at least this number of rounds.
 _PACE_SECONDS = 10.0
 _PACE_ROUNDS = 10
 
-# A job stands still if no round has ended for so long, and so many times as long as usual.
+# A job is stalled if no round has completed for this time and this multiple of the median round.
 _IDLE_SECONDS = 10.0
 _IDLE_ROUNDS = 10
 
-# Letters of what became of a worker's part in a round.
+# One-letter codes for a worker's outcome in a round.
 _LETTERS = {Outcome.CONTRIBUTED: "c", Outcome.LATE: "l", Outcome.REPLAYED: "r", Outcome.MISSED: "m"}
 _ABSENT, _PENDING = "-", "."
 _COUNTS = ("contributed", "late", "replayed", "missed", "nonfinite", "mixed")
@@ -236,7 +237,7 @@ _GONE = ("silent", "away", "left")
 def summarize(
     view: JobView, reply: pb.ReportReply, alternatives: Sequence[Alternative], time: float
 ) -> dict[str, Any]:
-    """Returns what /status.json says of a job, besides events; `time` is in seconds since 1970."""
+    """Returns the contents of /status.json without the events. `time` is the Unix time."""
     records = view.records
     since_epoch = time - view.now
     rows = [
@@ -247,7 +248,7 @@ def summarize(
     said = _verdict(view, rows, alternatives)
     spans = _without_gaps(view.spans)
     for worker, row in enumerate(rows):
-        # A digit per half minute: in how many tenths of its rounds the worker was in time.
+        # One digit per half minute: the worker's on-time rate, scaled to 0-9.
         row["hour"] = "".join(
             str(9 * span.in_time[worker] // span.done[worker])
             if span and span.done[worker]
@@ -292,7 +293,7 @@ def summarize(
 
 
 def rounds_per_second(closed_at: Sequence[float], now: float) -> float:
-    """Returns the speed of a job lately; it sinks while nothing happens.
+    """Returns the recent rate of completed rounds, which decays while the job is stalled.
 
     Example:
 
@@ -335,7 +336,7 @@ def _worker(
 def _input_share(
     number: int, counts: pb.WorkerReport, spans: Sequence[RecordedSpan]
 ) -> float | None:
-    """Returns which part of its last steps a worker has waited for input, if that is known."""
+    """Returns the fraction of recent step time that a worker waited for input, if known."""
     steps, waited = spans[-2:][0].before[number] if spans else (0.0, 0.0)
     steps = counts.step_seconds - steps
     return round((counts.input_seconds - waited) / steps, 3) if steps > 0 else None
@@ -345,7 +346,7 @@ def _letter(number: int, worker: WorkerView, record: Record) -> str:
     outcome = record.outcomes[number]
     if outcome:
         return _LETTERS[Outcome(outcome)]
-    # Who is behind is still going to do it.
+    # A connected worker that lags behind will still process this round.
     return _PENDING if worker.presence in _THERE and worker.run <= record.run else _ABSENT
 
 
@@ -354,36 +355,36 @@ def _verdict(
 ) -> Headline:
     here = [row for row in rows if row["place"] in _THERE]
     if view.is_over:
-        return Headline("good", "The training is over.")
+        return Headline("good", "Training has finished.")
     if view.has_moved_on:
         at = view.moved_to[:1]
         where = f"the machine of worker {at[0]}, {rows[at[0]]['address']}" if at else "its machine"
-        return Headline("waiting", "Another service goes on with the job.", f"See {where}.")
+        return Headline("waiting", "The job failed over to another aggregator.", f"See {where}.")
     expected = [row["worker"] for row in rows if row["place"] == "expected"]
     if expected:
         there = len(rows) - len(expected)
-        return Headline("waiting", f"Waiting for workers: {there} of {len(rows)} have come.")
+        return Headline("waiting", f"Waiting for workers: {there} of {len(rows)} have joined.")
     if view.shard:
         return Headline(
             "waiting",
-            f"This service adds part {view.shard + 1} of {view.num_shards} of the gradients.",
-            "The page of the whole job is that of the first service (worker 0's or ps 0's).",
+            f"This aggregator sums shard {view.shard + 1} of {view.num_shards} of the gradients.",
+            "For the whole job, see the status page of the first aggregator (worker 0 or ps 0).",
         )
     gone = [row["worker"] for row in rows if row["place"] in _GONE]
     if not view.has_rounds:
         return Headline(
             "slow" if gone else "good",
-            f"{len(here)} of {len(rows)} workers are there.",
-            "No worker waits for another, so a slow one costs only its own part.",
+            f"{len(here)} of {len(rows)} workers are connected.",
+            "Training is asynchronous, so a slow worker does not delay the others.",
         )
     times = [r.times for r in view.records if r.times is not None]
     if not times or not here:
-        return Headline("slow" if gone else "waiting", "No round is over yet.")
+        return Headline("slow" if gone else "waiting", "No round has completed yet.")
     idle = view.now - view.records[-1].closed_at
     if idle > max(_IDLE_SECONDS, _IDLE_ROUNDS * statistics.median(t.closed_seconds for t in times)):
-        detail = "The workers do something else, such as an evaluation."
+        detail = "The workers are busy outside training, for example with an evaluation."
         if view.awaited:
-            detail = f"{names(view.awaited, 'is', 'are')} waited for."
+            detail = f"{names(view.awaited, 'is', 'are')} blocking the round."
         return Headline("slow", f"No round has ended for {idle:.0f} s.", detail, view.awaited)
     first = statistics.median(float(np.nanmin(t.seconds)) for t in times)
     contributions = int(statistics.median(r.contributors for r in view.records))
@@ -397,6 +398,6 @@ def _without_gaps(spans: Sequence[RecordedSpan]) -> list[RecordedSpan | None]:
 
 
 def _milliseconds(seconds: float) -> float:
-    # A page asks often, and has no use for more digits.
+    # Rounding keeps the frequently polled JSON small.
     found = seconds * 1000
     return round(found) if found >= 10 else round(found, 1)

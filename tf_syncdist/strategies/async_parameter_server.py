@@ -12,42 +12,45 @@ from tf_syncdist.transport.session.session import SessionConfig
 
 
 class AsyncStrategy(NonblockingStrategy):
-    """Every worker computes with the parameters of a moment ago, and pushes what its step changes.
+    """Asynchronous SGD with a parameter server.
 
-    The worker's own optimizer makes the step; the difference goes to the service, which adds it and
-    answers with the current parameters, everybody's steps in them. Workers never wait for one
-    another. A step is *stale* by as many others as were added since its worker read the parameters;
-    with p equally fast workers that is about p - 1. The batch size given to `model.fit` is that of
-    each worker's step, and an epoch is one pass over the data, of which every worker takes its
-    share. As p steps are added in the time of one, a lower learning rate than a single worker's may
-    be needed.
+    Each worker takes a step with its own optimizer and sends the resulting weight change to the
+    aggregation service. The service adds the change to the shared parameters and returns their
+    current values. Workers never wait for each other.
 
-    Evaluate, predict, save, get_weights and checkpoints see the current parameters. Statistics of
-    batch normalization travel like parameters; what optimizers hold stays with each worker. Metrics
-    and callbacks are each worker's own, and so is the end of a fit. A worker that comes late begins
-    with the current parameters.
+    The *staleness* of an update is the number of updates that the service has applied since the
+    worker read the parameters: about p - 1 with p equally fast workers. Because p updates are
+    applied in the time of one step, you may need a lower learning rate than on a single worker.
+
+    Each worker uses one device. The batch size that you pass to `fit` is the per-worker batch size,
+    and an epoch is one pass over the data, sharded across the workers.
+
+    `evaluate`, `predict`, `save`, `get_weights` and checkpoints use the current shared parameters,
+    and a worker that joins late starts from them. Batch normalization statistics are shared like
+    weights. Optimizer state, metrics and callbacks are local, and each worker finishes `fit`
+    independently.
+
+    For the arguments that are not listed here, see `SyncReplicasStrategy`.
 
     Args:
-        max_staleness: A step that is staler than this is left out, and its worker continues from
-            the current parameters. Set it if a slow worker's steps do harm; below p - 1, the steps
-            of all workers are wasted. Default: `None`, no limit.
-        cluster_resolver: See `SyncReplicasStrategy`, as for all that are not listed.
-        transport: See `SyncReplicasStrategy`; what the service answers never travels through shared
-            memory.
-        timeout_seconds: How long to wait for the service's answers, and for the first parameters.
+        max_staleness: The service discards an update with a higher staleness, and the worker
+            continues from the current parameters. Set it if a straggler's updates harm convergence.
+            A value below p - 1 discards updates of all workers. Default: `None` (no limit).
+        transport: See `SyncReplicasStrategy`. The service's replies never use shared memory.
+        timeout_seconds: How long to wait for the initial parameters and for each reply of the
+            service. Default: 600.
 
     Raises:
-        ValueError: If an argument cannot be.
-        CredentialsError: If a certificate, key or token cannot be used or would be exposed.
-        AggregatorUnreachableError: If the service does not answer in time.
+        ValueError: If an argument is invalid, or the worker has several devices.
+        CredentialsError: If a certificate, key or token is unusable or would be exposed.
+        AggregatorUnreachableError: If the aggregation service does not answer in time.
 
-    Example:
-
-    >>> import keras
-    >>> strategy = AsyncStrategy()
-    >>> with strategy.scope():
-    ...     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
-    ...     model.compile("sgd", "mse")
+    Examples:
+        >>> import keras
+        >>> strategy = AsyncStrategy()
+        >>> with strategy.scope():
+        ...     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+        ...     model.compile("sgd", "mse")
 
     References:
         Dean et al.: Large Scale Distributed Deep Networks, NIPS 2012, section 4.1 (Downpour SGD).

@@ -1,9 +1,10 @@
-"""What all strategies have in common: their place in a job, their input and their reports."""
+"""The base class of all strategies: job membership, input distribution and reports."""
 
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import keras
 import tensorflow as tf
 
 from tf_syncdist.cluster.roles import ClusterRole, resolver_of
@@ -15,6 +16,7 @@ from tf_syncdist.training.data.lone_input import lone_input
 from tf_syncdist.training.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
 from tf_syncdist.training.data.passes import Passes
+from tf_syncdist.training.inference.calls import Inference
 from tf_syncdist.training.job.membership import Membership
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.job.worker import Worker
@@ -35,27 +37,27 @@ _LIBRARIES = ("keras", "tensorflow", "tf_keras", "tf_syncdist")
 
 
 class KerasStrategy(tf.distribute.Strategy):
-    """The base class of the public strategies.
-
-    A subclass calls `_join`, creates its tracer and its hooks, and then calls this constructor.
+    """Base class of all strategies. Its members extend those of `tf.distribute.Strategy`.
 
     Args:
         tracer: Turns `run` into training steps.
-        hooks: What happens around the methods of a model.
+        hooks: Hooks that run around `fit` and the other Keras model methods.
         devices: The devices on which this worker has replicas.
     """
 
     # Whether workers wait for each other, and so count the same steps.
     _is_synchronous = True
-    # Whether workers take different rows of a batch, rather than whole batches.
+    # Whether workers take different examples of each batch, rather than whole batches.
     _slices_batches = True
 
     def __init__(self, tracer: StepTracer, hooks: FitHooks, devices: Sequence[str]) -> None:
+        # A subclass calls `_join` and creates its tracer and hooks before it calls this.
         self._tracer, self._hooks = tracer, hooks
         # TensorFlow reads this attribute when it sets up reductions between devices.
         self._collective_key_base = replicas.unused_collective_key()
         super().__init__(replicas.WorkerExtended(self, devices, tracer, hooks))
         self._lifted = replicas.Lifted(self.run)
+        self._inference = Inference(hooks)
         patches.install()
         if self.num_workers > 1:
             method_hooks.multi_worker_strategies.add(self)
@@ -68,7 +70,7 @@ class KerasStrategy(tf.distribute.Strategy):
         config: Callable[[], SessionConfig],
         record_trace: str = "",
     ) -> None:
-        """Connects to the other workers, if there are any; a `ps` task serves them here."""
+        """Joins the job. In a `ps` task, runs the aggregation service and does not return."""
         versions.check()
         self._cluster_resolver = cluster_resolver or resolver_of(role)
         self._role = role
@@ -122,7 +124,7 @@ class KerasStrategy(tf.distribute.Strategy):
         worker.controller.input.times.pause()
 
     def _owned(self, site: TracedStep) -> list[tf.Variable]:
-        """Returns the variables that a step writes although they are not statistics of a worker."""
+        """Returns the variables that a step writes but that must not be combined as statistics."""
         return optimizer_variables(site)
 
     def _converted(self, fn: Callable, args: tuple) -> Callable:
@@ -136,7 +138,7 @@ class KerasStrategy(tf.distribute.Strategy):
         scale = self._tracer.loss_scale
         communicates = scale is not None and scale.planned.plan.exchanges_in_step
         if communicates and not hooks.is_elastic and compiled_steps.compiles(call.model):
-            why_not = why_not or "the step needs values of all workers before its update"
+            why_not = why_not or "the step needs values from all workers before its update"
         if why_not:
             compiled_steps.give_up(call.model, why_not if self.is_chief else "")
         return self._divided(converted, call.model if compiled_steps.compiles(call.model) else None)
@@ -159,9 +161,10 @@ class KerasStrategy(tf.distribute.Strategy):
 
     @adapter.own_code
     def reduce(self, reduce_op: Any, value: Any, axis: int | None = None) -> Any:
-        """Combines a value over this worker's replicas, or its learners; nothing is sent.
+        """Reduces a value across this worker's replicas or learners, without communication.
 
-        A metric variable is combined over all workers, once per epoch (see docs/semantics.md).
+        Metric variables are the exception: they are reduced across all workers, once per epoch (see
+        docs/semantics.md).
 
         Args:
             reduce_op: "SUM" or "MEAN".
@@ -180,28 +183,115 @@ class KerasStrategy(tf.distribute.Strategy):
         return super().reduce(reduce_op, value, axis)
 
     def _explain_sum(self, reduce_op: Any) -> None:
-        """Called when the program reduces a value over this worker alone."""
+        """Hook for warning the user that `reduce` covers only this worker's replicas."""
+
+    # Evaluation and prediction.
+
+    def evaluate(
+        self,
+        model: keras.Model,
+        x: Any = None,
+        y: Any = None,
+        batch_size: int | None = None,
+        verbose: int | str = "auto",
+        sample_weight: Any = None,
+        steps: int | None = None,
+        callbacks: Any = None,
+        return_dict: bool = False,
+    ) -> Any:
+        """Like `model.evaluate`, but divides the batches among the workers.
+
+        Every worker must call it at the same point in the script, with the same data. If dividing
+        could change the result, each worker logs why and computes all batches; see
+        docs/evaluation.md.
+
+        Args:
+            model: A model that was built or loaded, and compiled, in this strategy's scope.
+            x: All of the input: arrays, a `tf.data.Dataset`, a `PyDataset` or a generator.
+            y: The targets, if `x` is arrays.
+            batch_size: Examples per batch, if `x` is arrays. One worker computes a whole batch.
+            verbose: As in Keras. With `"auto"`, only the chief shows a progress bar.
+            sample_weight: The weights of the examples, if `x` is arrays.
+            steps: Number of batches for all workers together. Defaults to the whole input.
+            callbacks: A list of Keras callbacks.
+            return_dict: Whether to return the results by name.
+
+        Returns:
+            On every worker, the loss and metrics over all data, in the form of `model.evaluate`.
+
+        Raises:
+            ValueError: If `model` does not belong to this strategy.
+        """
+        return self._inference.call(
+            "evaluate",
+            model,
+            x=x,
+            y=y,
+            batch_size=batch_size,
+            verbose=verbose,
+            sample_weight=sample_weight,
+            steps=steps,
+            callbacks=callbacks,
+            return_dict=return_dict,
+        )
+
+    def predict(
+        self,
+        model: keras.Model,
+        x: Any,
+        batch_size: int | None = None,
+        verbose: int | str = "auto",
+        steps: int | None = None,
+        callbacks: Any = None,
+    ) -> Any:
+        """Like `model.predict`, but divides the batches among the workers, as `evaluate` does.
+
+        Args:
+            model: A model that was built or loaded in this strategy's scope.
+            x: All of the input: arrays, a `tf.data.Dataset`, a `PyDataset` or a generator.
+            batch_size: Examples per batch, if `x` is arrays. One worker computes a whole batch.
+            verbose: As in Keras. With `"auto"`, only the chief shows a progress bar.
+            steps: Number of batches for all workers together. Defaults to the whole input.
+            callbacks: A list of Keras callbacks.
+
+        Returns:
+            On every worker, all predictions in the order of the input.
+
+        Raises:
+            ValueError: If `model` does not belong to this strategy.
+            MemoryError: If the predictions of a divided call do not fit into this worker's memory.
+        """
+        return self._inference.call(
+            "predict",
+            model,
+            x=x,
+            batch_size=batch_size,
+            verbose=verbose,
+            steps=steps,
+            callbacks=callbacks,
+        )
 
     # Input.
 
     def experimental_distribute_dataset(
         self, dataset: tf.data.Dataset, options: tf.distribute.InputOptions | None = None
     ) -> Any:
-        """Returns this worker's share of a dataset.
+        """Returns this worker's shard of a dataset.
 
-        Its batches are those of an update. Where models are averaged, they are those of a learner:
-        with k learners in the job, an epoch of B batches has B / k steps, rounded up.
+        With `SyncReplicasStrategy`, batch the dataset by the global batch size. With the other
+        strategies, each batch goes to one learner (local model replica): with k learners in the
+        job, an epoch of B batches has B / k steps, rounded up.
 
-        Every worker must call this with the same pipeline; all then read it in the same order.
-        Keras' `evaluate` and `predict` read the whole dataset. In a custom loop, do not distribute
-        a dataset that only one worker evaluates.
+        Every worker must call this method with the same input pipeline; all workers then read it in
+        the same order. Keras' `evaluate` and `predict` read the whole dataset. In a custom loop, do
+        not distribute a dataset that only one worker evaluates.
 
         Args:
-            dataset: The dataset.
+            dataset: A batched `tf.data.Dataset`.
             options: See `tf.distribute.InputOptions`.
 
         Raises:
-            ValueError: If its batches cannot be divided.
+            ValueError: If the dataset's batches cannot be split across the workers.
         """
         call = keras_call.current()
         if call is not None:
@@ -228,17 +318,19 @@ class KerasStrategy(tf.distribute.Strategy):
         dataset_fn: Callable[[tf.distribute.InputContext], tf.data.Dataset],
         options: tf.distribute.InputOptions | None = None,
     ) -> Any:
-        """Returns the dataset that `dataset_fn` makes for this worker.
+        """Distributes the dataset that `dataset_fn` creates for this worker.
+
+        The workers' datasets may differ in length. A worker stops contributing at the end of its
+        dataset. In synchronous training, the input ends on all workers as soon as fewer workers
+        have batches left than an update needs.
 
         Args:
-            dataset_fn: Called with a `tf.distribute.InputContext` in which the number of input
-                pipelines is that of all workers, backup workers included, and
-                `get_per_replica_batch_size` divides by `num_replicas_in_sync`. Its dataset has
-                batches of that size; a step takes one for each learner of this worker. The
-                datasets may differ in length: a worker stops contributing at the end of its own,
-                and if workers wait for each other, the input ends for all as soon as fewer than N
-                have batches left. In an elastic job, the context has one pipeline and one replica,
-                since every worker needs whole batches.
+            dataset_fn: Takes a `tf.distribute.InputContext` and returns a dataset that is batched
+                by the per-replica batch size. Each step takes one batch for each local replica or
+                learner. `num_input_pipelines` counts all workers, including backup workers, and
+                `get_per_replica_batch_size` divides by `num_replicas_in_sync`. In an elastic job,
+                the context has one pipeline and one replica, because every worker needs the whole
+                global batch.
             options: See `tf.distribute.InputOptions`.
         """
         if self._is_alone:
@@ -262,7 +354,7 @@ class KerasStrategy(tf.distribute.Strategy):
         return self._tracer.counted_alone()[0]
 
     def _order_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> InputOrder:
-        """Returns the common order of a training input of `fit` or of a custom loop."""
+        """Returns the order in which all workers read a training dataset."""
         if call is not None and call.order is not None:
             return call.order
         self._worker.recover()
@@ -272,15 +364,15 @@ class KerasStrategy(tf.distribute.Strategy):
 
     @property
     def _is_alone(self) -> bool:
-        """Whether one model is trained, by this worker."""
+        """Whether the job consists of a single worker that trains a single model."""
         return self._member is None
 
     def _prepare_input(self, call: KerasCall, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """Called with the training input of a `fit` before it is divided; returns the input."""
+        """Hook that may inspect or replace the training dataset of `fit` before it is sharded."""
         return dataset
 
     def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
-        """Returns what this worker reads of a dataset that workers or learners share."""
+        """Returns this worker's shard of a dataset that is the same on all workers."""
         raise NotImplementedError
 
     def _grouped(self, dataset: tf.data.Dataset, ends: bool) -> tuple[tf.data.Dataset, int]:
@@ -300,7 +392,12 @@ class KerasStrategy(tf.distribute.Strategy):
 
     @property
     def num_replicas_in_sync(self) -> int:
-        """N x devices: over how many replicas the loss of an update is averaged."""
+        """Number of replicas over which the loss of an update is averaged.
+
+        This is the number of workers, excluding backup workers, times the devices per worker. In an
+        elastic job, it is the number of `pieces`. With any strategy other than
+        `SyncReplicasStrategy`, it is 1.
+        """
         scale = self._tracer.loss_scale
         if scale is not None:
             return scale.replicas
@@ -310,48 +407,53 @@ class KerasStrategy(tf.distribute.Strategy):
 
     @property
     def num_replicas_in_job(self) -> int:
-        """How many replicas the job has, those of backup workers included."""
+        """Number of replicas (devices) on all workers, including backup workers."""
         return self.num_workers * len(self.extended.worker_devices)
 
     @property
     def is_open(self) -> bool:
-        """Whether this worker takes part in a job of several workers."""
+        """Whether this worker is in a multi-worker job; `False` after `close()`."""
         return self._worker.is_open
 
     @property
     def has_trained(self) -> bool:
-        """Whether this worker has begun a step of its job."""
+        """Whether this worker has taken a training step in a multi-worker job."""
         return self._member is not None and self._controller.run > 0
 
     @property
     def num_workers(self) -> int:
-        """N + b: how many workers the job has."""
+        """Number of workers in the job, including backup workers."""
         return self._role.num_workers
 
     @property
     def worker_index(self) -> int:
-        """Index of this worker."""
+        """Index (rank) of this worker, starting at 0."""
         return self._role.task_index
 
     @property
     def is_chief(self) -> bool:
-        """Whether this is worker 0, the one that should write files."""
+        """Whether this worker is the chief, which should write checkpoints and other files.
+
+        The chief is worker 0. While worker 0 is lost, the remaining worker with the lowest index
+        replaces it; in a job without `ps` tasks, this happens only if worker 0's machine is lost.
+        Because the chief can change during training, read this property before each write.
+        """
         return self._worker.is_chief
 
     @property
     def cluster_resolver(self) -> tf.distribute.cluster_resolver.ClusterResolver:
-        """The cluster resolver that was given, or one that tells what TF_CONFIG said.
+        """The `cluster_resolver` argument, or else a resolver for the detected cluster.
 
-        Without a cluster this is worker 0 of an empty one.
+        Without a cluster, the resolver describes worker 0 of an empty cluster.
         """
         return self._cluster_resolver
 
     @property
     def resume_run(self) -> int:
-        """The step at which this worker starts; not 0 if it rejoins a job.
+        """The step at which a custom loop must start; nonzero if this worker rejoins a running job.
 
-        A custom loop counts its steps from here. Read it before the first step; it waits until all
-        workers have joined. If workers do not wait for each other, each one starts at 0.
+        Read it before the first step. Reading it blocks until all workers have joined. With an
+        asynchronous strategy, it is always 0.
         """
         if not self._worker.has_rounds:
             return 0
@@ -361,20 +463,30 @@ class KerasStrategy(tf.distribute.Strategy):
         return run
 
     def synchronize(self) -> None:
-        """Combines over all workers, now, what Keras' `fit` combines after every epoch.
+        """Combines metrics and layer statistics across workers, as `fit` does after each epoch.
 
-        Metrics have the results of all workers until the next training step, the statistics of
-        batch normalization are averaged, and a worker whose weights have diverged is repaired.
-        Every worker must call it at the same place. For custom loops.
+        Use it in custom loops. Every worker must call it at the same point in the script. Metrics
+        then hold the results of all workers until the next training step, batch normalization
+        statistics are averaged, and a worker whose weights have diverged is resynchronized.
         """
         if self._member is not None:
             self._worker.epochs.synchronize()
 
     def report(self) -> Report:
-        """Returns the counts of the job so far; printed, it is a few plain lines.
+        """Fetches the straggler report of the whole job from the aggregation service.
+
+        `print(strategy.report())` shows, for each worker, how many rounds (global steps) it
+        contributed to, how many it was too late for, and its delay relative to the median worker.
+        The chief also prints the report when the script ends. A worker that reaches a completed
+        round *replays* it: it applies the stored result without computing gradients. The printed
+        report counts `late` and `replayed` rounds as too late, and `missed` rounds as absent.
+
+        The printed report also flags workers that spent at least 5 % of their step time waiting for
+        input. In `fit`, this is the time until a batch is available. In custom loops and with
+        `steps_per_execution`, it is the time between two steps, if that exceeds 1 ms.
 
         Returns:
-            A `tf_syncdist.observability.reports.Report`.
+            A `Report`, with the number of `rounds` and a `WorkerReport` for each of the `workers`.
         """
         if self._member is None:
             return Report(self._tracer.counted_alone()[0], ())
@@ -382,7 +494,7 @@ class KerasStrategy(tf.distribute.Strategy):
         return self._member.report()
 
     def local_report(self) -> LocalReport:
-        """Returns this worker's own counts, without asking the service."""
+        """Returns this worker's own counters, without querying the aggregation service."""
         if not self._worker.has_rounds:
             rounds, seconds = self._tracer.counted_alone()
             place = self.worker_index, self.num_workers
@@ -391,13 +503,13 @@ class KerasStrategy(tf.distribute.Strategy):
         return self._controller.report()
 
     def close(self) -> None:
-        """Leaves the job; happens automatically when the program ends. May be called twice."""
+        """Leaves the job. Runs automatically when the script ends; repeated calls do nothing."""
         if self._member is not None:
             self._member.close()
 
     @property
     def limit_gbps(self) -> float:
-        """How many gigabits per second may pass in each direction; 0 for no limit."""
+        """Bandwidth limit per direction in Gbit/s, or 0 for none. Can be set during training."""
         return 0.0 if self._member is None else self._worker.session.limiters[0].gbps
 
     @limit_gbps.setter

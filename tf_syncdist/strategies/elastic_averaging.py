@@ -1,4 +1,4 @@
-"""Elastic averaging: workers and a center are drawn to one another, and nobody waits."""
+"""Asynchronous elastic averaging SGD (EASGD), as a tf.distribute strategy."""
 
 from collections.abc import Callable
 from typing import Any
@@ -13,42 +13,43 @@ from tf_syncdist.transport.session.session import SessionConfig
 
 
 class ElasticAveragingStrategy(NonblockingStrategy):
-    """Every worker trains a model of its own, tied to a common center as if by a spring.
+    """Asynchronous elastic averaging SGD (EASGD): local models are pulled towards a central model.
 
-    After the gradient is computed and before its own step counts, a worker sends its model to the
-    center, which the service holds, and is told where the center was. Both then move towards each
-    other by the same part of their difference. Workers never wait for one another: each exchange is
-    between one worker and the center. The batch size given to `model.fit` is that of each worker,
-    and an epoch is one pass over the data, of which every worker takes its share.
+    Each worker trains its own model, and the aggregation service holds the central model (the
+    *center*). While a worker computes a step, it sends its weights to the service and receives the
+    center's weights. The two models then move towards each other by the fraction `moving_rate` of
+    their difference. Workers never wait for each other.
 
-    Evaluate, predict, save, get_weights and checkpoints see the center. Statistics of batch
-    normalization are mixed like parameters; what optimizers hold stays with each worker. Metrics
-    and callbacks are each worker's own, and so is the end of a fit. A worker that comes late begins
-    with the center.
+    Each worker uses one device. The batch size that you pass to `fit` is the per-worker batch size,
+    and an epoch is one pass over the data, sharded across the workers.
+
+    `evaluate`, `predict`, `save`, `get_weights` and checkpoints use the center, and a worker that
+    joins late starts from it. Batch normalization statistics are averaged like weights. Optimizer
+    state, metrics and callbacks are local, and each worker finishes `fit` independently.
+
+    For the arguments that are not listed here, see `SyncReplicasStrategy`.
 
     Args:
-        moving_rate: By which part of their difference a worker's model and the center approach each
-            other, above 0 and below 1. Lower it to let workers explore further from the center.
-            Default: `None`, for 0.8 / workers, which is stable for any number of workers.
-        period: Models are mixed in every `period`-th step. Raise it if the network is slow; models
-            are then further apart. Default: 1.
-        cluster_resolver: See `SyncReplicasStrategy`, as for all that are not listed.
-        transport: See `SyncReplicasStrategy`; what the service answers never travels through shared
-            memory.
-        timeout_seconds: How long to wait for the service's answers, and for a center at the start.
+        moving_rate: Fraction of their difference by which a worker's model and the center move
+            towards each other; above 0 and below 1. Lower it to let workers explore further from
+            the center. Default: 0.8 / workers, which is stable for any number of workers.
+        period: Models are averaged every `period` steps. Increase it on a slow network; the models
+            then drift further apart. Default: 1.
+        transport: See `SyncReplicasStrategy`. The service's replies never use shared memory.
+        timeout_seconds: How long to wait for the initial center and for each reply of the service.
+            Default: 600.
 
     Raises:
-        ValueError: If an argument cannot be.
-        CredentialsError: If a certificate, key or token cannot be used or would be exposed.
-        AggregatorUnreachableError: If the service does not answer in time.
+        ValueError: If an argument is invalid, or the worker has several devices.
+        CredentialsError: If a certificate, key or token is unusable or would be exposed.
+        AggregatorUnreachableError: If the aggregation service does not answer in time.
 
-    Example:
-
-    >>> import keras
-    >>> strategy = ElasticAveragingStrategy()
-    >>> with strategy.scope():
-    ...     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
-    ...     model.compile("sgd", "mse")
+    Examples:
+        >>> import keras
+        >>> strategy = ElasticAveragingStrategy()
+        >>> with strategy.scope():
+        ...     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+        ...     model.compile("sgd", "mse")
 
     References:
         Zhang, Choromanska, LeCun: Deep learning with Elastic Averaging SGD, arXiv 1412.6651; Jin,
@@ -82,7 +83,7 @@ class ElasticAveragingStrategy(NonblockingStrategy):
 
     @property
     def moving_rate(self) -> float:
-        """alpha: by what part of their difference a model and the center move."""
+        """The moving rate in effect (alpha in the EASGD paper)."""
         if self._moving_rate is None:
             return averaging.default_moving_rate(self.num_workers)
         return self._moving_rate

@@ -18,57 +18,58 @@ from tf_syncdist.transport.session.session import SessionConfig
 
 
 class GossipStrategy(NonblockingStrategy):
-    """Every worker trains a model of its own and averages it, after its step, with a partner's.
+    """Asynchronous gossip SGD: each worker averages its model with that of a random peer.
 
-    Models do not pass through a service: each worker serves its own to the others. The aggregation
-    service only tells who is there, and where. Workers never wait for one another: what a partner
-    has shown last may be some steps old, but it is always whole. The batch size given to
-    `model.fit` is that of each worker, and an epoch is one pass over the data, of which every
-    worker takes its share.
+    Each worker trains its own model and, after a step, averages it with a partner's model. Models
+    are sent peer to peer; the aggregation service only tracks membership and addresses. Workers
+    never wait for each other's steps, so a partner's model may be a few steps old, but it is always
+    a consistent snapshot.
 
-    Evaluate, predict, save, get_weights and checkpoints see the mean of the models of all workers
-    that train this model now, or have ended; training goes on with each worker's own. Statistics of
-    batch normalization are mixed like parameters; what optimizers hold stays with each worker.
-    Metrics and callbacks are each worker's own, and so is the end of a fit. A worker that comes
-    late begins with the model of another one.
+    Each worker uses one device. The batch size that you pass to `fit` is the per-worker batch size,
+    and an epoch is one pass over the data, sharded across the workers.
 
-    A partner that does not answer costs `partner_timeout_seconds` once. It is not drawn again until
-    it is heard of again.
+    `evaluate`, `predict`, `save`, `get_weights` and checkpoints use the mean model of all workers
+    that are training this model or have finished. Training continues with each worker's own model,
+    and a worker that joins late copies a peer's model. Batch normalization statistics are averaged
+    like weights. Optimizer state, metrics and callbacks are local, and each worker finishes `fit`
+    independently.
 
-    A worker serves at its own address in the cluster. Where the cluster has no `ps` task, a service
-    has the address of each machine's first worker, so this one serves at another port of the same
-    host; use a `ps` task where a firewall allows the ports of the cluster only. Models travel on
-    plain TCP sockets, with TLS if that is given.
+    Each worker serves its model over TCP, with TLS if configured, at its address in the cluster
+    spec. Without a `ps` task, an aggregation service occupies the address of each machine's first
+    worker, which therefore serves its model on another port. Add a `ps` task if a firewall allows
+    only the ports in the cluster spec.
+
+    For the arguments that are not listed here, see `SyncReplicasStrategy`. This strategy has no
+    `transport` and no `limit_gbps` argument.
 
     Args:
-        mode: "pull" fetches the partner's model and averages with it. "push" sends the worker's own
-            model, and averages with those that others have sent meanwhile. Use "push" if some
-            workers are much slower than others, because their old models would hold back those
-            that fetch them. Default: "pull".
-        period: Models are averaged in every `period`-th step. Raise it if the network is slow;
-            models are then further apart. Default: 1.
-        partners: From which workers each one draws its partner: "uniform" for all, or a list of
-            indices. The list must contain the worker itself; if it draws itself, it averages with
-            nobody in that step. Default: "uniform".
-        partner_timeout_seconds: How long a partner may take to answer, plus a second for every
-            10 MiB of the model. Default: 2.
-        cluster_resolver: See `SyncReplicasStrategy`, as for all that are not listed.
-        insecure: See `SyncReplicasStrategy`; it is about the address of every worker here.
-        tls_cert: See `SyncReplicasStrategy`; every worker serves with it.
-        timeout_seconds: How long to wait for a model at the start.
+        mode: With "pull", a worker fetches its partner's model and averages with it. With "push",
+            it sends its model to the partner and averages with the models that it has received. Use
+            "push" if some workers are much slower than others, because their stale models would
+            hold back the workers that fetch them. Default: "pull".
+        period: Models are averaged every `period` steps. Increase it on a slow network; the models
+            then drift further apart. Default: 1.
+        partners: The workers from which this worker draws its partner: "uniform" for all, or a list
+            of worker indices. The list must include this worker; when a worker draws itself, it
+            contacts no peer in that step. Default: "uniform".
+        partner_timeout_seconds: How long to wait for a partner, plus 1 s per 10 MiB of weights.
+            After a timeout, the partner is not drawn again until it is known to be alive. Default:
+            2.
+        insecure: See `SyncReplicasStrategy`. Also applies to each worker's model server.
+        tls_cert: See `SyncReplicasStrategy`. Every worker also uses it as a server certificate.
+        timeout_seconds: How long to wait for the initial model. Default: 600.
 
     Raises:
-        ValueError: If an argument cannot be.
-        CredentialsError: If a certificate, key or token cannot be used or would be exposed.
-        AggregatorUnreachableError: If the service does not answer in time.
+        ValueError: If an argument is invalid, or the worker has several devices.
+        CredentialsError: If a certificate, key or token is unusable or would be exposed.
+        AggregatorUnreachableError: If the aggregation service does not answer in time.
 
-    Example:
-
-    >>> import keras
-    >>> strategy = GossipStrategy(mode="pull")
-    >>> with strategy.scope():
-    ...     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
-    ...     model.compile("sgd", "mse")
+    Examples:
+        >>> import keras
+        >>> strategy = GossipStrategy(mode="pull")
+        >>> with strategy.scope():
+        ...     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+        ...     model.compile("sgd", "mse")
 
     References:
         Jin, Yuan, Iandola, Keutzer: How to scale distributed deep learning?, arXiv 1611.04581,
@@ -127,8 +128,8 @@ class GossipStrategy(NonblockingStrategy):
         except OSError:
             server = PeerServer(bound, 0, credentials)
             say(
-                f"worker {role.task_index} serves its model at port {server.port}, since {port}, "
-                "which the cluster names, is taken"
+                f"worker {role.task_index} serves its model at port {server.port}, because port "
+                f"{port} from the cluster spec is in use"
             )
         self._server = server
         return config._replace(
@@ -166,8 +167,8 @@ def _candidates(partners: str | Sequence[int], worker: int, num_workers: int) ->
         )
     if worker not in indices:
         raise ValueError(
-            "`partners` must have the worker itself in it, because a worker that draws itself "
-            "keeps its model, as the rule of gossip wants. "
-            f"Received: partners={partners!r} on worker {worker}. Add {worker}."
+            "`partners` must include the worker itself, because gossip SGD requires that a worker "
+            f"can draw itself and keep its model. Received: partners={partners!r} on worker "
+            f"{worker}. Add {worker} to the list."
         )
     return indices

@@ -43,18 +43,21 @@ class MixingFitHooks(FitHooks):
         if self._strategy.num_learners == 1:
             return ""
         return (
-            "each batch goes to another learner. Use SyncReplicasStrategy, or leave `stateful` out."
+            "consecutive batches go to different learners. Use SyncReplicasStrategy, or remove "
+            "`stateful=True`."
         )
 
 
 class MixingStrategy(KerasStrategy):
-    """Every learner trains a model of its own, and models are mixed.
+    """Base class of the strategies that average models instead of gradients.
 
-    A worker has one learner or more. Each takes a batch as large as the user has made it, and its
-    own optimizer's step; `num_replicas_in_sync` is 1, since no gradient is averaged. How models are
-    mixed is what subclasses say in `_mix`. What the program has made is the *central model*: what
-    evaluate, predict, save, get_weights and checkpoints see, never a learner. What is written from
-    outside of training, as by `load_weights`, all learners take over.
+    Each worker has one or more *learners* (local model replicas). A learner trains on whole batches
+    with its own optimizer state, so `num_replicas_in_sync` is 1. Subclasses implement the averaging
+    in `_mix`.
+
+    The model that the user's script has built is the *central model*, which `evaluate`, `predict`,
+    `save`, `get_weights` and checkpoints use. Values that are assigned to it outside of training,
+    for example by `load_weights`, are copied to all learners.
     """
 
     _hooks_class = MixingFitHooks
@@ -137,19 +140,19 @@ class MixingStrategy(KerasStrategy):
 
     @property
     def num_replicas_in_sync(self) -> int:
-        """1: each learner's loss is its own, and the batch size is that of a learner."""
+        """Always 1, because each learner computes its loss on its own batch."""
         return 1
 
     @property
     def num_learners(self) -> int:
-        """How many learners the job has."""
+        """Number of learners (local model replicas) in the whole job."""
         return self.num_workers * self._learners.count
 
     num_replicas_in_job = num_learners
 
     @property
     def learners_per_worker(self) -> int:
-        """How many learners each worker has."""
+        """Number of learners (local model replicas) on each worker."""
         return self._learners.count
 
     @property
@@ -157,11 +160,10 @@ class MixingStrategy(KerasStrategy):
         return self._member is None and self._learners.count == 1
 
     def distances(self) -> list[float]:
-        """Returns how far each learner of this worker is from the central model.
+        """Returns each local learner's distance to the central model, without communication.
 
-        Returns:
-            For each learner the norm of the difference of what is trained, divided by the norm of
-            the central model; zeros before the first run.
+        A distance is the L2 norm of the difference of the trainable weights, divided by the norm of
+        the central model. All distances are 0 before the first step.
         """
         return self._learners.distances()[0]
 
@@ -171,16 +173,17 @@ class MixingStrategy(KerasStrategy):
     def run(
         self, fn: Callable, args: tuple = (), kwargs: dict | None = None, options: Any = None
     ) -> Any:
-        """Invokes `fn` for each learner; if an optimizer updates variables in it, models are mixed.
+        """Calls `fn` for each learner, and averages the models if `fn` applies an optimizer update.
 
         Args:
-            fn: The function. With more than one learner in the job it is executed as a graph.
-            args: Its positional arguments; of a PerReplica value each learner is given its part.
-            kwargs: Its keyword arguments.
-            options: Ignored, as by other strategies.
+            fn: The step function. It runs as a graph if the job has more than one learner.
+            args: Positional arguments of `fn`. Each learner receives its own component of a
+                `PerReplica` value.
+            kwargs: Keyword arguments of `fn`.
+            options: Ignored.
 
         Returns:
-            What `fn` returns; with several learners on this worker, PerReplica values.
+            The result of `fn`, as `PerReplica` values if this worker has several learners.
         """
         kwargs = kwargs or {}
         if self._is_alone or self._tracer.site is not None or keras_call.is_local():

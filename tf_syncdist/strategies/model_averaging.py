@@ -45,70 +45,70 @@ class _AveragingFitHooks(MixingFitHooks):
 
 
 class ModelAveragingStrategy(MixingStrategy):
-    """Trains several copies of a model with small batches, and averages them.
+    """Synchronous model averaging (Crossbow), or local SGD with an outer optimizer (DiLoCo).
 
-    Each copy, a *learner*, has weights, an optimizer's state and batches of its own. After each
-    step, it is pulled back towards the average of all, the *central model*. So batches stay small
-    where devices are many or large.
+    The strategy trains several replicas of a model, called *learners*. Each has its own weights,
+    optimizer state and batches. After each step, every learner is pulled towards the *central
+    model*, which tracks the learners' average. Batches can therefore stay small on many or large
+    devices. With a single learner in the job, the result is bit-identical to plain training.
 
-    The batch size given to `model.fit` is that of a learner. An epoch is still one pass over the
-    data: with k learners in the job it has 1 / k as many steps as there are batches, rounded up.
-    Learning rate and momentum may stay what they are for one learner; the central model moves like
-    one that is trained with the k-fold batch. When the learning rate drops, by a quarter or more,
-    all learners start again from the central model.
+    The batch size that you pass to `fit` is the per-learner batch size. An epoch is one pass over
+    the data: with k learners in the job, B batches take B / k steps, rounded up. You can keep the
+    learning rate and momentum of a single learner; the central model moves like a model trained
+    with k times the batch size. With `central_momentum=0`, all learners restart from the central
+    model when the learning rate falls below 3/4 of its highest value since the last restart.
 
-    evaluate, predict, save, get_weights and checkpoints see the central model, never a learner.
-    Optimizers in them are the first learner's of this worker. The statistics of batch normalization
-    are each learner's own, and the central model's are their mean: over the learners of a worker
-    after each step, over those of all workers after each epoch. With one learner in all this is
-    plain training, bit for bit.
+    `evaluate`, `predict`, `save`, `get_weights` and checkpoints use the central model, with the
+    optimizer state of this worker's first learner. Each learner keeps its own batch normalization
+    statistics. The central model uses their mean, taken over the local learners after each step and
+    over all workers after each epoch.
 
-    Across workers the learners of a worker share its copy of the central model, and one sum per
-    worker travels through the aggregation service while learners compute. Every step waits for
-    every worker. A worker that joins late starts from the central model.
+    Every worker holds a copy of the central model and sends one sum over its learners to the
+    aggregation service while they compute. By default, every step waits for all workers. A worker
+    that joins late starts from the central model.
 
-    With a long `period`, for networks that are too thin for an exchange in every step, the central
-    model has an optimizer of its own (DiLoCo). After `period` steps without any exchange it moves
-    by the mean of what learners have learned, and all go on from there. At the end of a `fit` it
-    becomes the mean of the learners. Only with such rounds is a `cutoff` of use: a worker that is
-    late takes over the central model, and makes fewer steps until the next round.
+    On a slow network, use a long `period`. The learners then take `period` steps without
+    communication, an outer optimizer applies their mean weight change to the central model, and all
+    learners restart from the result. At the end of `fit`, the central model is set to the mean of
+    the learners.
+
+    For the arguments that are not listed here, see `SyncReplicasStrategy`.
 
     Args:
-        learners_per_device: How many learners each device of a worker trains. Use more than one if
-            a small batch does not keep a device busy; each takes the memory of a model and an
-            optimizer. With "auto", `model.fit` adds learners as long as each raises the speed by
-            more than a tenth, and prints what it has tried; in a custom loop, "auto" stands for 1.
-            On CPUs, set TF_NUM_INTRAOP_THREADS=1. Default: 1.
-        correction: By which part of its distance to the central model a learner is pulled back.
-            Lower it to let learners explore; from 2 / (k + 1) on, with k learners in all, averaging
-            overshoots. Default: `None`, for 1 / k; with an outer optimizer, learners then continue
-            from the central model.
-        central_momentum: Momentum of the central model. With 0, it has the least noise; with 0.9,
-            it reaches a given loss a little sooner. Default: 0.9.
-        period: Learners are averaged in every `period`-th step. Raise it if the network is slow,
-            best to 100 or more. Default: 1.
-        cluster_resolver: See `SyncReplicasStrategy`, as for all that are not listed.
-        outer_optimizer: Moves the central model: a `keras.optimizers.SGD`, of which learning rate,
-            momentum and `nesterov` are used. Default: `None`, for SGD(0.7, momentum=0.9,
-            nesterov=True) if `period` is 10 or more and neither `correction` nor
-            `central_momentum` is given. SGD(1.0) takes the mean of the learners, as FedAvg does.
-        cutoff: With an outer optimizer, a policy of `tf_syncdist.cutoff` that does not wait for
-            slow workers, such as `Deadline(seconds)`. Default: `None`, it waits for all.
-        compression: See `SyncReplicasStrategy`. "int8" sends seven values in 8 bytes, less than a
-            third of float32. Default: `None`.
+        learners_per_device: Number of learners on each device. Use more than one if a small batch
+            does not saturate the device; each learner needs memory for a model and an optimizer.
+            With "auto", `fit` adds learners while each one raises throughput by more than 10 %, and
+            logs its measurements; in a custom loop, "auto" means 1. On CPUs, set
+            `TF_NUM_INTRAOP_THREADS=1`. Default: 1.
+        correction: Fraction of its distance to the central model by which a learner is pulled back.
+            Lower it to let learners explore. With k learners in the job, values of 2 / (k + 1) or
+            more overshoot. Default: `None`, which means 1 / k; with an outer optimizer, the
+            learners then restart from the central model after each round.
+        central_momentum: Momentum of the central model. 0 gives the least noise; 0.9 reaches a
+            given loss slightly sooner. Default: 0.9.
+        period: Learners are averaged every `period` steps. On a slow network, increase it,
+            preferably to 100 or more. Default: 1.
+        outer_optimizer: A `keras.optimizers.SGD` that updates the central model. Only its learning
+            rate, momentum and `nesterov` may be set. `SGD(1.0)` takes the mean of the learners, as
+            FedAvg does. Default: `SGD(0.7, momentum=0.9, nesterov=True)` if `period` is at least 10
+            and `correction` and `central_momentum` have their defaults; otherwise none.
+        cutoff: A straggler policy from `tf_syncdist.cutoff`, such as `Deadline(seconds)`. Requires
+            an outer optimizer. A late worker copies the central model and takes fewer local steps
+            before the next round. Default: `FullSync()`, which waits for all workers.
+        compression: As for `SyncReplicasStrategy`, or "int8", which packs seven values into 8
+            bytes, less than a third of their float32 size. Default: `None`.
 
     Raises:
-        ValueError: If an argument cannot be.
-        CredentialsError: If a certificate, key or token cannot be used or would be exposed.
-        AggregatorUnreachableError: If the service does not answer in time.
+        ValueError: If an argument is invalid.
+        CredentialsError: If a certificate, key or token is unusable or would be exposed.
+        AggregatorUnreachableError: If the aggregation service does not answer in time.
 
-    Example:
-
-    >>> import keras
-    >>> strategy = ModelAveragingStrategy(learners_per_device=2)
-    >>> with strategy.scope():
-    ...     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
-    ...     model.compile("sgd", "mse")
+    Examples:
+        >>> import keras
+        >>> strategy = ModelAveragingStrategy(learners_per_device=2)
+        >>> with strategy.scope():
+        ...     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+        ...     model.compile("sgd", "mse")
 
     References:
         Koliousis et al.: CROSSBOW: Scaling Deep Learning with Small Batch Sizes on Multi-GPU
@@ -157,10 +157,10 @@ class ModelAveragingStrategy(MixingStrategy):
         self._restarts = self._outer is not None and correction is None
         if not (self._restarts or waits_for_all(self._cutoff)):
             raise ValueError(
-                "`cutoff` needs learners that go on from the central model after a round, or a "
-                "late one would be left behind. Received: "
-                f"cutoff={cutoff}, period={period}, correction={correction}. Give an "
-                "`outer_optimizer`, or a `period` from 10, and leave `correction` out."
+                "`cutoff` needs learners that restart from the central model after each round; "
+                f"otherwise a late learner would fall behind. Received: cutoff={cutoff}, "
+                f"period={period}, correction={correction}. Pass an `outer_optimizer` or a "
+                "`period` of at least 10, and omit `correction`."
             )
         self._tunes = learners_per_device == "auto"
         self._learners_given = "auto" if self._tunes else int(learners_per_device)
@@ -211,7 +211,7 @@ class ModelAveragingStrategy(MixingStrategy):
 
     @property
     def correction(self) -> float:
-        """alpha, for as many learners as there are now."""
+        """The correction in effect for the current number of learners (alpha in the paper)."""
         if self._correction is not None:
             return self._correction
         workers = self._cutoff.replicas_to_aggregate(self.num_workers)
@@ -229,8 +229,9 @@ class ModelAveragingStrategy(MixingStrategy):
         if self.num_learners > 1 and not self._restarts and self.correction >= largest:
             warnings.warn(
                 f"With {self.num_learners} learners, averaging is stable for a `correction` below "
-                f"2 / (k + 1) = {largest:.3g}; above, learners and the central model overshoot one "
-                f"another. Received: correction={self.correction:g}. Leave it out for 1 / k.",
+                f"2 / (k + 1) = {largest:.3g}; larger values make the learners and the central "
+                f"model overshoot each other. Received: correction={self.correction:g}. Omit it "
+                "to use 1 / k, where k is the number of learners.",
                 stacklevel=3,
             )
 
@@ -251,12 +252,9 @@ class ModelAveragingStrategy(MixingStrategy):
     # Reports.
 
     def report(self) -> MixingReport:
-        """Returns how often learners were averaged, and how far they are from the central model.
+        """Returns how often the learners were averaged, and their distances to the central model.
 
-        Printed, it is a few plain lines. No learner is stale: every run waits for all workers.
-
-        Returns:
-            A `tf_syncdist.observability.mixing_reports.MixingReport`.
+        The report also shows which workers were late. Print it for a short summary.
         """
         rounds = super().report()
         distances, distance = self._learners.distances()
@@ -279,11 +277,12 @@ class ModelAveragingStrategy(MixingStrategy):
             self._central.close()
 
     def synchronize(self) -> None:
-        """Combines over all workers, now, what Keras' `fit` combines after every epoch.
+        """Combines metrics and layer statistics across workers, as `fit` does after each epoch.
 
-        Metrics have the results of all workers until the next training run, and the statistics of
-        batch normalization are averaged. With an outer optimizer, so are the learners, as at the
-        end of a `fit`. Every worker must call it at the same place. For custom loops.
+        Use it in custom loops. Every worker must call it at the same point in the script. Metrics
+        then hold the results of all workers until the next training step, and batch normalization
+        statistics are averaged. With an outer optimizer, the learners are averaged too, as at the
+        end of `fit`.
         """
         self._close_round()
         super().synchronize()
@@ -297,25 +296,29 @@ class ModelAveragingStrategy(MixingStrategy):
             self._warn_if_unstable()
         elif tunes and self.is_chief:
             # Functions that are traced already have one learner for ever.
-            say("learners_per_device='auto' is 1, since something was trained before this fit")
+            say(
+                "learners_per_device='auto' uses 1 learner, because this strategy has already run "
+                "training steps before this `fit`; pass an integer to use more"
+            )
         return dataset
 
 
 def _check(learners: Any, correction: Any, central_momentum: Any, period: Any) -> None:
     if learners != "auto" and not options.is_count(learners):
         raise ValueError(
-            '`learners_per_device` must be a number from 1, or "auto". '
-            f"Received: learners_per_device={learners!r}."
+            '`learners_per_device` must be a positive integer or "auto". Received: '
+            f"learners_per_device={learners!r}."
         )
     if correction is not None and not (_is_real(correction) and 0 < correction < float("inf")):
         raise ValueError(
-            "`correction` must be above 0, since learners that are not corrected have nothing to "
-            f"do with one another. Received: correction={correction!r}. Leave it out for 1 / k."
+            "`correction` must be above 0 and finite; without a correction, the learners would "
+            f"train independently. Received: correction={correction!r}. Omit it to use 1 / k, "
+            "where k is the number of learners."
         )
     if not (_is_real(central_momentum) and 0 <= central_momentum < 1):
         raise ValueError(
-            "`central_momentum` must be from 0 to below 1, or the central model never comes to "
-            f"rest. Received: central_momentum={central_momentum!r}. Leave it out for 0.9."
+            "`central_momentum` must be at least 0 and below 1, or the central model cannot "
+            f"converge. Received: central_momentum={central_momentum!r}. Omit it to use 0.9."
         )
     options.check_period(period)
 
@@ -327,24 +330,24 @@ def _outer_settings(optimizer: Any, central_momentum: float) -> averaging.Rule |
     if not isinstance(optimizer, keras.optimizers.SGD):
         raise ValueError(
             "`outer_optimizer` must be a keras.optimizers.SGD, whose learning rate and momentum "
-            f"are used for the central model. Received: outer_optimizer={optimizer!r}. Leave it "
-            "out for SGD(0.7, momentum=0.9, nesterov=True) with a `period` from 10."
+            f"are used for the central model. Received: outer_optimizer={optimizer!r}. With a "
+            "`period` of at least 10, omit it to use SGD(0.7, momentum=0.9, nesterov=True)."
         )
     if central_momentum != 0.9:
         raise ValueError(
-            "Expected `outer_optimizer` or `central_momentum`, because either says which momentum "
-            f"the central model has. Received: central_momentum={central_momentum} besides an "
-            "`outer_optimizer`. Leave `central_momentum` out."
+            "Pass either `outer_optimizer` or `central_momentum`, because both set the momentum "
+            f"of the central model. Received: central_momentum={central_momentum} and an "
+            "`outer_optimizer`. Remove `central_momentum`."
         )
     config = optimizer.get_config()
     rate, momentum = config["learning_rate"], config["momentum"]
     others = {name: config[name] for name in _INNER_SETTINGS if config.get(name)}
     if others or not (_is_real(rate) and 0 < rate < float("inf") and 0 <= momentum < 1):
         raise ValueError(
-            "`outer_optimizer` must have a constant learning rate above 0, a momentum from 0 to "
-            "below 1, perhaps `nesterov`, and no other setting. Received: "
-            f"learning_rate={rate!r}, momentum={momentum!r}, {others}. Give the optimizer of "
-            "`model.compile` what is meant for each step."
+            "`outer_optimizer` must have a constant learning rate above 0, a momentum in [0, 1), "
+            f"and no other setting except `nesterov`. Received: learning_rate={rate!r}, "
+            f"momentum={momentum!r}, {others}. Set schedules, clipping and other per-step options "
+            "on the optimizer that you pass to `model.compile`."
         )
     return averaging.Rule(0.0, float(momentum), float(rate), bool(config["nesterov"]))
 

@@ -67,11 +67,12 @@ class _NonblockingFitHooks(MixingFitHooks):
 
 
 class NonblockingStrategy(MixingStrategy):
-    """Every worker takes its own steps by its own clock, and mixes its model with others'.
+    """Base class of the asynchronous strategies, in which each worker trains at its own pace.
 
-    A worker that hangs, fails or is slow holds nobody up. Evaluate and predict, and everything else
-    outside of training, see what all workers have come to; each worker's own model is for its
-    training only. Models are mixed in one of `period` runs.
+    A slow, hung or failed worker does not block the others. Each worker trains a local model and
+    synchronizes it every `period` steps. Everything outside of training, such as `evaluate` and
+    `predict`, uses the shared model: the service's central model or, with gossip, the mean of the
+    workers' models.
     """
 
     _hooks_class = _NonblockingFitHooks
@@ -89,9 +90,10 @@ class NonblockingStrategy(MixingStrategy):
         if self._learners.count > 1:
             self.close()
             raise ValueError(
-                "Expected workers with one device each, since every worker trains one model. "
-                f"Received: {self._learners.count} devices. Start one worker per device (with "
-                "CUDA_VISIBLE_DEVICES, for instance), or use ModelAveragingStrategy."
+                "Asynchronous strategies require workers with one device each, because every "
+                f"worker trains one model. Received: {self._learners.count} devices. Start one "
+                "worker per device (for example with CUDA_VISIBLE_DEVICES), or use "
+                "ModelAveragingStrategy."
             )
         if self._member is None:
             return
@@ -175,22 +177,21 @@ class NonblockingStrategy(MixingStrategy):
     # Keras.
 
     def synchronize(self) -> None:
-        """Lets everything outside of training see what all workers have come to now.
+        """Loads the current shared model into the model's variables, without a barrier.
 
-        fit, evaluate, predict, save and get_weights of a model do it by themselves. Variables that
-        are read otherwise, as by `tf.train.Checkpoint`, are fetched if this worker has trained
-        since it saw them last; call this first if others may have, too, or if they are read in a
-        tf.function. Nobody waits for anybody.
+        `fit`, `evaluate`, `predict`, `save` and `get_weights` do this automatically. Other readers,
+        such as `tf.train.Checkpoint`, trigger a fetch only if this worker has trained since the
+        last one. Call this method first if other workers may have trained in the meantime, or if
+        you read the variables in a `tf.function`.
         """
         if self._member is not None:
             self._controller.refresh()
 
     def distances(self) -> list[float]:
-        """Returns how far this worker's model is from what all workers have come to now.
+        """Fetches the shared model and returns this worker's distance to it, as a list of one item.
 
-        Returns:
-            The norm of the difference of what is trained, divided by the norm of the common model;
-            zero before the first run.
+        The distance is the L2 norm of the difference of the trainable weights, divided by the norm
+        of the shared model. It is 0 before the first step.
         """
         self.synchronize()
         return super().distances()
@@ -198,10 +199,10 @@ class NonblockingStrategy(MixingStrategy):
     # Reports.
 
     def report(self) -> MixingReport:
-        """Returns exchanges, staleness, and the distance between models; printed, a few lines.
+        """Returns the number and staleness of model exchanges, and the distance between models.
 
-        Returns:
-            A `tf_syncdist.observability.mixing_reports.MixingReport`.
+        The distance is between this worker's model and the shared model. Print the report for a
+        short summary.
         """
         if self._member is None:
             return MixingReport(0, 1, self._tracer.counted_alone()[0], Exchanges())

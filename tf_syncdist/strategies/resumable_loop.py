@@ -20,7 +20,7 @@ _HAS_VARIABLES = (keras.Layer, keras.optimizers.Optimizer, keras.metrics.Metric,
 
 
 class _TrackedObjects:
-    """The `Trainee` of a custom loop."""
+    """Exposes a custom loop's `tracked` objects to the checkpointer, as a `Trainee`."""
 
     def __init__(self, tracked: Sequence[Any]) -> None:
         for item in tracked:
@@ -67,35 +67,34 @@ class _TrackedObjects:
 
 
 class ResumableLoop:
-    """Gives a custom training loop what `BackupAndRestore` gives to `fit`.
+    """Checkpoints and resumes a custom training loop, as `BackupAndRestore` does for `fit`.
 
     `epochs` distributes the dataset, restores the newest backup, and continues at the batch after
     it. Backups are saved between two batches, and at SIGTERM. Every worker must run the same loop.
 
     Args:
         strategy: A `SyncReplicasStrategy`.
-        directory: Where the backups are kept. Use one directory for each training.
+        directory: Directory for the backups. Use a separate one for each loop.
         tracked: What to save: built Keras models, optimizers, metrics and variables, and objects
             with the methods `get_backup_state()` and `set_backup_state(state)`.
-        save_freq: See `BackupAndRestore`, as for the remaining arguments.
+        save_freq: "epoch" saves after each epoch. An integer also saves after that many steps.
         keep: How many backups are kept.
         delete_checkpoint: Whether to delete the backups after the last epoch.
-        save_seconds: Saves whenever this many seconds have passed since the last backup.
-        grace_seconds: How long a worker may take to save after SIGTERM.
+        save_seconds: Also saves whenever this many seconds have passed since the last backup.
+        grace_seconds: How long a worker may take to save after SIGTERM. Default: 25.
 
     Raises:
         ValueError: If an argument is invalid.
 
-    Example:
-
-    >>> import keras, tempfile, tensorflow as tf
-    >>> strategy = SyncReplicasStrategy()
-    >>> with strategy.scope():
-    ...     seen = keras.metrics.Sum()
-    >>> loop = ResumableLoop(strategy, tempfile.mkdtemp(), tracked=[seen])
-    >>> for epoch, batches in loop.epochs(tf.data.Dataset.range(8).batch(4), 2):
-    ...     for batch in batches:
-    ...         _ = strategy.run(seen.update_state, args=(batch,))
+    Examples:
+        >>> import keras, tempfile, tensorflow as tf
+        >>> strategy = SyncReplicasStrategy()
+        >>> with strategy.scope():
+        ...     seen = keras.metrics.Sum()
+        >>> loop = ResumableLoop(strategy, tempfile.mkdtemp(), tracked=[seen])
+        >>> for epoch, batches in loop.epochs(tf.data.Dataset.range(8).batch(4), 2):
+        ...     for batch in batches:
+        ...         _ = strategy.run(seen.update_state, args=(batch,))
     """
 
     def __init__(
@@ -132,7 +131,7 @@ class ResumableLoop:
             count: The total number of epochs.
 
         Raises:
-            BackupError: If the backup is damaged or belongs to another training.
+            BackupError: If the backup is damaged or does not match `tracked` or the dataset.
         """
         worker = self._worker
         if worker.has_rounds:

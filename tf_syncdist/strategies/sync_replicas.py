@@ -92,12 +92,13 @@ class _ReplicaFitHooks(FitHooks):
     def why_rows_move(self) -> str:
         if self.is_elastic:
             return (
-                "with elastic=True, workers share out the pieces of a batch. Leave one of them out."
+                "with elastic=True, the assignment of batch pieces to workers changes between "
+                "steps. Remove `elastic=True` or `stateful=True`."
             )
         if self.pieces < self.worker.role.num_workers:
             return (
-                "with backup workers, the pieces of a batch go to other workers each time. Use "
-                "backup_workers=0, or leave `stateful` out."
+                "with backup workers, the assignment of batch pieces to workers changes between "
+                "steps. Use backup_workers=0, or remove `stateful=True`."
             )
         return self.why_input_moves_rows
 
@@ -110,10 +111,10 @@ class _ReplicaFitHooks(FitHooks):
             # The text changes with the percentage, so `say_once` alone would repeat it.
             self.prepares_whole_batches = False
             self.worker.say_once(
-                f"worker {self.worker.role.task_index} waited for input in {100 * waiting:.0f} % "
-                "of the time, and every worker prepares whole batches. With whole_batches=True, "
-                'each prepares every N-th one only; see "What each worker prepares" in '
-                "docs/input.md"
+                f"worker {self.worker.role.task_index} waited for input {100 * waiting:.0f} % of "
+                "the time, and every worker prepares every global batch in full. With "
+                'whole_batches=True, each of N workers prepares only every N-th batch; see "What '
+                'each worker prepares" in docs/input.md'
             )
 
     def end_epoch(self) -> None:
@@ -131,120 +132,127 @@ def _has_narrow_gradients(model: keras.Model) -> bool:
 
 
 class SyncReplicasStrategy(KerasStrategy):
-    """Trains one model on several workers, with `model.fit` or a custom loop.
+    """Synchronous data-parallel training on several workers, with `model.fit` or a custom loop.
 
-    Each worker computes the gradients of its part of a batch, and all apply the same mean of them.
-    So all hold the same weights after every step. By default, a step waits for all workers.
+    Each worker computes gradients on its part of the global batch. An aggregation service averages
+    them (all-reduce), and every worker applies the same result, so all workers hold identical
+    weights after each step. By default, a step waits for all workers.
 
-    The batch size that you give to `fit` is that of an update, on any number of workers; the
-    learning rate stays as it is. `evaluate`, `predict` and `save` run on the worker that calls
-    them, and need no others.
+    The batch size that you pass to `fit` is the global batch size on any number of workers, so the
+    learning rate needs no scaling. `evaluate`, `predict` and `save` run locally on the worker that
+    calls them.
 
-    The arguments are listed in four groups: whom a step waits for (from `backup_workers`), how
-    gradients travel (from `transport`), how connections are protected (from `insecure`), and what
-    is measured and reported (from `print_report`). Most programs need none of them.
+    All arguments are optional. They are listed in four groups: stragglers and fault tolerance
+    (starting at `backup_workers`), communication (`transport`), security (`insecure`) and
+    monitoring (`print_report`).
 
     Args:
-        backup_workers: How many workers a step does not wait for: it uses the first gradients that
-            arrive, and drops those of so many latest workers. Set it to 1 or 2 if the report shows
-            that now one worker is slow and now another. Default: 0.
-        cutoff: A policy of `tf_syncdist.cutoff` that decides for each step how long to wait, in
-            place of `backup_workers`. Use one if the number of slow workers changes during the
-            training. Default: `None`, the number of `backup_workers` stays the same.
-        partial: Whether a slow worker contributes the microbatches that it has finished, in place
-            of nothing. Use it if some batches take longer than others, such as long sequences, or
-            if one worker is always slower. The optimizer needs `gradient_accumulation_steps`.
-            Default: `False`.
-        elastic: Whether workers may come and go during the training. The batch size stays the
-            same, because those that are there share out each batch. Use it for spot machines.
-            Default: `False`.
-        pieces: With `elastic`, into how many pieces a batch is cut that workers share out. More
-            pieces use unequal machines better; fewer keep a GPU busier. Default: a power of two, at
-            least twice the number of workers that there can be.
-        max_workers: With `elastic`, how many workers there can be. Set it if workers are to join
-            that the cluster does not name. Default: as many as the cluster names.
-        whole_batches: Whether each worker prepares every N-th batch whole, and each update takes a
-            piece of one from every worker. Set it if the training waits for input that can only be
-            prepared in whole batches; docs/input.md says which. Default: `False`, each worker
-            prepares its own examples of every batch.
-        min_workers: With fewer workers than this, training pauses until another one comes. Raise
-            it if updates from few workers are worse than none. Default: 1.
-        detection_seconds: Seconds without a sign of life after which nobody waits for a worker any
-            more. It takes part again as soon as it is heard of. Raise it if machines or the network
-            pause for longer. Default: 3; with short steps less, but at least 1.
-        connect_timeout_seconds: How long to wait for the aggregation service, at the start and when
-            it was lost. Raise it if tasks are started minutes apart. Default: 30, or
-            TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS if that is more.
-        timeout_seconds: How long to wait for other workers before an error is raised, at the start
-            and in each step. Raise it if a single step can take longer. Default: 600.
-        cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver` that knows the workers'
-            addresses. Default: `None`, they come from TF_CONFIG or from Slurm; without either, the
-            program trains alone. In a `ps` task, creating the strategy serves the job, and does not
-            return.
-        transport: How gradients reach the aggregation service. "auto" takes shared memory on the
-            same machine, else TCP sockets, and gRPC if a firewall blocks these. "shared_memory",
-            "tcp" and "grpc" choose one. Default: "auto".
-        propagation: In which order gradients are sent. On a slow network,
-            `tf_syncdist.propagation.PriorityPropagation()` sends first what the next step needs
-            first, and "auto" measures whether that helps. Default: `None`, for `FifoPropagation()`.
-        compression: "float16" or "bfloat16" halves the bytes on the network. Use it if the network
-            is slow; within a machine it costs more time than it saves. Gradients are rounded to 11
-            or 8 significant bits, and still added in float32. Default: `None`.
-        bucket_bytes: Size of a message: smaller tensors are put together, larger ones are cut.
-            Default: `None`, for a size that fits the model and the number of workers.
-        deterministic: Whether two runs of the same job end with the same bits, because gradients
-            are always added in the order of the workers. It needs all workers, so no
-            `backup_workers`. Default: `False`, they are added as they arrive.
-        nonfinite: What happens if a worker's gradients contain NaN or Inf. "pass" sends them as any
-            others, "drop" leaves this worker out of the step, and "error" raises an error on it.
-            The last two look at all gradients before they are sent, which takes time. Default:
-            "pass".
-        history_rounds: For how many steps the service keeps results, for workers that are behind.
-            Default: 4, and more as long as they fit into `history_bytes`.
-        history_bytes: How much memory these results may take. Raise it if the report counts missed
+        backup_workers: Number of stragglers that a step does not wait for. Each update uses the
+            first `num_workers - backup_workers` gradients to arrive and drops the rest. Set it to 1
+            or 2 if the report shows that different workers are slow at different times. Default: 0.
+        cutoff: A straggler policy from `tf_syncdist.cutoff`, which decides how long each step
+            waits. Use it instead of `backup_workers` if the number of stragglers changes during
+            training. See docs/cutoffs.md. Default: `FullSync()`.
+        partial: Whether a straggler contributes the microbatches that it has finished. Use it if
+            some batches take longer than others, such as long sequences, or if one worker is always
+            slower. Requires an optimizer with `gradient_accumulation_steps`. Default: `False`.
+        elastic: Whether workers may join and leave during training, for example on spot instances.
+            The connected workers split each batch among themselves, so the global batch size stays
+            constant. See docs/elastic.md. Default: `False`.
+        pieces: With `elastic`, the number of pieces (per-replica batches) into which each global
+            batch is split. More pieces balance the load better on unequal machines; fewer pieces
+            use a GPU more efficiently. Default: the smallest power of two that is at least twice
+            the maximum number of workers.
+        max_workers: With `elastic`, the maximum number of workers. Set it to admit workers that are
+            not in the cluster spec. Default: the number of workers in the cluster spec.
+        whole_batches: Whether each of N workers prepares every N-th global batch in full; each
+            update then takes one piece from every worker's batch. Set it if training waits for
+            input that can only be prepared in whole batches; see docs/input.md. Default: `False`,
+            so each worker prepares its own examples of every batch.
+        min_workers: Training pauses while fewer workers than this are connected. Increase it if
+            updates from only a few workers would harm the model. Default: 1.
+        detection_seconds: Heartbeat timeout. The job stops waiting for a worker that has been
+            unresponsive for this long, and readmits it as soon as it responds. Detection is faster
+            if steps are short (down to 1 s) or the worker's machine is lost. Increase it if
+            machines or the network can pause for longer. Default: 3.
+        connect_timeout_seconds: How long to wait for the aggregation service, at startup and after
+            losing the connection. Increase it if tasks start minutes apart.
+            `TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS` takes precedence if it is larger. Default: 30.
+        timeout_seconds: How long to wait for other workers, at startup and in each step, before
+            raising `WaitTimeoutError`. The timeout does not expire while variables are being
+            received. Increase it if a single step can take longer. Default: 600.
+        cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver` that describes the
+            cluster. By default, the cluster is read from `TF_CONFIG` or Slurm; without either, the
+            script trains as a single worker. In a `ps` task, the constructor runs the aggregation
+            service and does not return. See docs/cluster.md.
+        transport: How gradients reach the aggregation service: "auto", "shared_memory", "tcp" or
+            "grpc". "auto" uses shared memory if the service runs on the same machine as the same
+            user, and otherwise TCP on a port that the operating system picks. If a firewall blocks
+            that port, it logs a message and falls back to the slower gRPC on the port in
+            `TF_CONFIG`. With several workers on a machine, "auto" also sums their gradients
+            locally, so that the network carries one sum per machine. Default: "auto".
+        propagation: The order in which gradients are sent (communication scheduling). On a slow
+            network, `tf_syncdist.propagation.PriorityPropagation()` prioritizes the gradients that
+            the next forward pass needs first, and "auto" measures whether that helps. See
+            docs/propagation.md. Default: `FifoPropagation()`.
+        compression: "float16" or "bfloat16" halves the network traffic by rounding gradients to 11
+            or 8 significant bits; they are still summed in float32. Use it on a slow network.
+            Within one machine, it costs more time than it saves. Default: `None`.
+        bucket_bytes: Message size for gradients: smaller tensors are fused and larger ones are
+            split. Default: 1/12 of the total gradient size, from 4 to 16 MiB, and less with more
+            workers. On several machines without `ps` tasks, the default gives all machines equal
+            parts of up to 16 MiB.
+        deterministic: Whether to sum gradients in worker order instead of arrival order, so that
+            repeating a job gives bit-identical results. Requires the gradients of all workers, so
+            it cannot be combined with `backup_workers`. Default: `False`.
+        nonfinite: How to handle gradients that contain NaN or Inf. "pass" sends them unchecked,
+            "drop" excludes the worker from the step, and "error" raises `NonFiniteGradientError` on
+            that worker. "drop" and "error" check all gradients before sending any, which takes
+            time. Default: "pass".
+        history_rounds: Number of past steps whose results the service keeps, so that stragglers can
+            catch up. The service keeps more if they fit into `history_bytes`. Default: 4.
+        history_bytes: Memory budget for past results. Increase it if the report counts `missed`
             steps. Default: 512 MiB.
-        insecure: Whether tasks on several machines may talk without encryption. Set it on a network
-            that you trust, if you have no certificates. Default: `False`.
-        tls_cert: Path of this task's certificate (PEM). With `tls_key` and `tls_ca`, all
-            connections are encrypted. docs/security.md shows how to make the files. Default:
-            TF_SYNCDIST_TLS_CERT; an empty string stands for none.
+        insecure: Whether to allow unencrypted connections between machines. Use it only on a
+            trusted network. Default: `False`.
+        tls_cert: Path of this task's certificate (PEM). Together with `tls_key` and `tls_ca`, it
+            enables TLS on all connections; docs/security.md shows how to create the files. An empty
+            string means no certificate. Default: `TF_SYNCDIST_TLS_CERT`.
         tls_key: Path of the certificate's private key (PEM, without a password). Default:
-            TF_SYNCDIST_TLS_KEY.
-        tls_ca: Path of the certificate (PEM) that has signed those of all tasks. Default:
-            TF_SYNCDIST_TLS_CA.
-        token: A secret text, the same on all tasks, without which nobody can join the job. Default:
-            TF_SYNCDIST_TOKEN, or none.
-        print_report: Whether worker 0 prints at the end how often each worker took part, and which
-            ones were slow. Default: `True`.
-        status_port: Port of a page that shows the job in a browser. Default:
-            TF_SYNCDIST_STATUS_PORT, or 0 for none.
-        timeline: File for Perfetto that shows when each worker computed, and when gradients were
-            sent and applied; worker 1 writes "trace.worker-1.json" in place of "trace.json".
-            Default: `None`.
-        record_trace: File in which the service records how long each worker takes for each step.
-            Use it to try out other values of `backup_workers` and `cutoff` with `python -m
-            tf_syncdist.simulate`. Default: `None`.
-        limit_gbps: Limits the network to so many gigabits per second in each direction, to try out
-            a slow one on a single machine. Use `transport="tcp"` with it, because shared memory has
-            no limit. Default: `None`.
+            `TF_SYNCDIST_TLS_KEY`.
+        tls_ca: Path of the CA certificate (PEM) that signed the certificates of all tasks. Default:
+            `TF_SYNCDIST_TLS_CA`.
+        token: A shared secret that every task must have to join the job. Default:
+            `TF_SYNCDIST_TOKEN`, if it is set.
+        print_report: Whether the chief (normally worker 0) prints the straggler report when the
+            script ends; see `report()`. Default: `True`.
+        status_port: Port of the status page, or 0 to disable it. See docs/monitoring.md. Default:
+            `TF_SYNCDIST_STATUS_PORT` if it is set, and otherwise 0.
+        timeline: Path of a Perfetto trace that shows when each worker computed, sent and applied
+            gradients. With "trace.json", worker 1 writes "trace.worker-1.json". Default: `None`.
+        record_trace: Path of a file in which the service records the step times of all workers.
+            Pass the file to `python -m tf_syncdist.simulate` to compare values of `backup_workers`
+            and `cutoff`. Default: `None`.
+        limit_gbps: Bandwidth limit per direction in Gbit/s, to emulate a slow network. On a single
+            machine, also pass `transport="tcp"`, because shared memory is not throttled. Assign to
+            `strategy.limit_gbps` to change the limit during training. Default: `None`.
 
     Raises:
-        ValueError: If the arguments contradict each other or the cluster.
-        TypeError: If `propagation` is no propagation.
-        ClusterConfigError: If TF_CONFIG or `cluster_resolver` does not describe a cluster with this
-            task.
-        CredentialsError: If a certificate, key or token cannot be used or would be exposed.
-        AggregatorUnreachableError: If the service does not answer in time.
-        UnsupportedVersionError: If this version of TensorFlow or Keras does not fit.
+        ValueError: If an argument is invalid, or conflicts with another one or with the cluster.
+        TypeError: If `propagation` is neither "auto" nor a policy from `tf_syncdist.propagation`.
+        ClusterConfigError: If `TF_CONFIG` or `cluster_resolver` does not describe a cluster that
+            contains this task.
+        CredentialsError: If a certificate, key or token is unusable or would be exposed.
+        AggregatorUnreachableError: If the aggregation service does not answer in time.
+        UnsupportedVersionError: If the installed TensorFlow or Keras version is not supported.
         OSError: If `timeline` or `record_trace` cannot be written.
 
-    Example:
-
-    >>> import keras
-    >>> strategy = SyncReplicasStrategy()
-    >>> with strategy.scope():
-    ...     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
-    ...     model.compile("sgd", "mse")
+    Examples:
+        >>> import keras
+        >>> strategy = SyncReplicasStrategy()
+        >>> with strategy.scope():
+        ...     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+        ...     model.compile("sgd", "mse")
 
     References:
         Chen et al.: Revisiting Distributed Synchronous SGD (backup workers), arXiv 1604.00981.
@@ -367,16 +375,16 @@ class SyncReplicasStrategy(KerasStrategy):
     def run(
         self, fn: Callable, args: tuple = (), kwargs: dict | None = None, options: Any = None
     ) -> Any:
-        """Invokes `fn` on each replica; if it exchanges gradients, it is a training run.
+        """Calls `fn` on each local replica. A call that all-reduces gradients is a training step.
 
         Args:
-            fn: The function.
-            args: Its positional arguments.
-            kwargs: Its keyword arguments.
-            options: Ignored, as by other strategies.
+            fn: The step function.
+            args: Positional arguments of `fn`.
+            kwargs: Keyword arguments of `fn`.
+            options: Ignored.
 
         Returns:
-            What `fn` returns; on a worker that skips the round, what it returned last.
+            The result of `fn`, or its previous result if this worker skips the step to catch up.
         """
         kwargs = kwargs or {}
         if self._tracer.site is not None:
@@ -510,8 +518,8 @@ class SyncReplicasStrategy(KerasStrategy):
         if found.has_own_batches:
             self._hooks.why_input_moves_rows = (
                 "`whole_batches` or the auto-shard option of the dataset gives each worker whole "
-                "batches, which are cut into pieces for one update after the other. Leave the "
-                "option out, use `distribute_datasets_from_function`, or leave `stateful` out."
+                "batches, which are split over consecutive updates. Remove that option, use "
+                "`distribute_datasets_from_function`, or remove `stateful=True`."
             )
         self._hooks.preparer, self._hooks.prepares_whole_batches = (
             found.preparer,
@@ -526,7 +534,7 @@ class SyncReplicasStrategy(KerasStrategy):
         is_sum = str(getattr(reduce_op, "value", reduce_op)).upper() == "SUM"
         if self._member is not None and is_sum and keras_call.current() is None:
             self._controller.say_once(
-                'strategy.reduce("SUM", ...) is the sum over the replicas of this worker, so of a '
-                'loss that is divided by the whole batch it is only a part; "Custom loops" in '
-                "docs/keras.md says how to print the loss"
+                'strategy.reduce("SUM", ...) is the sum over the replicas of this worker only. '
+                "For a loss that is divided by the global batch size, it returns only a part of "
+                'the total; to log the full loss, see "Custom loops" in docs/keras.md'
             )

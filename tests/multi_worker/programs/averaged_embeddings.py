@@ -11,7 +11,7 @@ random = np.random.default_rng(0)
 ids, targets = random.integers(0, WORDS, 48), random.normal(size=(48, WIDTH))
 initial = random.normal(size=(WORDS, WIDTH))
 
-strategy = tf_syncdist.ModelAveragingStrategy()
+strategy = tf_syncdist.ModelAveragingStrategy(min_workers=2, connect_timeout_seconds=100.0)
 tables = {}
 for name, x in (("embedding", ids), ("dense", np.eye(WORDS)[ids])):
     with strategy.scope():

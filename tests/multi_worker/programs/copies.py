@@ -30,7 +30,7 @@ adapter.call_python = call_on_host
 if task.ARGUMENTS.get("collective"):
     # What MirroredStrategy takes for GPUs by itself.
     tf.distribute.ReductionToOneDevice = lambda: None
-strategy = tf_syncdist.SyncReplicasStrategy(**task.PATIENCE)
+strategy = tf_syncdist.SyncReplicasStrategy(**task.patience())
 
 keras.utils.set_random_seed(1)
 with strategy.scope():

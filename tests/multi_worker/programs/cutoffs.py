@@ -53,6 +53,8 @@ def main() -> None:
     strategy = tf_syncdist.SyncReplicasStrategy(
         cutoff=policy,
         record_trace=str(pathlib.Path(arguments["directory"]) / "trace.npz"),
+        # A worker that gets no CPU time must not appear as absent in the trace.
+        detection_seconds=30.0,
         **task.PATIENCE,
     )
     worker = strategy.worker_index

@@ -249,7 +249,7 @@ def different_seeds():
 
 warnings.simplefilter("ignore")
 name = task.ARGUMENTS.get("strategy", "SyncReplicasStrategy")
-options = task.patience() if name == "SyncReplicasStrategy" else {}
+options = task.patience() if name == "SyncReplicasStrategy" else {"connect_timeout_seconds": 100.0}
 strategy = TASK and getattr(tf_syncdist, name)(**options)
 with strategy.scope() if strategy else contextlib.nullcontext():
     model = keras.Sequential([keras.Input((1,)), Recorder(), keras.layers.Dense(1)])

@@ -23,12 +23,14 @@ class Overflows(keras.layers.Layer):
     Args:
         runs: In which.
         pause: How long it is, in seconds.
+        strategy: If set, this worker also waits until the job is several rounds ahead.
     """
 
-    def __init__(self, runs: tuple[int, ...], pause: float) -> None:
+    def __init__(self, runs: tuple[int, ...], pause: float, strategy: Any) -> None:
         super().__init__(dtype="float32")
         self.runs = runs
         self.pause = pause
+        self.job = strategy
         self.run = -1
 
     def call(self, inputs: tf.Tensor, training: bool = False) -> tf.Tensor:
@@ -39,6 +41,10 @@ class Overflows(keras.layers.Layer):
             self.run += 1
             if self.run in self.runs:
                 time.sleep(self.pause)
+            # By the third computed step, all workers have started.
+            if self.job is not None and self.run >= 2:
+                left = STEPS - self.job.local_report().rounds % STEPS
+                task.fall_behind(self.job, min(4, left))
             return np.int64(0)
 
         def factor() -> np.float32:
@@ -87,7 +93,7 @@ def cases() -> dict[str, dict[str, Any]]:
         }
     everywhere = tuple(range(STEPS))
     return {
-        "slow": {"runs": everywhere, "pause": 0.15},
+        "slow": {"runs": everywhere, "pause": 0.15, "falls_behind": True},
         # Worker 1's values would come between worker 0's word that all is finite, for which they
         # are late, and worker 0's own values. They must not be in the sum of the next run either.
         "between_accumulation": {
@@ -109,7 +115,8 @@ def train(strategy: Any, number: int, case: dict[str, Any]) -> dict[str, Any]:
     with strategy.scope():
         hidden = inputs = keras.Input((6,))
         hidden = keras.layers.Dense(8, activation="tanh")(hidden)
-        hidden = Overflows(case["runs"] if slow else (), case.get("pause", 0.0))(hidden)
+        job = strategy if case.get("falls_behind") else None
+        hidden = Overflows(case["runs"] if slow else (), case.get("pause", 0.0), job)(hidden)
         model = keras.Model(inputs, keras.layers.Dense(3, dtype="float32")(hidden))
         sgd = SlowSGD(0.05, momentum=0.9, gradient_accumulation_steps=case.get("accumulate"))
         sgd.seconds = 0.0 if slow else case.get("apply", 0.0)

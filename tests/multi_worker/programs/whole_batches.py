@@ -17,14 +17,14 @@ seen: list[int] = []
 
 
 class Batches(keras.utils.PyDataset):
-    """Takes much longer for a batch than a step does."""
+    """Takes much longer for a batch than a step does, even on a busy machine."""
 
     def __len__(self) -> int:
         return BATCHES
 
     def __getitem__(self, index: int) -> tuple[np.ndarray, np.ndarray]:
         made.append(index)
-        time.sleep(0.02)
+        time.sleep(0.1)
         x = np.arange(BATCH_SIZE, dtype="float32")[:, None] + index * BATCH_SIZE
         return x, np.zeros_like(x)
 

@@ -62,7 +62,7 @@ class CutoffRelay(JobPart):
         try:
             planner = shard.policy.planner(num_workers)
         except Exception as e:  # noqa: BLE001 - no policy is worth a job
-            self._rounds.cutoff.fail("begin to plan", e)
+            self._rounds.cutoff.fail("start planning", e)
         self._is_planned = planner is not None
         if self._is_planned or path:
             trace = TraceFile(path, num_workers, self._log) if path else None
@@ -106,9 +106,10 @@ class CutoffRelay(JobPart):
         follows = self._rounds.chooses and not self._tells_choices
         if not follows or not chosen or max(chosen) >= num_workers or message.run > last:
             raise invalid(
-                f"Expected some of {num_workers} workers for a run up to {last}, on another shard "
-                f"than the first that does not wait for all. Received: {sorted(chosen)[:99]} for "
-                f"run {message.run} from worker {worker}."
+                f"Invalid choice of contributors. Expected a non-empty subset of the {num_workers} "
+                f"workers for a step up to {last}, sent to a non-coordinator shard whose cutoff "
+                f"does not wait for all workers. Received: {sorted(chosen)[:99]} for step "
+                f"{message.run} from worker {worker}."
             )
         return self._rounds.choose(message.run, chosen, self._clock())
 

@@ -53,7 +53,7 @@ class Trainings:
             if self._process is None:
                 lesson = self._planner.lesson()
                 if lesson is not None:
-                    self._on_event("a model of the workers' step times is being trained")
+                    self._on_event("training a model of the workers' step times")
                     self._start(lesson)
             elif (code := self._process.poll()) is not None:
                 self._end(code)

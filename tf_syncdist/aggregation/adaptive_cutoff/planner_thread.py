@@ -57,7 +57,7 @@ class TraceFile:
             self._has_news = False
         except (OSError, TraceError) as e:
             if not self._has_failed:
-                self._on_event(f"the trace of run-times could not be written to {self._path}: {e}")
+                self._on_event(f"the step-time trace could not be written to {self._path}: {e}")
             self._has_failed = True
         ended = time.monotonic()
         self._due_at = ended + max(_LEAST_SECONDS, _SHARE * (ended - began))
@@ -127,7 +127,9 @@ class Planning:
                 if self._trainings is not None:
                     self._trainings.look()
         except Exception:  # noqa: BLE001 - rounds go on without plans
-            _log.exception("in the thread that plans rounds")
+            _log.exception(
+                "unexpected error in the cutoff planner thread; rounds continue without new plans"
+            )
         finally:
             if self._trainings is not None:
                 self._trainings.close()
@@ -143,6 +145,6 @@ class Planning:
             what = "plan"
             self._on_plan(found[-1].run + 1, planner.plan())
         except Exception as e:  # noqa: BLE001 - no policy is worth a job
-            _log.exception("while a cutoff policy was to %s", what)
+            _log.exception("the cutoff policy raised an exception in %s()", what)
             self._planner = None
             self._on_failure(what, e)

@@ -32,7 +32,7 @@ class Commits(JobPart):
         self._requests[worker] = request
 
     def answer(self) -> None:
-        """Answers the requests that can be decided; call it after anything has happened."""
+        """Replies to commit requests whose step a quorum has completed. Call it after any event."""
         for worker in list(self._requests):
             request = self._requests[worker]
             holders = [w for w in self._quorum.members if self._has_result(w, request.run)]

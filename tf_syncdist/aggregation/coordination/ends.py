@@ -1,41 +1,41 @@
-"""Where input passes and the job end."""
+"""Decides at which step an input pass or the whole job ends."""
 
 from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 _SAID = {
-    pb.RATES_AGREED: "workers agree on learning rates in training {about} after {run} run(s)",
-    pb.PASS_ENDS: "input pass {about} ends at run {run}",
-    pb.RUNS_END: "the job ends with worker {worker}'s program, after {run} run(s)",
+    pb.RATES_AGREED: "workers synchronize their learning rates in fit {about} after {run} steps",
+    pb.PASS_ENDS: "input pass {about} ends at step {run}",
+    pb.RUNS_END: "the job ends after {run} steps because worker {worker}'s script finished",
 }
 
 
 class Ends(JobPart):
-    """Decides where something ends, and writes it into the job's state.
+    """Chooses the end step of input passes and of the job, and records it in the job metadata.
 
-    The first shard does so alone, because it has a part of every exchange. Nobody can have begun
-    the run before which something ends, and whoever gets a result with which it could has been told
-    before.
+    Only the coordinator shard decides, because it takes part in every all-reduce. It chooses a step
+    that no worker can have started, and workers receive the decision before any result that would
+    let them start that step.
 
-    A worker says from which run on it has no input, most often while it still computes with its
-    last batch. The others go on without it as long as they are enough to close a round, unless all
-    read the same.
+    A worker reports the first step for which it has no input, usually while it is still computing
+    its last batch. The other workers continue as long as enough of them remain to close a round,
+    unless all workers read the same input.
     """
 
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
         shard.route(epoch_begun=self._on_epoch_begun, enter_pass=self._on_enter_pass)
         self._is_over = False
-        # The newest input pass, and what each worker has said last of its own.
+        # The newest input pass, and each worker's latest `EnterPass` message.
         self._pass = 0
         self._said: dict[int, pb.EnterPass] = {}
-        # The last run that each worker was let pass since.
+        # The last step that each worker was allowed to skip since that message.
         self._passed: dict[int, int] = {}
 
     @property
     def is_over(self) -> bool:
-        """Whether a worker's program is done, and the job with it."""
+        """Whether the job has ended because a worker's script finished."""
         return self._is_over or self._quorum.state.job_over is not None
 
     def _on_epoch_begun(self, worker: int, message: pb.EpochBegun, *_: object) -> None:
@@ -43,15 +43,15 @@ class Ends(JobPart):
             self._quorum.write(epoch=message)
 
     def agree_on_rates(self, worker: int, run: int) -> None:
-        """Has workers agree on learning rates, as callbacks have set different ones in a run."""
+        """Schedules a learning-rate synchronization after callbacks set diverging rates."""
         epoch = self._quorum.state.epoch
         if epoch.fit and run >= epoch.run and self._run_of(pb.RATES_AGREED, epoch.fit) is None:
             self._write(pb.RATES_AGREED, epoch.fit, self._rounds.end(run), worker)
 
     def finished(self, worker: int, run: int) -> None:
-        """Takes note that a worker's program is done, and the job with it."""
+        """Ends the job because `worker`'s script finished after `run` steps."""
         self._is_over = True
-        # A program that ends before its first run says nothing about how long the job is.
+        # A script that exits before its first step does not determine the job's length.
         end, over = self._rounds.end(run), self._quorum.state.job_over
         if run and (over is None or (end, worker) < (over.run, over.worker)):
             self._write(pb.RUNS_END, 0, end, worker)
@@ -59,10 +59,10 @@ class Ends(JobPart):
     # Input of unknown length.
 
     def _on_enter_pass(self, worker: int, said: pb.EnterPass, *_: object) -> tuple[Closed, ...]:
-        """Takes note that a worker takes no more input in earlier passes, or has none in its own.
+        """Handles a worker's report that it has entered an input pass or run out of input.
 
-        Everything before the end of earlier ones is over, and who had no more input for them may
-        have some again.
+        Entering a new pass ends all earlier passes, so rounds wait again for the workers that had
+        run out of input.
         """
         input_pass = said.input_pass
         self._said[worker], self._passed[worker] = said, -1
@@ -73,7 +73,7 @@ class Ends(JobPart):
         if input_pass > self._pass:
             without_input = self._without_input()
             if without_input and self._run_of(pb.PASS_ENDS, self._pass) is None:
-                # They wait for a decision.
+                # The workers without input are waiting for this decision.
                 self._write(pb.PASS_ENDS, self._pass, min(without_input.values()))
             self._pass = input_pass
             self._rounds.expect_input()
@@ -83,19 +83,19 @@ class Ends(JobPart):
             self._rounds.do_without_input(worker, said.end)
             self.decide()
         elif self._run_of(pb.PASS_ENDS, input_pass) is None:
-            # Whoever is in a newer pass has not been in this run.
+            # The workers that are already in a newer pass did not execute this step.
             self._write(pb.PASS_ENDS, input_pass, said.end)
         elif all(self._is_past(w, said) for w in self._roster.counted):
-            # It was to end later, with runs for which nobody has input.
+            # End the pass earlier: no worker has input for the remaining steps.
             last = max(said.end, self._rounds.furthest)
             if last < (self._run_of(pb.PASS_ENDS, input_pass) or 0):
                 self._write(pb.PASS_ENDS, input_pass, last)
         return self._rounds.tick(self._clock())
 
     def decide(self) -> None:
-        """Decides where the input pass ends, once too few workers have input left.
+        """Chooses the step at which the input pass ends, once too few workers have input left.
 
-        To be called before any slice closes because of what has happened.
+        After an event, the caller must call this before it closes any slice.
         """
         without_input, counted = self._without_input(), self._roster.counted
         if not without_input or not counted:
@@ -104,11 +104,11 @@ class Ends(JobPart):
         first, left = min(without_input.values()), counted - without_input.keys()
         is_common = any(self._said[w].is_common for w in without_input)
         if is_common:
-            # Who has yet to come that far will find no more there.
+            # All workers read the same input, so slower workers will run out at the same step.
             left -= {w for w in left if rounds.position(w) < first}
         if not left:
-            # Also if the end was to be later: whoever had begun a run after this one is gone.
-            # Slices that it has closed count for the first run of the next pass.
+            # This may replace a later end: any worker that had started a later step has
+            # disconnected. The slices that it closed count toward the first step of the next pass.
             last = max(rounds.runs_over, *(without_input.get(w, first) for w in counted))
             if end is None or last < end:
                 self._write(pb.PASS_ENDS, self._pass, last)
@@ -116,10 +116,10 @@ class Ends(JobPart):
             self._write(pb.PASS_ENDS, self._pass, rounds.end(first))
 
     def let_pass(self) -> None:
-        """Tells workers without input that the run that they are in is over, if it is.
+        """Lets workers without input skip a completed step that had no all-reduce.
 
-        A run without an exchange is not said to be over while workers could compute it. Who has no
-        input for it cannot, and might be the one that the next exchange waits for.
+        The service normally does not announce such steps, because each worker computes them itself.
+        A worker without input cannot, and would block the next all-reduce.
         """
         rounds = self._rounds
         for worker, said in self._said.items():
@@ -132,17 +132,17 @@ class Ends(JobPart):
                     self._streams.tell(worker, pb.ToWorker(run_over=told))
 
     def _is_past(self, worker: int, other: pb.EnterPass) -> bool:
-        """Returns whether a worker has no input in a pass from where another one has none."""
+        """Returns whether `worker` has left the input pass of `other`, or ran out no later."""
         said = self._said.get(worker, pb.EnterPass())
         is_without = said.input_pass == other.input_pass and said.HasField("end")
         return said.input_pass > other.input_pass or (is_without and said.end <= other.end)
 
     def _without_input(self) -> dict[int, int]:
-        """Returns from which run of the newest pass on a worker has no input, if any has none."""
+        """Maps each worker that ran out of input in this pass to its first step without input."""
         said = self._said.items()
         return {w: s.end for w, s in said if s.input_pass == self._pass and s.HasField("end")}
 
-    # How.
+    # Helpers.
 
     def _run_of(self, kind: pb.Change, about: int) -> int | None:
         return self._quorum.state.run_of(kind, about)

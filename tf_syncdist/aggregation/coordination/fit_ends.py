@@ -22,7 +22,7 @@ class _Vote(NamedTuple):
 
 
 class FitEnds(JobPart):
-    """Writes the end of a `fit` into the job's state. Only the first shard decides.
+    """Records the end of a `fit` in the job metadata. Only the coordinator shard decides.
 
     If all workers request a stop after the same step, training stops there. Otherwise some worker
     may have begun another step, so it stops at the first step that no worker can have begun. The
@@ -55,7 +55,7 @@ class FitEnds(JobPart):
             self._conclude(kind, request.fit, self._later_step(kind, request.run), worker)
 
     def decide(self) -> None:
-        """Ends the open votes whose result is known; call it after anything has happened."""
+        """Concludes the stop and checkpoint votes that are decided. Call it after every event."""
         for kind, vote in list(self._votes.items()):
             step = self._result_of(kind, vote)
             if step is not None:
@@ -102,7 +102,7 @@ class FitEnds(JobPart):
         # With backup workers, the others may have completed the `fit` without this worker.
         is_too_late = state.epoch.fit > fit or self._gathers.has_closed(pb.FIT_END, fit)
         error = None if is_too_late else request.error
-        self._log(f"an exception has left training {fit} on worker {worker}")
+        self._log(f"worker {worker} raised an exception in fit {fit}")
         self._write(pb.FromRun(kind=pb.FIT_FAILS, about=fit, worker=worker, error=error))
 
     def _write(self, entry: pb.FromRun) -> None:

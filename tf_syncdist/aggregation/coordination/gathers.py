@@ -127,16 +127,17 @@ class Gathers(JobPart):
             begun = max(begun, self._rounds.furthest + self._hello.runs_ahead + _MAX_SKIPPED_STEPS)
         if payload.nbytes % 8 or not message.kind or message.run > begun:
             raise RoundError(
-                "Expected float64 values, what they are gathered for, and at most "
-                f"{begun} run(s), which the worker has begun. Received: "
+                "Invalid gather message. Expected float64 values, a gather kind and a step count "
+                f"of at most {begun}, the number of steps that the worker has started. Received: "
                 f"{payload.nbytes} bytes, kind={message.kind}, run={message.run}, from worker "
                 f"{worker}."
             )
         values = np.frombuffer(payload, "<f8")
         if message.largest + message.copied > values.size:
             raise RoundError(
-                f"Expected {message.largest} + {message.copied} values that are not added up. "
-                f"Received: {values.size} value(s) in all, from worker {worker}."
+                f"Invalid gather message. Expected {message.largest} + {message.copied} values to "
+                f"reduce by maximum or to copy. Received: {values.size} value(s) in total, from "
+                f"worker {worker}."
             )
         key, said = GatherKey(message.kind, message.serial), (message.layout, values.size)
         gather = self._gathers.get(key)
@@ -144,9 +145,9 @@ class Gathers(JobPart):
             mine = [k for k, one in self.open.items() if worker in one.result.contributors]
             if len(mine) >= _MOST_OPEN:
                 raise RoundError(
-                    f"Expected a worker to wait for what comes of {_MOST_OPEN} gathers before it "
-                    f"takes part in another one. Received: serial={key.serial} from worker "
-                    f"{worker}, which is in {[k.serial for k in mine]}."
+                    f"A worker can have at most {_MOST_OPEN} gathers pending. Received: "
+                    f"serial={key.serial} from worker {worker}, whose pending gathers are "
+                    f"{[k.serial for k in mine]}."
                 )
             result = pb.GatherResult(kind=key.kind, serial=key.serial)
             combined = CombinedValues(values.size, message.largest, message.copied)
@@ -155,8 +156,8 @@ class Gathers(JobPart):
         if gather.agreed not in (None, said):
             layout, size = gather.agreed
             raise RoundError(
-                f"Expected the same metrics on every worker after run {message.run}: "
-                f"{size} value(s), layout {layout:016x}. Received: {values.size} value(s), layout "
+                f"Expected the same metrics on every worker after step {message.run}: {size} "
+                f"value(s), layout {layout:016x}. Received: {values.size} value(s), layout "
                 f"{message.layout:016x}, from worker {worker}. Compile the same metrics on every "
                 "worker."
             )

@@ -82,7 +82,8 @@ class StateRelay(JobPart):
     def waits(self) -> dict[str, frozenset[int]]:
         """Returns what is waited for, and the workers that have not sent it yet."""
         return {
-            f"the variables before run {run}": self._expected - start.manifests.keys()
+            f"initial variable synchronization before step {run} is still pending": self._expected
+            - start.manifests.keys()
             for run, start in self._starts.items()
             if not start.agreed
         }
@@ -123,8 +124,8 @@ class StateRelay(JobPart):
             if 0 not in expected and not start.given:
                 start.failed = True
                 error = (
-                    "Expected worker 0 to give the variables that all workers start from. "
-                    "Received: worker 0 has left the job. Look at its log, and start the job again."
+                    "Training cannot start: worker 0 has left the job without broadcasting the "
+                    "initial variables. Check its log, then restart the job."
                 )
                 self._tell_verdict(run, error)
             elif not start.agreed and expected | {0} <= start.manifests.keys():
@@ -136,7 +137,7 @@ class StateRelay(JobPart):
                     self._give(start)
 
     def _tell_verdict(self, run: int, error: str) -> None:
-        self._log(error or f"all workers train the same variables from run {run} on")
+        self._log(error or f"all workers train the same variables starting at step {run}")
         start = self._starts[run]
         names = [v.name for v in start.manifests.get(0, ())]
         differing = [] if error else start.differing
@@ -154,9 +155,10 @@ class StateRelay(JobPart):
         end = message.offset + payload.nbytes
         if end > message.total or not message.variable < message.num_variables <= _MOST_VARIABLES:
             raise invalid(
-                f"Expected a piece of one of at most {_MOST_VARIABLES} variables. Received: bytes "
-                f"{message.offset} to {end} of {message.total}, of "
-                f"variable {message.variable} of {message.num_variables}, from worker {worker}."
+                "Invalid state transfer. Expected a valid byte range of one of at most "
+                f"{_MOST_VARIABLES} variables. Received: bytes {message.offset} to {end} of "
+                f"{message.total}, of variable {message.variable} of {message.num_variables}, from "
+                f"worker {worker}."
             )
         # The field numbers of a chunk differ between the two directions, so it is wrapped anew.
         relayed = messages.encode(pb.ToWorker(state_chunk=message), payload)
@@ -169,8 +171,8 @@ class StateRelay(JobPart):
         start = self._starts.get(message.run)
         if worker != 0 or start is None or not start.agreed:
             raise RoundError(
-                "Expected the variables before a run from worker 0, once all have agreed on them. "
-                f"Received: worker={worker}, run={message.run}."
+                "Expected the initial variables from worker 0, and only after all workers have "
+                f"reported matching variable lists. Received: worker={worker}, run={message.run}."
             )
         self._hand_on(relayed, self._streams.keys() - {worker})
         if is_last and not start.given:
@@ -209,8 +211,8 @@ class StateRelay(JobPart):
             return None
         if known.giver != worker:
             raise RoundError(
-                f"Expected the state for request {request} from worker {known.giver}, which was "
-                f"asked. Received: worker={worker}."
+                f"Expected the training state for request {request} from worker {known.giver}, "
+                f"which the service selected as the source. Received: worker={worker}."
             )
         if is_last:
             del self._requests[request]
@@ -240,7 +242,9 @@ class StateRelay(JobPart):
         elif further or (able and (is_named or asked.level_will_do)):
             giver = max(further or able, key=lambda w: (position(w), -w))
         elif asked.may_keep and not nearby:
-            self._log(f"worker {receiver} keeps its variables: nobody is left to give others")
+            self._log(
+                f"worker {receiver} keeps its variables: no peer is available to restore them from"
+            )
             self._roster.resume(receiver)
             keep = pb.StateManifest(run=at, keep=True)
             self._streams.tell(receiver, pb.ToWorker(state_manifest=keep))
@@ -250,7 +254,7 @@ class StateRelay(JobPart):
             return
         request = next(self._ids)
         self._requests[request] = Request(receiver, giver, asked)
-        self._log(f"worker {giver} gives its state to worker {receiver}")
+        self._log(f"worker {giver} sends its training state to worker {receiver}")
         self._streams.tell(giver, pb.ToWorker(give_state=pb.GiveState(request=request)))
 
     def tick(self) -> None:
@@ -260,10 +264,9 @@ class StateRelay(JobPart):
             if self._clock() - since > _NOBODY_SECONDS and receiver in self._streams:
                 del self._pending[receiver]
                 text = (
-                    f"Expected a connected worker that is as far as worker {receiver}, to take "
-                    f"over its state. Received: none within {_NOBODY_SECONDS:g} s. Start the whole "
-                    "job again; with tf_syncdist.callbacks.BackupAndRestore it goes on from its "
-                    "last backup."
+                    f"Worker {receiver} could not restore its training state: no up-to-date worker "
+                    f"was available within {_NOBODY_SECONDS:g} s. Restart the job; with "
+                    "tf_syncdist.callbacks.BackupAndRestore, it resumes from the last backup."
                 )
                 self._streams[receiver].close(Refused(grpc.StatusCode.FAILED_PRECONDITION, text))
                 continue
@@ -296,7 +299,6 @@ class StateRelay(JobPart):
 def _check_waiting(worker: int, waiting: list[int], most: int) -> None:
     if len(waiting) >= most:
         raise RoundError(
-            f"Expected a worker to wait for at most {most} answers about variables at a time. "
-            f"Received: one question more from worker {worker}, which waits for those to "
-            f"{waiting}."
+            f"A worker can have at most {most} variable synchronization requests pending. "
+            f"Received: another request from worker {worker}, whose pending requests are {waiting}."
         )

@@ -48,14 +48,15 @@ def read(
         num_rows, rest = divmod(message.elements, message.row_elements)
         if rest or in_memory or message.dtype in sums.VALUES:
             raise invalid(
-                "Expected whole rows of single values, in the message. Received: "
-                f"{message.elements} elements of dtype {message.dtype} in rows of "
-                f"{message.row_elements} {_where(message, worker)}."
+                "Expected a sparse slice to hold whole rows of an unpacked dtype, sent inline "
+                f"rather than through shared memory. Received: {message.elements} elements of "
+                f"dtype {message.dtype} in rows of {message.row_elements} "
+                f"{_where(message, worker)}."
             )
         try:
             return rows.unpack(data, dtype, message.row_elements, num_rows)
         except ValueError as e:
-            raise invalid(f"{e} They are {_where(message, worker)}.") from e
+            raise invalid(f"{e} The rows were received {_where(message, worker)}.") from e
     if dtype is None or data is None or message.elements * dtype.itemsize != data.nbytes:
         raise invalid(
             f"Expected {message.elements} value(s) of a known dtype. Received: "
@@ -65,12 +66,12 @@ def read(
 
 
 def _where(message: pb.Contribution, worker: int) -> str:
-    return f"for slice {message.slice} of run {message.run} from worker {worker}"
+    return f"for slice {message.slice} of step {message.run} from worker {worker}"
 
 
 def check_seconds(elapsed_seconds: float, worker: int) -> None:
     if not 0 <= elapsed_seconds < math.inf:
         raise invalid(
-            "Expected a time of at least 0 s for what a worker has done. Received: "
-            f"{elapsed_seconds} s from worker {worker}."
+            f"Expected a finite step time of at least 0 s. Received: {elapsed_seconds} s from "
+            f"worker {worker}."
         )

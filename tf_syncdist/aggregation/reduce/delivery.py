@@ -11,6 +11,7 @@ from tf_syncdist.aggregation.reduce.shared_memory import Block, ResultMemory
 from tf_syncdist.aggregation.reduce.slice_sums import DenseSlice, SparseSlice, StoredSlice, told_of
 from tf_syncdist.aggregation.rounds.round_events import Closed, Progress, RoundError, SliceKey
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.control.lineage import prevailing_lineage
 from tf_syncdist.propagation.queue import Urgency
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
@@ -56,7 +57,7 @@ class Delivery(JobPart):
         slot = self._slots.get(key)
         if slot is not None and slot.row_elements not in (0, row_elements):
             raise RoundError(
-                f"Expected rows of {slot.row_elements} elements in slice {key.slice} of run "
+                f"Expected rows of {slot.row_elements} elements in slice {key.slice} of step "
                 f"{key.run}, as another worker sent. Received: rows of {row_elements} from worker "
                 f"{worker}. Build the same model on every worker."
             )
@@ -107,8 +108,8 @@ class Delivery(JobPart):
             slot.closed = one
             if slot.lineages:
                 # Who has another one asks for a state, which a worker that is gone cannot give.
-                there = [n for w, n in slot.lineages.items() if w in self._roster.settled]
-                slot.lineage = max({*there}, key=there.count, default=None)
+                sources = {w: n for w, n in slot.lineages.items() if w in self._roster.settled}
+                slot.lineage = prevailing_lineage(sources)
             if not slot.claims:
                 self.ready.append(slot)
 
@@ -118,6 +119,8 @@ class Delivery(JobPart):
         served: Collection[int] = ()
         if isinstance(slot, DenseSlice):
             served = self._local_sums.publish(slot.closed.key, slot)
+        elif isinstance(slot, SparseSlice):
+            self._rounds.set_sparse_size(slot.closed.key, len(slot.result(())))
         # Those on this machine are the last ones, so that they are behind the others' results.
         for worker, outbox in sorted(self._streams.items(), key=lambda item: item[1].is_own):
             if outbox.opened:

@@ -1,11 +1,12 @@
-"""Lets the workers of a machine send one sum for all of them, and get its result once.
+"""Host-local aggregation: the workers of a machine send one partial sum and share its result.
 
-Their machine's link carries a slice once in each direction then, however many of them there are
-(BytePS, OSDI 2020; Herring, SC 2020). A worker offers its values to the others of its machine by
-telling the service where they are. When nobody else is to come from there, one of them is asked for
-the sum. It gets the result, too, and puts it where the others can read it.
+Each slice then crosses the machine's link once in each direction, regardless of the number of
+workers (BytePS, OSDI 2020; Herring, SC 2020). A worker *offers* its gradients by sending the
+service their location in shared memory. Once all expected workers of a machine have offered, the
+service asks one of them for the sum. That worker also receives the result and forwards it through
+shared memory.
 
-Whatever goes wrong on the way, each worker is asked for its own values, or is sent the result.
+After any failure, the service falls back to exchanging data with each worker directly.
 """
 
 import collections
@@ -23,11 +24,11 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 
 class _Asked(NamedTuple):
-    """What a worker was asked to send.
+    """A request to one worker for a host-local sum.
 
     Args:
-        others: The workers whose values it adds to its own.
-        place: Where its own values are, and the result is to be.
+        others: The workers whose gradients it must add to its own.
+        place: Shared-memory location of its own gradients, and later of the result.
     """
 
     others: tuple[int, ...] = ()
@@ -36,13 +37,13 @@ class _Asked(NamedTuple):
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Offered:
-    """A slice for which workers have offered their values, until its run is forgotten.
+    """Host-local aggregation state of one slice, kept until its step leaves the history.
 
     Attributes:
-        offers: Where the values of those are that nobody was asked for yet.
-        asked: What each worker was asked to send.
-        result: The slice's result, if sums of machines are in it.
-        handing_on: Who has got that for others, and not handed it on yet.
+        offers: By worker, the location of offered gradients that have not been requested yet.
+        asked: The request that was sent to each worker.
+        result: The slice's result, if it includes host-local sums.
+        handing_on: Workers that were sent the result and have yet to forward it.
     """
 
     key: SliceKey
@@ -53,34 +54,34 @@ class _Offered:
 
 
 class LocalSums(JobPart):
-    """Knows which workers are neighbours on a machine, and what is asked of them."""
+    """Tracks which workers share a machine, and requests host-local sums from them."""
 
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
         shard.route(offer=self._on_offer, local_result=self._on_local_result)
-        # Only where rounds wait for all workers, which then have nothing to lose by waiting for one
-        # another, and where the order of adding is free.
+        # Enabled only if rounds wait for all workers, so that waiting for local peers costs
+        # nothing, and if the order of summation is unconstrained.
         is_ordered = self._hello.deterministic or self._hello.credit_bytes > 0
         self._is_on = shard.waits_for_all and not is_ordered
         self._hosts: dict[int, str] = {}
         self._slices: dict[SliceKey, _Offered] = {}
-        # The neighbours of whom all workers were told, if they were.
+        # The last value of `neighbours` that was broadcast; `None` forces a broadcast.
         self._told: list[int] | None = None
-        # What was known when all slices were looked at.
+        # `Rounds.stamp` at the last check of all slices.
         self._stamp = 0
 
     @property
     def neighbours(self) -> list[int]:
-        """The workers that have others on their machine, and offer them their values."""
+        """The workers that share a machine with another worker and use host-local aggregation."""
         there = {w: h for w, h in self._hosts.items() if w in self._rounds.roster.present}
         counts = collections.Counter(there.values())
         return sorted(w for w, host in there.items() if counts[host] > 1)
 
     def enter(self, worker: int, host: str) -> None:
-        """Takes note that a worker has connected.
+        """Registers a newly connected worker for host-local aggregation.
 
         Args:
-            host: Its machine; empty if nobody else there is to read its memory.
+            host: ID of the worker's machine; empty if the worker does not share its memory.
         """
         self.leave(worker)
         if host and self._is_on:
@@ -88,7 +89,7 @@ class LocalSums(JobPart):
         self._told = None
 
     def leave(self, worker: int) -> None:
-        """Takes note that a worker is gone, or does without the others of its machine."""
+        """Removes a worker from host-local aggregation; pending slices are sent directly."""
         self._hosts.pop(worker, None)
         for offered in self._slices.values():
             self._give_up(offered)
@@ -96,13 +97,13 @@ class LocalSums(JobPart):
             self._send_all(offered)
 
     def _on_offer(self, worker: int, message: pb.Contribution, *_: object) -> None:
-        """Takes note of values that another worker of the same machine may add to its own."""
+        """Records the shared-memory location of gradients offered for a host-local sum."""
         check_seconds(message.elapsed_seconds, worker)
         if message.dtype not in sums.DTYPES or not message.HasField("memory"):
             raise invalid(
-                "Expected values of a known dtype in the memory of their worker. Received: "
-                f"dtype={message.dtype} for slice {message.slice} of run {message.run} from worker "
-                f"{worker}."
+                "Expected an offer for host-local aggregation to have a known dtype and a "
+                f"shared-memory segment. Received: dtype={message.dtype} for slice {message.slice} "
+                f"of step {message.run} from worker {worker}."
             )
         key, spec = slice_of(message)
         elapsed, now = message.elapsed_seconds, self._clock()
@@ -114,23 +115,23 @@ class LocalSums(JobPart):
         offered = self._slices.setdefault(key, _Offered(key))
         offered.offers[worker] = place
         if worker not in self._hosts or worker in offered.asked:
-            # It may compute the run anew, and know nothing of what it was asked before.
+            # The worker may be recomputing the step, unaware of the earlier request.
             self._give_up(offered)
         else:
             self._look_at(offered)
 
     def has_offered(self, worker: int, key: SliceKey) -> bool:
-        """Returns whether a worker was heard of before it was asked for its values."""
+        """Returns whether the worker offered this slice and was then asked to send it."""
         return key in self._slices and worker in self._slices[key].asked
 
     def admits(self, worker: int, key: SliceKey, spec: SliceSpec, others: Collection[int]) -> bool:
-        """Returns whether values can be taken that have come, with those of others in them."""
+        """Returns whether to accept a contribution that includes the gradients of `others`."""
         offered = self._slices.get(key)
         if offered is None:
             return not others
         asked = offered.asked.get(worker, _Asked())
         if not set(others) <= set(asked.others):
-            # It was asked for its own ones since.
+            # Outdated sum: the service has since requested this worker's own gradients.
             return False
         unread = set(asked.others) - set(others)
         if unread:
@@ -144,7 +145,7 @@ class LocalSums(JobPart):
         return True
 
     def look(self) -> None:
-        """Does without workers that are not there any more; to be called when anything changes."""
+        """Updates pending host-local sums after membership changes. Call it after every event."""
         if self._stamp == self._rounds.stamp or not (self._hosts or self._told):
             return
         self._stamp = self._rounds.stamp
@@ -159,14 +160,14 @@ class LocalSums(JobPart):
             if any(a.others and w not in awaited for w, a in offered.asked.items()):
                 self._give_up(offered)
             self._look_at(offered)
-            # Who has gone on with another's state does not hand it on any more.
+            # A worker that has restored its state from a peer no longer forwards the result.
             if any(w not in awaited or position(w) > key.run for w in offered.handing_on):
                 self._send_all(offered)
 
     # Results.
 
     def publish(self, key: SliceKey, slot: DenseSlice) -> Collection[int]:
-        """Returns the workers that get a result, which is being sent, from another one."""
+        """Records a slice's result; returns the workers that will get it from a local peer."""
         offered, awaited = self._slices.get(key), self._rounds.roster.awaited
         if offered is None:
             return ()
@@ -175,10 +176,10 @@ class LocalSums(JobPart):
         return {worker for asked in summed.values() for worker in asked.others}
 
     def _on_local_result(self, worker: int, message: pb.LocalResult, *_: object) -> None:
-        """Lets others read a result in a worker's memory, or sends it if that has failed."""
+        """Points local peers to a result in `worker`'s shared memory, or sends it on failure."""
         offered = self._slices.get(SliceKey(message.run, message.exchange, message.slice))
         if message.wanted:
-            # It could not read the result in another's memory.
+            # The worker could not read the result from its peer's memory.
             self.leave(worker)
         if offered is None or offered.result is None:
             if message.wanted and self._rounds.position(worker) <= message.run:
@@ -197,16 +198,16 @@ class LocalSums(JobPart):
                 self._streams[one].put(result)
 
     def forget(self, run: int) -> None:
-        """Sends what is left of a run's results, which are not kept any longer."""
+        """Drops the state of step `run`, first sending any results not yet forwarded."""
         for key in [key for key in self._slices if key.run == run]:
             self._send_all(self._slices.pop(key))
 
-    # How.
+    # Helpers.
 
     def _look_at(self, offered: _Offered, *come: int) -> None:
-        """Asks for the sums of the machines from which nobody else is to come.
+        """Requests the host-local sum from each machine whose workers have all offered a slice.
 
-        Some workers have `come`, also if that is not written down yet.
+        `come` lists workers whose contributions have arrived but are not recorded yet.
         """
         key, offers = offered.key, offered.offers
         if not offers:
@@ -218,11 +219,11 @@ class LocalSums(JobPart):
             self._ask(offered, sorted(w for w in offers if self._hosts.get(w) == host))
 
     def _ask(self, offered: _Offered, workers: list[int]) -> None:
-        """Asks one of some neighbours for the sum of what they have offered."""
+        """Asks one of `workers`, which share a machine, to send the sum of their gradients."""
         able = [w for w in workers if w in self._rounds.roster.awaited]
         if not able:
             return
-        # They take turns, so that each adds and sends a part.
+        # Rotate by slice, to spread the work of summing and sending.
         one = able[offered.key.slice % len(able)]
         places = {worker: offered.offers.pop(worker) for worker in workers}
         others = tuple(w for w in workers if w != one)
@@ -230,12 +231,12 @@ class LocalSums(JobPart):
         self._tell(one, offered.key, [places[w] for w in others])
 
     def _give_up(self, offered: _Offered) -> None:
-        """Asks all workers for their own values of a slice that were to be in sums."""
+        """Abandons host-local aggregation of a slice, and asks each worker to send directly."""
         others = {w for a in offered.asked.values() for w in a.others}
         workers = {*offered.offers, *offered.asked, *others}
         offered.offers, offered.asked = {}, dict.fromkeys(workers, _Asked())
         for worker in workers:
-            # They are not needed if they are there, or come too late.
+            # Skip gradients that have already arrived or would be too late.
             if self._rounds.lacks(worker, offered.key):
                 self._tell(worker, offered.key, [])
 
@@ -244,7 +245,7 @@ class LocalSums(JobPart):
         self._streams.tell(worker, pb.ToWorker(local_sum=wanted))
 
     def _send_all(self, offered: _Offered) -> None:
-        """Sends a result to all that wait for others to hand it on."""
+        """Sends a result directly to all workers that still wait for a peer to forward it."""
         for asked in offered.handing_on.values():
             self._send(offered, asked.others)
         offered.handing_on.clear()

@@ -59,7 +59,7 @@ class ResultMemory(JobPart):
                 # Few segments: until workers have opened one, results travel in messages.
                 segment = Segment.create(max(size, _LEAST_BYTES), len(self.segments))
             except SegmentError as e:
-                self._log(f"{e}; results travel over gRPC")
+                self._log(f"{e}; results are sent over gRPC")
                 # It is not tried again, unless for less.
                 self._most_bytes = size - 1
                 return None
@@ -90,10 +90,12 @@ class ResultMemory(JobPart):
         opened = self._streams[worker].opened
         if opened is None or message.id >= len(self.segments):
             raise invalid(
-                "Expected the answer to a segment that was offered. Received: segment "
-                f"{message.id} from worker {worker}."
+                "Expected an acknowledgment of a shared-memory segment that the service offered. "
+                f"Received: segment {message.id} from worker {worker}."
             )
         if message.error:
-            self._log(f"worker {worker} receives over gRPC: {message.error}")
+            self._log(
+                f"worker {worker} receives over gRPC instead of shared memory: {message.error}"
+            )
         else:
             opened.add(message.id)

@@ -1,4 +1,4 @@
-"""Rounds that remember how the last ones went, for whoever looks at the job. Pure."""
+"""Records statistics of recent rounds for the status page. No I/O, clocks or locks."""
 
 import collections
 import math
@@ -10,24 +10,23 @@ from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.cutoff import RoundTimes
 
 MOST_ROUNDS = 120
-# With many workers fewer rounds are kept, so that a look at them stays short.
+# Limit on rounds times workers: large jobs keep fewer rounds, so that a status request stays fast.
 _MOST_PARTS = 12_000
 MOST_SPANS = 120
 SPAN_SECONDS = 30.0
 
 
 class Record(NamedTuple):
-    """How a round went, as far as that is known.
+    """Statistics of one round, filled in as workers finish it.
 
     Args:
-        closed_at: When its last slice was closed, in seconds.
-        contributors: Of how many workers that slice is made.
-        reason: Why the first one was closed.
-        outcomes: What became of each worker's part, by the number of the `Outcome`; 0 while that
-            is not known, or if it took no part.
-        delays: How long after the first worker each was heard of in it, in seconds; NaN if not.
-        late: For how long each late worker has computed for it, by its own clock, in seconds.
-        times: How long the workers took; `None` before the round is over, or if it is not known.
+        closed_at: When the round's last slice closed, in seconds.
+        contributors: Number of workers that contributed to that slice.
+        reason: Why the round's first slice closed.
+        outcomes: Each worker's `Outcome` value; 0 if not yet known or the worker took no part.
+        delays: Each worker's arrival after the first worker, in seconds; NaN if it did not arrive.
+        late: Step time of each late worker by its own clock, in seconds.
+        times: The workers' step times; `None` until the round completes, or if unknown.
     """
 
     run: int
@@ -41,14 +40,13 @@ class Record(NamedTuple):
 
 
 class RecordedSpan(NamedTuple):
-    """What happened in half a minute.
+    """Statistics of one interval of `SPAN_SECONDS`.
 
     Args:
-        number: Which one it is, counted from the clock's 0.
-        done: How many rounds each worker has done.
-        in_time: To how many of them it has contributed.
-        before: How long each worker's steps had taken by then, and how much of that was waiting for
-            their input.
+        number: Index of the interval, counted from the clock's zero.
+        done: Number of rounds that each worker completed.
+        in_time: Number of those rounds to which the worker contributed.
+        before: Each worker's cumulative step time and input wait time at the interval's start.
     """
 
     number: int
@@ -59,7 +57,7 @@ class RecordedSpan(NamedTuple):
 
 
 class RecordedRounds(Rounds):
-    """`Rounds` with a memory of the last rounds and the last hour; see there."""
+    """`Rounds` that also keeps statistics of the most recent rounds and of the last hour."""
 
     def __init__(self, num_workers: int, *args: Any, **kwargs: Any) -> None:
         super().__init__(num_workers, *args, **{**kwargs, "is_timed": True})
@@ -68,14 +66,14 @@ class RecordedRounds(Rounds):
         self._most_rounds = min(MOST_ROUNDS, max(20, _MOST_PARTS // num_workers))
 
     def records(self) -> list[Record]:
-        """Returns the last rounds that were closed, in their order."""
+        """Returns copies of the records of recently closed rounds, oldest first."""
         return [
             r._replace(outcomes=r.outcomes.copy(), delays=r.delays.copy(), late=r.late.copy())
             for r in self._records.values()
         ]
 
     def spans(self) -> list[RecordedSpan]:
-        """Returns the last hour, without the half minutes in which nothing happened."""
+        """Returns statistics for recent 30-second intervals, omitting those without rounds."""
         return [s._replace(done=s.done.copy(), in_time=s.in_time.copy()) for s in self._spans]
 
     def finish(
@@ -118,7 +116,7 @@ class RecordedRounds(Rounds):
         run, count = closed.key.run, len(closed.contributors)
         record = self._records.get(run)
         if record is not None:
-            # The first slice may have settled whose values are in all others.
+            # Keep the first slice's reason: it may have fixed the contributors of all slices.
             self._records[run] = record._replace(closed_at=now, contributors=count)
             return
         if len(self._records) >= self._most_rounds:

@@ -27,6 +27,7 @@ class SliceState:
         stamp: What was known of the workers when that was counted.
         closed: Whether no more are accepted.
         ask_at: With how many contributions to ask the policy again, if nothing else changes before.
+        sparse_bytes: The size of the result, if it is known and holds only some rows.
     """
 
     spec: SliceSpec
@@ -36,9 +37,12 @@ class SliceState:
     stamp: int = -1
     closed: bool = False
     ask_at: int = 0
+    sparse_bytes: int | None = None
 
     @property
     def nbytes(self) -> int:
+        if self.sparse_bytes is not None:
+            return self.sparse_bytes
         return self.spec.elements * ITEM_BYTES[self.spec.dtype]
 
 
@@ -79,7 +83,8 @@ class GuardedCutoff:
             if close or wait_until is None or view.now < wait_until < math.inf:
                 return decision
             raise ValueError(
-                f"Expected a time after {view.now} to wait until. Received: {wait_until}."
+                f"The cutoff policy must return a deadline after the current time, {view.now}. "
+                f"Received: wait_until={wait_until}."
             )
         except Exception as e:  # noqa: BLE001 - no policy is worth a job
             self.fail("decide", e)
@@ -310,6 +315,13 @@ class RoundState:
         known = {worker for worker, run in enumerate(runs) if run >= self.runs_announced}
         # Who gives its state to a worker can do so only when the round is over.
         return self.quorum.allows(known | (self.roster.here - self.roster.givers))
+
+    def set_sparse_size(self, key: SliceKey, nbytes: int) -> None:
+        """Counts a closed slice towards `history_bytes` by its rows, not by the whole table."""
+        state = self._find(key)
+        if state is not None and state.closed:
+            self.kept_bytes += nbytes - state.nbytes
+            state.sparse_bytes = nbytes
 
     def _find(self, key: SliceKey) -> SliceState | None:
         return self._runs[key.run].slices.get(key) if key.run in self._runs else None

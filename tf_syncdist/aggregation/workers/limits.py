@@ -70,9 +70,9 @@ class Limits(NamedTuple):
         if 0 < self.open_files < needed:
             raise Refused(
                 grpc.StatusCode.INVALID_ARGUMENT,
-                f"Expected at least {needed} open files to be allowed where {num_workers} workers "
-                f"are served. Received: a hard limit of {self.open_files}. Raise it there: see "
-                "`ulimit -Hn`, LimitNOFILE= of systemd, or --ulimit of Docker.",
+                f"Serving {num_workers} workers requires a limit of at least {needed} open files. "
+                f"Received: a hard limit of {self.open_files}. Raise it on the service's machine: "
+                "see `ulimit -Hn`, LimitNOFILE= of systemd, or --ulimit of Docker.",
                 TOO_FEW_FILES,
             )
 
@@ -114,31 +114,33 @@ class Quota:
         elif body in ("run_finished", "resume"):
             most = messages.MOST_READ_RUNS
             if len(message.reads) > most:
-                raise self._too_much(f"at most {most} runs of which a worker uses results")
+                raise self._too_much(
+                    f"a worker to keep the results of at most {most} steps pinned in shared memory"
+                )
             empty = rounds.runs_over - rounds.runs_announced
             if body == "run_finished" and empty >= _EMPTY_RUNS:
                 raise self._too_much(
-                    f"an exchange in one of {_EMPTY_RUNS} runs at least, over which gradients are "
-                    "accumulated",
-                    f"the end of one more, after {empty} runs without any,",
+                    f"an all-reduce at least every {_EMPTY_RUNS} steps during gradient "
+                    "accumulation",
+                    f"another step after {empty} steps without an all-reduce,",
                 )
         elif body in _MOST_IN_A_STREAM:
             self._bodies[body] += 1
             most = _MOST_IN_A_STREAM[body]
             if self._bodies[body] > most:
-                raise self._too_much(f"at most {most} messages `{body}` of a worker")
+                raise self._too_much(f"at most {most} `{body}` messages per worker")
         elif body == "enter_pass":
             most = rounds.position(self._worker) + _RUNS_AHEAD
             if message.end > most:
-                what = f"the end of the input up to run {most}, {_RUNS_AHEAD} ahead of the worker"
+                what = f"the input to end by step {most}, {_RUNS_AHEAD} steps ahead of the worker"
                 raise self._too_much(what, f"end={message.end}")
         elif body == "stop_request":
             self._stopped.add(message.fit)
             run = rounds.position(self._worker)
             most = run + _STOPS_AHEAD
             if len(self._stopped) > most:
-                what = f"a worker to stop at most {most} trainings in {run} run(s)"
-                raise self._too_much(what, f"fit={message.fit}, one more,")
+                what = f"a worker to stop at most {most} `fit` calls in {run} steps"
+                raise self._too_much(what, f"a further stop request (fit={message.fit})")
 
     def _count_slice(self, message: pb.Contribution, nbytes: int) -> None:
         if message.run != self._run:
@@ -149,12 +151,12 @@ class Quota:
             raise self._too_much(
                 f"at most {self._worker_bytes} bytes from a worker in a round "
                 "(--max_worker_bytes of the service)",
-                f"{self._bytes} bytes in {self._slices} slice(s) of run {message.run}",
+                f"{self._bytes} bytes in {self._slices} slice(s) of step {message.run}",
             )
         if self._slices > MOST_SLICES:
             raise self._too_much(
                 f"at most {MOST_SLICES} slices from a worker in a round",
-                f"one more in run {message.run}, which a larger `bucket_bytes` would join,",
+                f"more slices in step {message.run} (increase `bucket_bytes` to send fewer)",
             )
 
     def _too_much(self, expected: str, received: str = "more") -> Refused:

@@ -1,4 +1,4 @@
-"""What the service knows of one worker, besides its rounds. The job's lock guards it."""
+"""The service's per-worker connection state. The job's lock guards it."""
 
 import dataclasses
 
@@ -13,7 +13,7 @@ _MOST_SEGMENTS = 64
 
 
 class WorkerMemory:
-    """The segments of one worker, opened to read its contributions."""
+    """One worker's shared-memory segments, from which the service reads its contributions."""
 
     def __init__(self) -> None:
         self._segments: dict[int, Segment] = {}
@@ -21,16 +21,19 @@ class WorkerMemory:
     def open(self, message: pb.Segment) -> pb.SegmentAnswer:
         try:
             if message.id in self._segments:
-                raise SegmentError(f"segment {message.id} is there already")
+                raise SegmentError(f"shared-memory segment {message.id} is already open")
             if len(self._segments) >= _MOST_SEGMENTS:
-                raise SegmentError(f"{_MOST_SEGMENTS} segments are there already")
+                raise SegmentError(
+                    f"the limit of {_MOST_SEGMENTS} shared-memory segments per worker has been "
+                    "reached"
+                )
             self._segments[message.id] = Segment.open(message)
         except SegmentError as e:
             return pb.SegmentAnswer(id=message.id, error=str(e))
         return pb.SegmentAnswer(id=message.id)
 
     def read(self, location: pb.Location, nbytes: int) -> np.ndarray | None:
-        """Returns bytes of a segment without copying them; `None` if there are no such ones."""
+        """Returns a zero-copy view of shared memory, or `None` if the location is invalid."""
         segment = self._segments.get(location.segment)
         if segment is None or location.offset + nbytes > segment.data.nbytes:
             return None
@@ -39,14 +42,14 @@ class WorkerMemory:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Member:
-    """A worker as it has come last. Each stream makes a new one, so nothing old is left in it.
+    """State of a worker's latest stream. Each stream gets a new instance, so none of it is stale.
 
     Attributes:
-        quota: How much its stream may still make the service keep.
-        address: By which people know it.
-        standby: Which of the services that stand by is on its machine, if any is.
-        memory: Its segments, from which its values are read, as long as its stream is open.
-        pieces: How many pieces of its last batch it has computed, if workers share them out.
+        quota: Limits how much data the service buffers for the stream.
+        address: The worker's address as shown to users.
+        standby: Index of the standby service on the worker's machine, if there is one.
+        memory: The worker's shared-memory segments; `None` once the stream has closed.
+        pieces: In an elastic job, how many pieces of the last global batch the worker computed.
     """
 
     quota: Quota

@@ -176,9 +176,8 @@ class Outbox:
             return
         self.refusal = Refused(
             grpc.StatusCode.RESOURCE_EXHAUSTED,
-            "Expected the worker to read what it is sent. Received: "
-            f"{self._most_bytes} bytes that it has not read, as many as the service keeps for it "
-            "(--max_worker_bytes).",
+            f"The worker is not reading its messages: the service has queued {self._most_bytes} "
+            "bytes for it, which is the limit (--max_worker_bytes).",
             "worker that does not read",
         )
         self.is_stuck = True

@@ -1,4 +1,4 @@
-"""What all parts of a job on one shard stand on."""
+"""The shared state of one shard, and the base class of the components that use it."""
 
 import random
 import time
@@ -21,22 +21,22 @@ from tf_syncdist.transport.wire import messages
 
 
 class Shard:
-    """A shard as its first worker describes it, with its rounds and the streams of its workers.
+    """The configuration, rounds and worker streams of one shard.
 
     Args:
-        hello: The first worker's, which says what the job is.
-        log: Called with what the service's log is to say.
-        worker_bytes: How many bytes one worker may make the service keep; see `Limits`.
-        record_trace: File for the workers' times of each round; empty for none.
-        new_rounds: `Rounds`, or what remembers more of them.
+        hello: Handshake of the first worker to connect, which defines the job's options.
+        log: Called with each line for the service's log.
+        worker_bytes: Maximum number of bytes buffered for one worker; see `Limits`.
+        record_trace: File for the workers' step times; empty to record none.
+        new_rounds: `Rounds` or a subclass, such as `RecordedRounds`.
 
     Attributes:
-        service: Names this service among all that the shard comes to.
-        lock: Guards all parts. It is held where nothing else is said.
-        members: The workers that have been here.
+        service: Random ID that distinguishes this service from the shard's other hosts.
+        lock: Guards all `JobPart`s. Callers must hold it unless a method states otherwise.
+        members: All workers that have ever connected.
         waits_for_all: Whether rounds wait for all workers.
-        center_policy: How workers mix their models with a center, if they do.
-        handlers: The method of a part that acts on each kind of message.
+        center_policy: How workers average with a central model; `None` if the job has none.
+        handlers: The handler for each message type.
     """
 
     def __init__(
@@ -64,12 +64,14 @@ class Shard:
             self.center_policy = center_policies.deserialize(hello.center) if hello.center else None
             if hello.deterministic and not self.waits_for_all:
                 raise ValueError(
-                    "Expected a policy that waits for all workers, because sums are to be made in "
-                    f"their order. Received: cutoff={hello.cutoff}."
+                    "`deterministic=True` requires a cutoff policy that waits for all workers, "
+                    "because gradients are summed in worker order. Received: "
+                    f"cutoff={hello.cutoff}. Use FullSync(), or remove `deterministic`."
                 )
             self.quorum = Quorum(
                 hello.num_workers,
-                # The other half may be where this shard has moved; the first one then decides.
+                # In an even split, this shard may have failed over to the other half, so the
+                # coordinator breaks the tie.
                 half=True if hello.has_ps else False if hello.shard else None,
                 is_alone=not config.can_fail_over,
                 job_seed=0 if hello.shard else dice.getrandbits(63),

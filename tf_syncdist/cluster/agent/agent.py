@@ -12,10 +12,11 @@ import ssl
 import sys
 import threading
 import time
-from typing import IO, NoReturn, cast
+from collections.abc import Callable
+from typing import IO, NamedTuple, NoReturn, cast
 
 from tf_syncdist.cluster import failed_tasks, machine_gpus, unnamed_files
-from tf_syncdist.cluster.agent import boot, cleanup, file_receiver, framing, probes, protocol
+from tf_syncdist.cluster.agent import cleanup, file_receiver, framing, probes, protocol
 from tf_syncdist.cluster.agent.task_runner import TaskRunner
 from tf_syncdist.cluster.child_process import guard
 from tf_syncdist.cluster.launcher.environment import assign, shared_environment
@@ -31,7 +32,19 @@ _MAX_UNSENT = 100
 _STDOUT, _STDERR = 1, 2
 
 
-def serve(timeout_seconds: float) -> NoReturn:
+class Bootstrap(NamedTuple):
+    """Definitions that `boot.py` passes in, because it must work without this package.
+
+    Attributes:
+        signature: Part of the command line of every agent.
+        hash_file: The hash function with which the launcher compares files.
+    """
+
+    signature: str
+    hash_file: Callable[[str], str]
+
+
+def serve(timeout_seconds: float, bootstrap: Bootstrap) -> NoReturn:
     """Serves the launcher over stdin and stdout, then ends the process."""
     # Stray prints must not corrupt the frames.
     output = os.dup(_STDOUT)
@@ -40,7 +53,7 @@ def serve(timeout_seconds: float) -> NoReturn:
         # Only the launcher decides when the job ends.
         signal.signal(signum, signal.SIG_IGN)
     with contextlib.ExitStack() as resources:
-        timed_out = Agent(sys.stdin.buffer, output, resources).run(timeout_seconds)
+        timed_out = Agent(sys.stdin.buffer, output, resources, bootstrap).run(timeout_seconds)
     if timed_out:
         cleanup.end_ssh_session()
     # A normal exit would wait for the thread that is blocked reading stdin.
@@ -54,9 +67,13 @@ class Agent:
         source: The stream of the launcher's messages.
         output: The file descriptor that leads to the launcher.
         resources: Collects what must be released at the end.
+        bootstrap: The definitions from `boot.py`.
     """
 
-    def __init__(self, source: IO[bytes], output: int, resources: contextlib.ExitStack) -> None:
+    def __init__(
+        self, source: IO[bytes], output: int, resources: contextlib.ExitStack, bootstrap: Bootstrap
+    ) -> None:
+        self._bootstrap = bootstrap
         self._resources = resources
         self._received: queue.SimpleQueue[protocol.ToAgent | None] = queue.SimpleQueue()
         self._unsent: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
@@ -97,7 +114,7 @@ class Agent:
             case protocol.AgentCall():
                 self._answer(message)
             case protocol.ReplaceAgent():
-                cleanup.end_previous_agent(message.pid, message.ports)
+                cleanup.end_previous_agent(message.pid, message.ports, self._bootstrap.signature)
             case protocol.AppendToSharedFile():
                 self._append_to_shared_file(message)
             case protocol.SetVariables():
@@ -130,7 +147,8 @@ class Agent:
             case protocol.StatFiles():
                 return [file_receiver.existing_file(request.folder, p) for p in request.paths]
             case protocol.HashFiles():
-                return [boot.hash_file(os.path.join(request.folder, p)) for p in request.paths]
+                paths = [os.path.join(request.folder, path) for path in request.paths]
+                return [self._bootstrap.hash_file(path) for path in paths]
             case protocol.WriteFile():
                 self._receiver.write(request)
                 return None

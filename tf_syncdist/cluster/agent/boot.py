@@ -195,7 +195,7 @@ def main() -> None:
     if not facts["differing_modules"] and not directory_errno:
         from tf_syncdist.cluster.agent import agent
 
-        agent.serve(request["host_timeout_seconds"])
+        agent.serve(request["host_timeout_seconds"], agent.Bootstrap(AGENT_SIGNATURE, hash_file))
 
 
 if __name__ == "__main__":

@@ -7,18 +7,20 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tf_syncdist.cluster.agent import boot
 from tf_syncdist.cluster.ports import ANY_HOST, listen
 
 _POLL_SECONDS = 0.02
 _PORT_SECONDS = 5.0
 
 
-def end_previous_agent(pid: int, ports: Sequence[int]) -> None:
-    """Kills the agent of a broken connection, and waits until its tasks have freed `ports`."""
+def end_previous_agent(pid: int, ports: Sequence[int], signature: str) -> None:
+    """Kills the agent of a broken connection, and waits until its tasks have freed `ports`.
+
+    The process is killed only if its command line contains `signature`.
+    """
     with contextlib.suppress(OSError):
         # The ID may have been reused, after a reboot even by this agent.
-        is_agent = boot.AGENT_SIGNATURE.encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
+        is_agent = signature.encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
         if is_agent and pid != os.getpid():
             os.kill(pid, signal.SIGKILL)
     deadline = time.monotonic() + _PORT_SECONDS

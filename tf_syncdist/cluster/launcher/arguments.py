@@ -58,8 +58,7 @@ def workers(text: str) -> tuple[int, int]:
     if found[0] < 0 or (colon and not 1 <= found[0] <= found[1]):
         raise LaunchError(
             "Expected a number of workers, such as --num_workers=2, or for an elastic job the "
-            "first and the most of them, such as --num_workers=2:6. Received: "
-            f"num_workers={text}."
+            f"initial and maximum numbers, such as --num_workers=2:6. Received: num_workers={text}."
         )
     return found
 
@@ -67,13 +66,13 @@ def workers(text: str) -> tuple[int, int]:
 def check_arguments(command: Sequence[str], num_workers: int, grace_seconds: float | None) -> None:
     if grace_seconds is not None and not math.isfinite(grace_seconds):
         raise LaunchError(
-            f"Expected a finite time. Received: grace_seconds={grace_seconds}. "
-            "Tasks that do not end would stay for good."
+            "--grace_seconds must be finite, so that the launcher can kill tasks that hang. "
+            f"Received: grace_seconds={grace_seconds}."
         )
     if num_workers < 1:
         raise LaunchError(
-            f"Expected at least 1 worker. Received: {num_workers or 'none'}. "
-            "Give the number of workers, such as --num_workers=2."
+            f"Expected at least 1 worker. Received: {num_workers or 'none'}. Set the number of "
+            "workers, such as --num_workers=2."
         )
     if not command:
         raise LaunchError(
@@ -88,8 +87,8 @@ def check_arguments(command: Sequence[str], num_workers: int, grace_seconds: flo
             )
     elif not _is_script(command[0]):
         raise LaunchError(
-            f"Expected the path of a Python script. Received: {command[0]!r}, which is no file in "
-            f"{os.getcwd()}. Check the path, or name a module as in -m package.module."
+            f"Expected the path of a Python script. Received: {command[0]!r}, which is not a file "
+            f"in {os.getcwd()}. Check the path, or name a module as in -m package.module."
         )
 
 

@@ -110,10 +110,10 @@ def assign(
     if per_worker is not None:
         _check(gpus, num_workers, per_worker, reason or _why_none(environment))
     if reason:
-        return WorkerGpus(untold, [f"each worker looks for GPUs by itself, as {reason}"])
+        return WorkerGpus(untold, [f"each worker selects its own GPUs, because {reason}"])
     if not gpus:
         named = VISIBLE_VARIABLE in environment
-        return WorkerGpus(untold, [f"no GPU is used, as {_why_none(environment)}"] * named)
+        return WorkerGpus(untold, [f"no GPU is used, because {_why_none(environment)}"] * named)
     parts = divide(gpus, num_workers, per_worker or 1)
     is_shared = num_workers > len(gpus)
     growth = {_GROWTH_VARIABLE: environment.get(_GROWTH_VARIABLE, "true")} if is_shared else {}
@@ -126,17 +126,17 @@ def assign(
 
 def _check(gpus: Sequence[Gpu], num_workers: int, per_worker: int, why_none: str) -> None:
     if num_workers * per_worker > len(gpus):
-        found = f"{len(gpus)} GPUs" if gpus else f"no GPU, as {why_none}"
+        found = f"{len(gpus)} GPUs" if gpus else f"no GPU, because {why_none}"
         raise LaunchError(
             f"Expected {num_workers * per_worker} GPUs, {per_worker} for each of {num_workers} "
-            f"workers. Received: {found}. Leave --gpus_per_worker out to use what there is."
+            f"workers. Received: {found}. Omit --gpus_per_worker to use the available GPUs."
         )
 
 
 def _why_none(environment: Mapping[str, str]) -> str:
     if VISIBLE_VARIABLE in environment:
-        return f"{VISIBLE_VARIABLE}={environment[VISIBLE_VARIABLE]!r} names none"
-    return "there is no nvidia-smi, or it names none"
+        return f"{VISIBLE_VARIABLE}={environment[VISIBLE_VARIABLE]!r} selects none"
+    return "nvidia-smi is missing or lists none"
 
 
 def _lines(
@@ -150,11 +150,11 @@ def _lines(
     if len(parts) > len(gpus):
         lines.append(
             f"{len(parts)} workers share {len(gpus)} GPU{'s' * (len(gpus) > 1)}, so TensorFlow "
-            "takes their memory bit by bit; start fewer workers if it runs out"
+            "allocates GPU memory on demand; start fewer workers if it runs out"
         )
     each = len(gpus) // len(parts)
     if per_worker is None and each > 1 and not gpus[0].name.startswith("MIG-"):
-        lines.append(f"some GPUs are left over; --gpus_per_worker={each} gives each worker {each}")
+        lines.append(f"some GPUs are unused; --gpus_per_worker={each} gives each worker {each}")
     if each > 1 and per_worker and gpus[0].name.startswith("MIG-"):
         lines.append(
             "with NVIDIA drivers before 570, a worker uses the first of its MIG devices only"

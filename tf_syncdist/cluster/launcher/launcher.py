@@ -237,7 +237,7 @@ class LaunchedJob:
             return
         for service in self.tasks:
             if service.task_type == "ps" and service.returncode in (0, UNFINISHED_STATUS):
-                self.relay.say(f"starting {service.name} again for {task.name}")
+                self.relay.say(f"restarting {service.name} for {task.name}")
                 self._start(service)
 
     def _take_signals(self) -> None:
@@ -246,7 +246,7 @@ class LaunchedJob:
             # Like other programs in a shell's pipeline. SIGPIPE itself would not stop Python.
             self._stopped_by = signal.SIGPIPE
             self._stop_all(signal.SIGTERM, signal.SIGTERM, signal.SIGKILL)
-            self.relay.say(f"stopping, as the output cannot be written: {error}")
+            self.relay.say(f"stopping, because the output cannot be written: {error}")
         # Taken as a set: one Ctrl-C may arrive twice at once, from a terminal and from a wrapper.
         received, self._received = self._received, []
         for signum in received:
@@ -286,7 +286,7 @@ class LaunchedJob:
             self._say_workers(f"no worker can be {'started' if signum == _MORE else 'ended'}")
         else:
             verb = "started" if signum == _MORE else "ending"
-            self._say_workers(f"{verb} {task.name}, as {signal_name(signum)} asks")
+            self._say_workers(f"{verb} {task.name} on {signal_name(signum)}")
 
     def _say_workers(self, what: str) -> None:
         """Says what has happened and, if the job is elastic, how many workers it has now."""

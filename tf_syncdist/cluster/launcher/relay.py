@@ -149,7 +149,7 @@ class Relay:
     def say(self, message: str, quoted: str = "") -> None:
         """Writes a line of the launcher's own, and the last words of a task that is `quoted`."""
         words = last_words(self._errors.get(quoted, b""))
-        line = message + ". Its last words:" * bool(words)
+        line = message + ". Its last output:" * bool(words)
         self.console.write("launcher", STDERR, [line.encode(errors="replace")])
         self.console.write(quoted, STDERR, words)
 

@@ -172,7 +172,7 @@ class Task:
             return ""
         pause = min(_FIRST_PAUSE_SECONDS * 2**self.restarts, _MAX_PAUSE_SECONDS)
         self.restart_at = now + pause
-        return f"starting it again in {pause:g} s ({self.restarts + 1} of {max_restarts})"
+        return f"restarting it in {pause:g} s ({self.restarts + 1} of {max_restarts})"
 
     def announce_failure(self) -> None:
         """Notifies the other tasks of a permanent failure, so that they stop waiting."""

@@ -15,7 +15,7 @@ _SECONDS = 30.0
 # The first version with the setting `rand_serial`.
 _MIN_VERSION = (1, 1, 1)
 
-# `openssl req -x509` alone would let it begin now, which is the future for a clock that is behind.
+# `openssl req -x509` would make the certificate valid from now, which a slow clock would reject.
 _SETTINGS = """
 [ca]
 default_ca = job

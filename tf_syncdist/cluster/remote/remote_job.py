@@ -87,7 +87,7 @@ def launch(command: Sequence[str], options: flags.FlagValues, serve_page: ServeP
                 f"--env={VISIBLE_VARIABLE} if it should be"
             )
         if page_port:
-            relay.say(f"the job's page is at {serve_page(page_port, StatusProxy(hosts).fetch)}")
+            relay.say(f"the status page is at {serve_page(page_port, StatusProxy(hosts).fetch)}")
         additions = Additions(functools.partial(_read_hosts, options), preflight, hosts, relay.say)
         monitor = HostMonitor(hosts, options.host_timeout_seconds)
 

@@ -1,4 +1,4 @@
-"""The cutoff within a worker: until when it begins microbatches, if others would wait for it."""
+"""The compute threshold: the time within a step after which workers start no more microbatches."""
 
 import collections
 import math
@@ -6,28 +6,28 @@ from typing import Any
 
 import numpy as np
 
-# So many thresholds are compared, from "one microbatch each" to "all".
+# Number of thresholds compared, from one microbatch per worker to all microbatches.
 _CANDIDATES = 64
 
-# A worker's microbatches are left out only where that makes training faster by more than this.
+# Microbatches are dropped only if that raises throughput by more than this fraction.
 _WORTH = 0.02
 
 
 def is_begun(number: Any, elapsed_seconds: Any, threshold_seconds: float) -> Any:
-    """Returns whether a worker begins a microbatch of a round, of numbers or of arrays of them.
+    """Returns whether a worker starts microbatch `number`. Accepts scalars or arrays.
 
-    The first one always is: so every worker contributes to every round. None is begun when the ones
-    before it have taken as long as the threshold.
+    The first microbatch always starts, so that every worker contributes to every round. Later ones
+    start only while the elapsed time is below the threshold.
     """
     return (number == 0) | (elapsed_seconds < threshold_seconds)
 
 
 class ComputeThreshold:
-    """Chooses the threshold with which most microbatches per second would have been used lately.
+    """Chooses the compute threshold that maximizes microbatches per second over recent rounds.
 
-    Nobody begins a microbatch after the threshold, and a round ends when the last worker has
-    finished the one that it is in. How long a microbatch would have taken that was left out is
-    taken from the worker's other ones.
+    No worker starts a microbatch after the threshold, and a round ends when all workers have
+    finished their current one. The times of skipped microbatches are imputed from the same worker's
+    measured times.
 
     References:
         Giladi, Gottlieb, Shkolnik, Karnieli, Banner, Hoffer, Levy, Soudry: DropCompute: simple and
@@ -37,18 +37,18 @@ class ComputeThreshold:
 
     def __init__(self, window: int = 10) -> None:
         self._seconds: collections.deque[np.ndarray] = collections.deque(maxlen=window)
-        # Of each round when microbatches begin, ascending, of all workers, and when the round would
-        # have been over if that one had been the last to begin.
+        # Per round: the sorted start times of all workers' microbatches and, for each, the time at
+        # which the round would have ended had no later microbatch started.
         self._rounds: collections.deque[tuple[np.ndarray, np.ndarray]]
         self._rounds = collections.deque(maxlen=window)
 
     def observe(self, seconds: np.ndarray, overhead_seconds: float = 0.0) -> None:
-        """Learns from a round that is over.
+        """Records the microbatch times of a completed round.
 
         Args:
-            seconds: float64, [num_workers, microbatches]. How long each worker took for each
-                microbatch; NaN for those that it left out, and for workers that were not there.
-            overhead_seconds: How much longer the round took than the last worker computed.
+            seconds: float64, [num_workers, microbatches]. Duration of each microbatch; NaN for
+                skipped microbatches and absent workers.
+            overhead_seconds: Duration of the round minus the slowest worker's compute time.
         """
         self._seconds.append(seconds)
         filled = self._filled(seconds)
@@ -75,7 +75,7 @@ class ComputeThreshold:
         return float(candidates[np.flatnonzero(rates >= (1 - _WORTH) * rates.max())[-1]])
 
     def _filled(self, seconds: np.ndarray) -> np.ndarray:
-        """Returns the times of the workers that were there, with those of what they left out."""
+        """Returns the microbatch times of present workers, with skipped microbatches imputed."""
         there = np.flatnonzero(~np.isnan(seconds).all(axis=1))
         filled = seconds[there]
         for worker, row in zip(there, filled, strict=True):

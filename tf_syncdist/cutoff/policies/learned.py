@@ -33,31 +33,29 @@ _MOST_BETWEEN = 20_000
 
 @dataclasses.dataclass(frozen=True)
 class LearnedCutoff(PlannedPolicy):
-    """Closes each round where a model of the workers' run-times expects most per second.
+    """Predicts the workers' step times and picks the cutoff with the highest throughput.
 
-    The model draws all workers' next times jointly; sorted and averaged they are the expected time
-    of each arrival, and the round closes with the c-th for which c / E[time] is greatest.
+    The policy samples all workers' next step times jointly to estimate the time of each arrival. A
+    round closes at the c-th arrival, where c maximizes `c / E[time]`.
 
-    Four models predict: a deep Markov model, hidden Markov chains, a smoother, and one that takes
-    the next round to be like the last ones. The one is followed that has been right of late. The
-    first two are learned from the job's own rounds, in a process of its own that takes only what
-    the others leave of the processor; until then, the last two are enough from the second round on.
+    It uses whichever of four predictors has recently been most accurate: a deep Markov model,
+    hidden Markov chains, a smoother, or the times of recent rounds. The first two are trained on
+    the job's own rounds in a low-priority process. The other two are available after one round.
 
-    Workers are told apart by their numbers, so a model is of as many as it was trained with. If the
-    job has another number, the policy goes on as if no model was given. Workers that leave or come
-    back are taken out of the prediction and in again.
+    A trained model identifies workers by index, so it is ignored in a job with a different number
+    of workers. A worker that leaves is excluded from predictions until it rejoins.
 
     Args:
-        model: A file that `python -m tf_syncdist.train_cutoff` has written; the process of the
-            service reads it. Default `None`. Use `LearnedCutoff.load`, which looks into it at once.
-        warmup_rounds: After how many rounds a model is learned for the first time, at least 100.
-            Default 500. It is learned anew after four times as many, and so on.
-        min_fraction: No fewer than this fraction of the workers, above 0 and at most 1. Default
-            0.25. Raise it if an update of few contributions is not worth having.
-        seed: Seed of the training and of all draws, at least 0. Default 0.
+        model: File written by `python -m tf_syncdist.train_cutoff`, which the aggregator reads.
+            Prefer `LearnedCutoff.load`, which validates the file immediately. Default: `None`.
+        warmup_rounds: Number of rounds before the first training, at least 100. The model is
+            retrained when the round count quadruples, or after 20,000 more rounds. Default: 500.
+        min_fraction: Minimum fraction of workers to wait for, in (0, 1]. Raise it if updates from
+            few workers are too noisy. Default: 0.25.
+        seed: Non-negative seed for training and sampling. Default: 0.
 
     Raises:
-        ValueError: If an argument is of another kind.
+        ValueError: If an argument has the wrong type or is out of range.
 
     Example:
 
@@ -86,22 +84,22 @@ class LearnedCutoff(PlannedPolicy):
 
     @classmethod
     def load(cls, path: str | os.PathLike, **arguments: Any) -> "LearnedCutoff":
-        """Returns the policy with a model from a file.
+        """Creates the policy with a pretrained step time model.
 
         Args:
-            path: What `python -m tf_syncdist.train_cutoff` has written. The first aggregator reads
-                it again, so it must find it under the same path.
-            **arguments: The other arguments of the policy.
+            path: File written by `python -m tf_syncdist.train_cutoff`. It must exist at the same
+                path on the host of the first aggregator.
+            **arguments: Other arguments of `LearnedCutoff`.
 
         Raises:
-            RunTimeModelError: If the file is missing, damaged, something else or of another
-                version.
+            RunTimeModelError: If the file is missing, corrupt, not a model or in an unsupported
+                format version.
         """
         models.load(path)
         return cls(os.path.abspath(path), **arguments)
 
     def planner(self, num_workers: int) -> "LearnedPlanner":
-        """Returns a new memory.
+        """Returns a new planner, with the pretrained model if there is one.
 
         Raises:
             RunTimeModelError: If the file of the model cannot be used.
@@ -140,7 +138,7 @@ class LearnedPlanner:
         if model is not None and model.num_workers == num_workers:
             self.use(model)
         elif model is not None:
-            self._note = f"; the model is of {model.num_workers} workers, not {num_workers}"
+            self._note = f"; the model is for {model.num_workers} workers, not {num_workers}"
 
     def observe(self, times: RoundTimes) -> None:
         if np.isnan(times.seconds).all():
@@ -152,11 +150,11 @@ class LearnedPlanner:
 
     def plan(self) -> Plan:
         if not self._rounds:
-            return Plan(self._num_workers, None, f"no round is over yet{self._note}")
+            return Plan(self._num_workers, None, f"no round has completed yet{self._note}")
         order = expected_order(self._experts.samples(self._present))
         if not np.isfinite(order).all():
             raise FloatingPointError(
-                "Expected finite predictions of run-times. Received: "
+                "The step time model predicted a non-finite value: "
                 f"{order[~np.isfinite(order)][0]} from {self._experts.followed}."
             )
         count = best_count(order, self._least)

@@ -22,19 +22,19 @@ from tf_syncdist.cutoff.predictors.predictor import expected_order
 
 @dataclasses.dataclass(frozen=True)
 class OrderStatistics(PlannedPolicy):
-    """Waits for as many workers as would have given most contributions per second lately.
+    """Waits for the number of workers that would have maximized throughput in recent rounds.
 
-    A late worker is known to have needed more than the round's length. Its time is taken from all
-    times of the window that are longer than that, so what is not waited for is not forgotten.
+    A late worker's step time is only known to exceed the round's duration. It is imputed from the
+    longer times in the window, so that dropped stragglers still affect the choice.
 
     Args:
-        window: How many of the last rounds count, at least 1. Default 10. Raise it if the workers'
-            times only scatter; lower it if the same workers are slow for a few rounds on end.
-        min_fraction: No fewer than this fraction of the workers, above 0 and at most 1. Default
-            0.25. Raise it if an update of few contributions is not worth having.
+        window: Number of recent rounds to use, at least 1. Raise it if step times vary randomly;
+            lower it if the same workers are slow for a few consecutive rounds. Default: 10.
+        min_fraction: Minimum fraction of workers to wait for, in (0, 1]. Raise it if updates from
+            few workers are too noisy. Default: 0.25.
 
     Raises:
-        ValueError: If an argument is no such number.
+        ValueError: If an argument has the wrong type or is out of range.
 
     Example:
 
@@ -59,7 +59,7 @@ class OrderStatistics(PlannedPolicy):
         check_min_fraction(self.min_fraction)
 
     def planner(self, num_workers: int) -> Planner:
-        """Returns a new memory of the window."""
+        """Returns a new planner with an empty window."""
         return OrderStatisticsPlanner(self, num_workers)
 
 
@@ -76,7 +76,7 @@ class OrderStatisticsPlanner:
 
     def plan(self) -> Plan:
         if not len(self._last):
-            return Plan(len(self._present), None, "no round is over yet")
+            return Plan(len(self._present), None, "no round has completed yet")
         expected = expected_order(self._last.samples(self._present))
         count = best_count(expected, self._least)
         reason = f"best of the last {len(self._last)} round(s)"
@@ -98,19 +98,19 @@ _STEPS = 20
 
 @dataclasses.dataclass(frozen=True)
 class Elfving(OrderStatistics):
-    """Waits for as many workers as are best if all times follow one normal law.
+    """Picks the cutoff with the highest throughput, assuming normally distributed step times.
 
-    Mean and standard deviation are those of greatest likelihood given the last rounds, where a
-    late worker counts as one that needed more than the round's length. Times of which some are
-    very long, or that have several modes, mislead it: use `OrderStatistics` or `LearnedCutoff`.
+    The mean and standard deviation are maximum-likelihood estimates from recent rounds, with late
+    workers treated as censored observations. For heavy-tailed or multimodal step times, use
+    `OrderStatistics` or `LearnedCutoff` instead.
 
     Args:
-        window: How many of the last rounds count, at least 1. Default 20.
-        min_fraction: No fewer than this fraction of the workers, above 0 and at most 1. Default
-            0.25. Raise it if an update of few contributions is not worth having.
+        window: Number of recent rounds to use, at least 1. Default: 20.
+        min_fraction: Minimum fraction of workers to wait for, in (0, 1]. Raise it if updates from
+            few workers are too noisy. Default: 0.25.
 
     Raises:
-        ValueError: If an argument is no such number.
+        ValueError: If an argument has the wrong type or is out of range.
 
     Example:
 
@@ -130,7 +130,7 @@ class Elfving(OrderStatistics):
     window: int = 20
 
     def planner(self, num_workers: int) -> Planner:
-        """Returns a new memory of the window."""
+        """Returns a new planner with an empty window."""
         return ElfvingPlanner(self, num_workers)
 
 
@@ -153,14 +153,14 @@ class ElfvingPlanner:
 
     def plan(self) -> Plan:
         if not self._rounds:
-            return Plan(self._num_workers, None, "no round is over yet")
+            return Plan(self._num_workers, None, "no round has completed yet")
         known, late, _ = self._rounds[-1]
         expected = self._mean + self._deviation * normal_scores(len(known) + late)
         # A normal law knows negative times; contributions per second would be best just above 0.
         first = int(np.searchsorted(expected, 0.0, side="right")) + 1
         count = best_count(expected, max(self._least, first))
         reason = (
-            f"normal law with mean {self._mean:.3g} s and standard deviation "
+            f"normal distribution with mean {self._mean:.3g} s and standard deviation "
             f"{self._deviation:.2g} s over the last {len(self._rounds)} round(s)"
         )
         return Plan(count, float(expected[count - 1]), reason)

@@ -19,18 +19,16 @@ from tf_syncdist.cutoff.policies.order_statistics import Elfving, OrderStatistic
 
 @dataclasses.dataclass(frozen=True)
 class Deadline(CutoffPolicy):
-    """Uses the gradients that arrive within some time after the first ones.
+    """Uses the gradients that arrive within a fixed time after the first worker's.
 
     Args:
-        seconds: How long a step waits after the first gradients have arrived, above 0. Set it to
-            the usual difference between workers, and raise it if the report counts workers as too
-            late that are not slow.
-        min_fraction: A step waits at least for this part of the workers, however long that takes.
-            Lower it if more than half of the workers may be slow at the same time. Above 0 and at
-            most 1. Default: 0.5.
+        seconds: How long a step waits after the first gradients arrive; must be positive. Set it to
+            the usual spread between workers, and raise it if healthy workers are reported as late.
+        min_fraction: Minimum fraction of workers to wait for, even after the deadline, in (0, 1].
+            Lower it if more than half of the workers can be slow at once. Default: 0.5.
 
     Raises:
-        ValueError: If an argument is no such number.
+        ValueError: If an argument has the wrong type or is out of range.
 
     Example:
 
@@ -41,51 +39,51 @@ class Deadline(CutoffPolicy):
     >>> close, wait_until, reason
     (False, 7.5, '3 of 4 contributions, and 0.3 s are left')
     >>> policy.decide(view._replace(now=7.5)).reason
-    'the 0.5 s are over with 3 of 4'
+    'the 0.5 s deadline expired with 3 of 4'
     """
 
     seconds: float
     min_fraction: float = 0.5
 
     def __post_init__(self) -> None:
-        what = "a positive, finite number of seconds; `FullSync()` waits for everybody"
+        what = "a positive, finite number of seconds; `FullSync()` waits for all workers"
         check_number("seconds", self.seconds, sys.float_info.max, what)
         check_min_fraction(self.min_fraction)
 
     def decide(self, view: SliceView) -> Decision:
-        """Closes a slice when the time is up and it has enough, or nobody is left to wait for."""
+        """Closes a slice once all workers contribute, or `min_fraction` after the deadline."""
         there = f"{view.contributions} of {view.num_workers}"
         if view.contributions >= max(1, view.possible):
-            return Decision(True, None, f"everybody who can is in: {there}")
+            return Decision(True, None, f"all available workers have contributed: {there}")
         due = view.opened_at + self.seconds
         if view.now < due:
             left = f"{due - view.now:.3g} s are left"
             return Decision(False, due, f"{there} contributions, and {left}")
         least = least_count(self.min_fraction, view.num_workers)
         if view.contributions >= min(least, view.possible):
-            return Decision(True, None, f"the {self.seconds:g} s are over with {there}")
-        return Decision(False, None, f"the {self.seconds:g} s are over, but {there} are too few")
+            return Decision(True, None, f"the {self.seconds:g} s deadline expired with {there}")
+        return Decision(False, None, f"{self.seconds:g} s have passed, but {there} are too few")
 
 
 @dataclasses.dataclass(frozen=True)
 class FullSync(CutoffPolicy):
-    """Waits for every worker that is still there: plain synchronous SGD."""
+    """Waits for every worker that is still in the job: plain synchronous SGD."""
 
     def decide(self, view: SliceView) -> Decision:
-        """Closes a slice once everybody who can still contribute has."""
+        """Closes a slice once all available workers have contributed."""
         return close_after(view.num_workers, view)
 
 
 @dataclasses.dataclass(frozen=True)
 class BackupWorkers(CutoffPolicy):
-    """Uses the first gradients that arrive, and drops those of the b latest workers.
+    """Uses the first gradients that arrive, and drops those of the `b` slowest workers.
 
     Args:
-        b: Number of workers for which a step does not wait, 0 to workers - 1. Raise it if the
-            report shows that now one worker is slow and now another.
+        b: Number of workers that a step does not wait for, from 0 to workers - 1. Raise it if the
+            report shows that the straggler varies from step to step.
 
     Raises:
-        ValueError: If `b` is negative or no integer.
+        ValueError: If `b` is negative or not an integer.
 
     References:
         Chen, Pan, Monga, Bengio, Jozefowicz: Revisiting Distributed Synchronous SGD,
@@ -114,17 +112,17 @@ class BackupWorkers(CutoffPolicy):
         return num_workers - self.b
 
     def decide(self, view: SliceView) -> Decision:
-        """Closes a slice with its Nth contribution, or the last that can still come."""
+        """Closes a slice at N contributions, or earlier if no more can arrive."""
         return close_after(view.num_workers - self.b, view)
 
 
 def is_fixed(policy: CutoffPolicy) -> bool:
-    """Returns whether a policy always waits for the same number of workers that are there."""
+    """Returns whether a policy waits for a fixed number of workers."""
     return isinstance(policy, FullSync | BackupWorkers)
 
 
 def waits_for_all(policy: CutoffPolicy) -> bool:
-    """Returns whether no round is closed as long as a worker that is there may yet contribute."""
+    """Returns whether a policy always waits for all available workers."""
     return isinstance(policy, FullSync) or (isinstance(policy, BackupWorkers) and not policy.b)
 
 
@@ -135,7 +133,7 @@ _POLICIES = {
 
 
 def serialize(policy: CutoffPolicy) -> str:
-    """Returns a policy as the JSON in which it travels to the service."""
+    """Serializes a built-in policy to JSON, for sending to the aggregator."""
     name = type(policy).__name__
     if _POLICIES.get(name) is not type(policy):
         raise ValueError(

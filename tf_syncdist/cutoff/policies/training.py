@@ -1,4 +1,4 @@
-"""Learns from a trace how long workers take, and what that is good for."""
+"""Trains the step time model of `LearnedCutoff` on a trace, and evaluates it."""
 
 from collections.abc import Callable
 
@@ -16,10 +16,10 @@ from tf_syncdist.cutoff.predictors.smoothing import Smoother
 from tf_syncdist.cutoff.traces import Trace
 from tf_syncdist.errors import TraceError
 
-# Shorter traces than this teach nothing.
+# Minimum length of a trace for training.
 LEAST_ROUNDS = 100
 
-# How often the network's weights are changed. The bound on held-out rounds hardly rises after it.
+# Default number of training steps. The held-out ELBO hardly improves with more.
 STEPS = 1500
 
 # The newest rounds are held out.
@@ -28,20 +28,20 @@ _HELD_OUT = 0.15
 _KNOWN_ROUNDS = 50
 _KNOWN_TIMES = 3000
 
-# What is worth a note about a trace: so many late workers' times. So many workers are named.
+# Fraction of missing times above which `gaps` warns, and the maximum number of workers it lists.
 _MANY = 0.1
 _MOST_NAMED = 10
 
 
 def untrained(num_workers: int, seed: int = 0) -> dict[str, Predictor]:
-    """Returns what predicts from the second round on."""
-    # Few workers have to be watched for longer until it is known how late the latest ones are.
+    """Returns the step time predictors that need no training, by name."""
+    # With few workers, estimating the tail of the distribution takes a longer window.
     last = LastRounds(min(200, max(10, _KNOWN_TIMES // num_workers)))
     return {"the last rounds": last, "the smoother": Smoother(num_workers, seed)}
 
 
 def trained(weights: Weights | None, chains: Chains, seed: int = 0) -> dict[str, Predictor]:
-    """Returns what predicts with a model."""
+    """Returns the step time predictors that use a trained model, by name."""
     found: dict[str, Predictor] = {"the hidden Markov chains": Markov(chains, seed)}
     if weights is not None:
         found["the network"] = Network(weights, seed)
@@ -49,7 +49,7 @@ def trained(weights: Weights | None, chains: Chains, seed: int = 0) -> dict[str,
 
 
 def gaps(trace: Trace) -> list[str]:
-    """Returns what a trace does not tell of a job, and what to do."""
+    """Returns warnings about step times that are missing from a trace, each with a fix."""
     measured = ~np.isnan(trace.seconds)
     late = trace.present & ~measured
     unknown = np.flatnonzero(measured.sum(axis=0) < _KNOWN_ROUNDS)
@@ -57,14 +57,15 @@ def gaps(trace: Trace) -> list[str]:
     if len(unknown):
         named = ", ".join(map(str, unknown[:_MOST_NAMED]))
         notes.append(
-            f"{len(unknown)} of {trace.num_workers} workers, {named}, have a time in fewer than "
-            f"{_KNOWN_ROUNDS} rounds, because they were lost or always late. The model knows "
-            "little of them: record a trace with all workers and `FullSync` if they will take part."
+            f"{len(unknown)} of {trace.num_workers} workers, {named}, were measured in fewer than "
+            f"{_KNOWN_ROUNDS} rounds, because they were lost or always late. Predictions for them "
+            "will be unreliable. If they will take part, record a trace with all workers and "
+            "`FullSync`."
         )
     if late.mean() > _MANY:
         notes.append(
             f"{late.mean():.0%} of the times are unknown, because the workers were late. Record "
-            "the trace with `FullSync` to know them."
+            "the trace with `FullSync` to measure them."
         )
     return notes
 
@@ -75,18 +76,18 @@ def train(
     steps: int = STEPS,
     say: Callable[[str], None] = lambda text: None,
 ) -> RunTimeModel:
-    """Learns how long workers take, from 100 rounds at least.
+    """Trains a step time model on a trace of at least 100 rounds.
 
-    From 2,000 rounds a model learns states that are rare. Rounds in which everybody was waited for
-    say most. The last 15 % are held out: they choose the best of the networks on the way, and tell
-    whether the model is better than fixed cutoffs.
+    Learning rare states takes about 2,000 rounds, and fully synchronous rounds are the most
+    informative. The last 15 % are held out to select the best network weights and to compare the
+    model with fixed cutoffs.
     """
     if trace.num_rounds < LEAST_ROUNDS:
         raise TraceError(
-            f"Expected a trace of {LEAST_ROUNDS} rounds at least, better 2,000. "
-            f"Received: {trace.num_rounds} round(s). Record a longer one."
+            f"Training requires a trace of at least {LEAST_ROUNDS} rounds; 2,000 are recommended. "
+            f"Received: {trace.num_rounds} round(s). Record a longer trace."
         )
-    # TensorFlow takes seconds, and nobody else needs it here.
+    # Imported lazily: TensorFlow takes seconds to load, and only training needs it.
     from tf_syncdist.cutoff.predictors import network_training
 
     log_seconds = _imputed(trace)
@@ -97,7 +98,7 @@ def train(
 
 
 def _imputed(trace: Trace) -> np.ndarray:
-    """Returns log-seconds, those of late and absent workers as they are taken to have been."""
+    """Returns the log step times of a trace, imputing those of late and absent workers."""
     smoother = Smoother(trace.num_workers)
     log_seconds = np.empty(trace.seconds.shape)
     for row, times in zip(log_seconds, trace.rounds(), strict=True):

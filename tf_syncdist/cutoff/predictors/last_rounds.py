@@ -1,4 +1,4 @@
-"""Prediction by the last rounds, in which all workers are taken to be alike."""
+"""Predicts step times from recent rounds, treating all workers as interchangeable."""
 
 import collections
 
@@ -7,24 +7,24 @@ import numpy as np
 from tf_syncdist.cutoff.planning import RoundTimes
 from tf_syncdist.cutoff.predictors.predictor import logs_of, mean_score
 
-# Into so many parts, equally likely, the times of the last rounds are divided to score the next.
+# Maximum number of equal-probability histogram bins used to score the next round.
 _MOST_PARTS = 16
 _LEAST_WIDTH = 1e-3
 
-# So many quantiles of a round say as much as all of its times.
+# Maximum number of quantiles kept per round for scoring.
 _ENOUGH = 200
 
 
 class LastRounds:
-    """Takes the next round to be like one of the last ones, whoever will be the slow ones in it.
+    """Predicts that the next round's sorted step times resemble those of a recent round.
 
-    A late worker is known to have needed more than the round's length. Its time is taken from all
-    times of the window that are longer than that, so what is not waited for is not forgotten.
+    A late worker's time is censored: it is only known to exceed the round's duration. It is imputed
+    from the longer times in the window, so that dropped stragglers still affect the prediction.
     """
 
     def __init__(self, window: int = 10) -> None:
         self._rows: collections.deque[np.ndarray] = collections.deque(maxlen=window)
-        # The logarithms of enough of each row's times.
+        # Log step times of each round, reduced to at most `_ENOUGH` quantiles.
         self._logs: collections.deque[np.ndarray] = collections.deque(maxlen=window)
 
     def __len__(self) -> int:
@@ -49,7 +49,7 @@ class LastRounds:
         parts = int(min(_MOST_PARTS, max(2, len(pool) ** 0.5)))
         ends = pool[np.linspace(0, len(pool) - 1, parts + 1).astype(int)]
         widths = np.maximum(np.diff(ends), _LEAST_WIDTH)
-        # Beyond the shortest and the longest time there may be others.
+        # Widen the outer bins, because new times can fall outside the observed range.
         widths[[0, -1]] *= 2
         ends = ends[0] - widths[0] / 2 + np.concatenate(([0.0], widths.cumsum()))
         values = logs.values[logs.seen]
@@ -59,16 +59,16 @@ class LastRounds:
         return mean_score(logs, inside / (parts * widths[part]), np.full(len(logs.late), 1 - below))
 
     def _longer_than(self, seconds: float, count: int) -> np.ndarray:
-        """Returns quantiles of the window's times that are longer than that of a round.
+        """Returns `count` quantiles of the step times in the window that exceed `seconds`.
 
-        Under the assumption that all times follow one law these are what late workers may have
-        needed. Quantiles instead of draws: equal rounds give equal plans.
+        They estimate the times of late workers, assuming one distribution for all workers.
+        Quantiles, unlike random samples, keep the plan deterministic.
         """
         longer = [row[row.searchsorted(seconds, side="right") :] for row in self._rows]
         tail = np.concatenate(longer) if longer else np.empty(0)
         if not count or not len(tail):
             return np.full(count, seconds)
-        # What `np.quantile` gives, which takes several times as long.
+        # Equivalent to `np.quantile`, but several times faster.
         at = (np.arange(count) + 0.5) / count * (len(tail) - 1)
         return np.interp(at, np.arange(len(tail)), np.sort(tail))
 

@@ -3,7 +3,8 @@
 import os
 from typing import Any, NamedTuple
 
-from tf_syncdist.cutoff import files
+from tf_syncdist.cutoff.files import load as load_arrays
+from tf_syncdist.cutoff.files import save as save_arrays
 from tf_syncdist.cutoff.predictors.markov import Chains
 from tf_syncdist.cutoff.predictors.network import Weights
 from tf_syncdist.errors import RunTimeModelError
@@ -48,12 +49,12 @@ def save(path: str | os.PathLike, model: RunTimeModel) -> None:
     for part, values in model._asdict().items():
         if values is not None:
             arrays |= {f"{part}.{name}": value for name, value in values._asdict().items()}
-    files.save(path, _KIND, _VERSIONS[model.weights is not None], arrays)
+    save_arrays(path, _KIND, _VERSIONS[model.weights is not None], arrays)
 
 
 def load(path: str | os.PathLike) -> RunTimeModel:
     names = [f"{part}.{name}" for part in ("chains", "evaluation") for name in _PARTS[part]._fields]
-    arrays = files.load(path, _KIND, _VERSIONS, names, RunTimeModelError)
+    arrays = load_arrays(path, _KIND, _VERSIONS, names, RunTimeModelError)
 
     def part(name: str) -> Any:
         return _PARTS[name](*(arrays[f"{name}.{field}"] for field in _PARTS[name]._fields))

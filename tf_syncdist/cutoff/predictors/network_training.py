@@ -1,4 +1,4 @@
-"""Training of the deep Markov model, with Keras. Nothing that a job needs imports this."""
+"""Trains the deep Markov model of step times with Keras. Inference does not import this module."""
 
 import math
 from collections.abc import Callable
@@ -18,11 +18,11 @@ _CLIP_NORM = 10.0
 _FLOOR = 0.1
 _LEAST_SCALE = 1e-3
 
-# So often, in steps, the bound is computed on what is held out, on so many windows.
+# Validation interval in steps, and the number of held-out windows used for validation.
 _LOOK_STEPS = 100
 _HELD_OUT_WINDOWS = 64
 
-# In so many batches each group of workers comes from other rounds than the others.
+# Fraction of batches in which each group of workers is sampled from different rounds.
 _SHUFFLED = 0.75
 
 
@@ -34,13 +34,13 @@ def fit(
     steps: int,
     say: Callable[[str], None],
 ) -> Weights:
-    """Learns the weights from the first `learned` rounds; the others choose the best on the way.
+    """Trains on the first `learned` rounds; returns the weights that do best on the rest.
 
-    The evidence lower bound that is told is per worker and round.
+    The logged evidence lower bound (ELBO) is per worker and round.
 
     Args:
         log_seconds: float, [rounds, num_workers]; imputed where a worker was late or absent.
-        group: int64, [num_workers]. Which workers go up and down together; see `draw_batch`.
+        group: int64, [num_workers]. Groups of workers with correlated step times; see `draw_batch`.
     """
     known = log_seconds[:learned]
     mean, deviation = float(known.mean()), max(float(known.std()), _LEAST_SCALE)
@@ -48,7 +48,7 @@ def fit(
     scale = np.array([mean, deviation])
     variables = _variables(scale, len(group), seed)
     latent = variables.start.shape[0]
-    # Of batches and of noise.
+    # Separate generators for batches and for noise.
     dice, random = np.random.default_rng(seed), np.random.default_rng(seed)
     held_out = times[learned:]
     begins = np.unique(np.linspace(0, len(held_out) - _WINDOW, _HELD_OUT_WINDOWS).astype(int))
@@ -57,7 +57,7 @@ def fit(
     step, look = _functions(variables, steps)
     best, kept = -math.inf, variables
     for number in range(1, steps + 1):
-        # The KL term grows over the first fifth, else q falls back to the prior at once.
+        # Anneal the KL term over the first fifth of training to avoid posterior collapse.
         weight = np.float32(min(1.0, 5 * number / steps))
         step(draw_batch(times[:learned], group, dice), _noise(random, _BATCH, latent), weight)
         if number % _LOOK_STEPS == 0 or number == steps:
@@ -70,10 +70,10 @@ def fit(
 
 
 def draw_batch(times: np.ndarray, group: np.ndarray, random: np.random.Generator) -> np.ndarray:
-    """Draws windows from a trace of standardised log-seconds.
+    """Samples a batch of windows from a trace of standardized log step times.
 
-    Groups that do not go together in the cluster cannot be learned to do so if their histories are
-    combined anew in each batch, so much more is learned from as many rounds.
+    In most batches, each group of workers comes from a different window. This augments the data and
+    keeps the model from learning spurious correlations between independent groups.
     """
     begins = random.integers(0, len(times) - _WINDOW + 1, _BATCH)
     if random.random() >= _SHUFFLED:
@@ -85,7 +85,7 @@ def draw_batch(times: np.ndarray, group: np.ndarray, random: np.random.Generator
 
 
 def evidence_lower_bound(model: DeepMarkov, start: Any, times: Any, noise: Any) -> tuple[Any, Any]:
-    """Returns both parts of the bound, means per round.
+    """Returns the likelihood and KL terms of the ELBO, averaged per round.
 
     They are E[log p(x | z)], and KL(q(z | ...) || p(z | ...)), which is to be subtracted. The noise
     is standard normal, [batch, window, latent].
@@ -142,7 +142,7 @@ _FIRST_SPREAD = -1.0
 
 
 def _variables(scale: np.ndarray, workers: int, seed: int) -> Weights:
-    """Returns variables with their first values, as Glorot and Bengio have it, mostly."""
+    """Creates the network's variables, with scaled Glorot initialization for the matrices."""
     latent, spreads = (64, 1) if workers > LARGE else (32, workers)
     unit, inference, move, emission = 64, 64, 64, 128
     shapes = {

@@ -25,7 +25,11 @@ _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*):/")
 
 
 def reachable(path: str | os.PathLike[str]) -> str:
-    """Returns the path of a folder as TensorFlow takes it, or raises a ValueError."""
+    """Returns a directory path as a string for TensorFlow's file API.
+
+    Raises:
+        ValueError: If the URL is malformed, or TensorFlow does not support its file system.
+    """
     given = os.fspath(path).removeprefix("file://")
     scheme = _SCHEME.match(given)
     known = [s for s in tf.io.gfile.get_registered_schemes() if s]
@@ -34,13 +38,14 @@ def reachable(path: str | os.PathLike[str]) -> str:
         return given
     if is_known:
         raise ValueError(
-            f'Expected a path such as "{scheme[1]}://folder". Received: {given!r}, which has lost '
-            "a slash, as pathlib.Path does to it. Give the path as a string."
+            f'A remote backup directory must have the form "{scheme[1]}://folder". Received: '
+            f"{given!r}, which is missing a slash (pathlib.Path removes it). Pass the path as a "
+            "string."
         )
     raise ValueError(
-        f"Expected a path of this machine or of a file system that TensorFlow knows: "
+        "The backup directory must be local or on a file system that TensorFlow supports: "
         f"{', '.join(sorted(known))}. Received: {given!r}. Import the package that adds "
-        f"{scheme[1]!r} to TensorFlow first, such as tensorflow_io, or mount it."
+        f"{scheme[1]!r} to TensorFlow first, such as tensorflow_io, or mount the file system."
     )
 
 
@@ -58,9 +63,9 @@ _UNFINISHED = re.compile(r"backup-.*\.unfinished")
 
 
 class BackupDirectory:
-    """The backups of one training.
+    """The backup files of one training run.
 
-    They are on this machine, or where TensorFlow reaches them, such as "gs://bucket/folder".
+    The directory is local or on a file system that TensorFlow supports, such as "gs://bucket/dir".
     """
 
     def __init__(self, path: str | os.PathLike[str], keep: int) -> None:
@@ -108,7 +113,7 @@ class BackupDirectory:
         """Deletes all backups, and the directory if nothing else is in it."""
         self.tidy()
         self._delete(self._names(_NAME))
-        # Some have no folders of their own: these are gone with their last file.
+        # Object stores have no real directories: a directory disappears with its last file.
         with contextlib.suppress(tf.errors.OpError):
             if not tf.io.gfile.listdir(self._path):
                 tf.io.gfile.rmtree(self._path)

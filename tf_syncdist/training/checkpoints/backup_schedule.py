@@ -1,4 +1,4 @@
-"""Decides when a checkpoint is due, and whether it may replace the last one. Pure."""
+"""Decides when a checkpoint is due, and whether it may replace the last one. No I/O."""
 
 import dataclasses
 import math
@@ -74,10 +74,10 @@ class BackupSchedule:
         return interval is not None and now - self._saved_at >= interval
 
     def admit(self, now: float, workers: Collection[int]) -> bool:
-        """Returns whether a checkpoint of some workers is to be written, and records it if so.
+        """Returns whether to write a checkpoint, given which workers took part; records it if so.
 
-        While a job is being terminated, its last workers train on without the others' examples.
-        Their checkpoint must not replace a recent one of the whole job.
+        While a job is being terminated, its last workers continue training without the others'
+        examples. Their checkpoint must not replace a recent checkpoint of the whole job.
         """
         has_shrunk = self._needs_all and not self._workers <= set(workers)
         if has_shrunk and now - self._saved_at < _SIGNAL_SKEW_SECONDS:

@@ -1,4 +1,4 @@
-"""Reads and restores what callbacks remember between epochs."""
+"""Saves and restores the state that Keras callbacks keep between epochs."""
 
 import collections
 import copy

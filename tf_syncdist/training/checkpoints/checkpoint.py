@@ -77,7 +77,7 @@ class Checkpoint:
 
 
 def _is_same_path(first: str, second: str) -> bool:
-    """An optimizer's variables get a prefix that depends on where it was built."""
+    """Compares variable paths, ignoring the prefix that depends on where an optimizer was built."""
     shorter, longer = sorted((unnumbered(first), unnumbered(second)), key=len)
     return longer == shorter or longer.endswith(f"/{shorter}")
 

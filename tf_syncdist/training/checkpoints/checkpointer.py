@@ -38,7 +38,7 @@ _FLUSH_SECONDS = 3600.0
 
 
 class Trainee(Protocol):
-    """What is being trained."""
+    """The interface through which a `Checkpointer` accesses the model and its optimizers."""
 
     def variables(self, optimizers: Mapping[str, Sequence[int]]) -> list[Any]:
         """Returns the Keras variables, after building the further `optimizers` if necessary."""
@@ -130,7 +130,7 @@ class Checkpointer:
 
     @property
     def stored_order(self) -> StoredOrder:
-        """Where the input continues, as far as this worker knows after `load`."""
+        """The input order and position in the loaded checkpoint; call `load` first."""
         stored = self.restored or Checkpoint(epoch=0)
         return StoredOrder(stored.order, stored.epoch, stored.step)
 
@@ -165,7 +165,7 @@ class Checkpointer:
         try:
             difference = checkpoint.difference_from(self._trainee.variables(checkpoint.optimizers))
         except LookupError:
-            difference = f"its optimizers {sorted(checkpoint.optimizers)} do not fit this model"
+            difference = f"its optimizers {sorted(checkpoint.optimizers)} do not match this model"
         if checkpoint.step:
             difference = difference or self._changed_setting(checkpoint)
         if not difference:
@@ -213,7 +213,7 @@ class Checkpointer:
             variable.assign(value)
 
     def _broadcast_variables(self, checkpoint: Checkpoint) -> None:
-        """Gives the stored variables to all workers."""
+        """Broadcasts the checkpoint's variables to all workers."""
         if self._peer is not None:
             own = state_tree.to_bytes(checkpoint.variables) if self._is_chief else None
             received = Collectives(self._peer, "variables").broadcast(own)
@@ -259,7 +259,10 @@ class Checkpointer:
     def after_step(
         self, step: int, logs: Mapping[str, Any] | None = None, stops: bool = False
     ) -> None:
-        """Saves if that is due, unless training `stops`. `step` counts the steps of the epoch."""
+        """Saves a checkpoint if one is due, unless training `stops` after this step.
+
+        `step` is the number of completed steps in the epoch.
+        """
         self._forget_restored()
         previous, self._step = self._step, step
         is_due = self._schedule.is_due_by_steps(previous, step)
@@ -411,7 +414,7 @@ class Checkpointer:
         return submit
 
     def _complete_callbacks(self, worker: Worker, collectives: Collectives) -> None:
-        """A chief that has rejoined must not save callbacks that know nothing of earlier epochs."""
+        """Shares callback state, so that a chief that has rejoined does not save empty state."""
         own = np.array(float(worker.epochs.lacks_callback_state))
         (any_lacks,), *_ = collectives.combine([(Combination.LARGEST, own)])
         if any_lacks:

@@ -61,7 +61,7 @@ class Collectives:
         return 2 * nbytes * self._worker.role.num_workers <= _CHUNK_BYTES
 
     def all_gather(self, arrays: Sequence[np.ndarray]) -> dict[int, list[np.ndarray]]:
-        """Returns the arrays of each worker that is in time, bit for bit."""
+        """Returns exact copies of the arrays of all workers that contribute before the deadline."""
         role, data = self._worker.role, b"".join(array.tobytes() for array in arrays)
         words = np.frombuffer(data + bytes(-len(data) % 4), np.uint32)
         # Each worker fills its own row, and float64 represents every 32-bit word exactly.
@@ -71,7 +71,7 @@ class Collectives:
         return {w: _split(table[w].astype(np.uint32).tobytes(), arrays) for w in found.contributors}
 
     def sum(self, array: np.ndarray) -> np.ndarray:
-        """Returns the sum of an array of any size over the workers that are in time."""
+        """Sums an array of any size over the workers that contribute before the deadline."""
         flat, size = np.ravel(array), _CHUNK_BYTES // 8
         total = np.empty_like(flat)
         for start in range(0, flat.size, size):

@@ -63,7 +63,7 @@ def check(tree: Any) -> None:
 
 
 def _encode(value: Any, store: Callable[[np.ndarray], dict[str, Any]]) -> Any:
-    """JSON lists stand for lists. Every other container is an object with one key, its type."""
+    """Encodes a tree as JSON. A container other than a list becomes an object keyed by its type."""
     if isinstance(value, np.generic):
         return {"scalar": store(np.asarray(value))}
     if value is None or isinstance(value, bool | int | float | str):

@@ -102,7 +102,7 @@ class Passes:
             self._pipeline.order.end_python_pass()
 
     def _emit_next_pass(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """A `tf.function` creates an iterator in every call, so each call has to begin a pass."""
+        """Emits the start of a pass, because a `tf.function` creates an iterator in every call."""
 
         def next_pass() -> tf.Tensor:
             self.advance()

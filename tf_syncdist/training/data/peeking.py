@@ -58,7 +58,7 @@ def read_first(
 
 
 def _is_repeatable(dataset: tf.data.Dataset) -> bool:
-    """Returns whether reading a part of a pass leaves nothing behind."""
+    """Returns whether a dataset can be read in part without affecting later passes."""
     return not any(
         nodes.kind(node) in nodes.CACHES
         or any(f.python_calls or f.variables or f.reads_iterator for f in nodes.functions(node))

@@ -12,9 +12,9 @@ from tf_syncdist.training.data.division.streams import CallSite
 
 _HOST = "/CPU:0"
 _UNEQUAL = (
-    "Expected arguments of `strategy.run` with one row for each example for elastic=True, because "
-    "they are sliced into pieces. Received: tensors of different lengths. Let the function capture "
-    "all other tensors instead of taking them as arguments."
+    "With elastic=True, the tensor arguments of `strategy.run` must have one row for each example, "
+    "because they are split among workers. Received: tensors of different lengths. Capture all "
+    "other tensors in the step function instead of passing them as arguments."
 )
 
 

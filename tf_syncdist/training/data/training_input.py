@@ -90,7 +90,7 @@ def _is_in_memory(dataset: tf.data.Dataset) -> bool:
 
 
 class JobInputs:
-    """What all distributed inputs of one worker have in common.
+    """The state that all distributed inputs of one worker share.
 
     Args:
         session: The worker's session.
@@ -237,7 +237,10 @@ class ReplicaInput:
         return int(dataset.cardinality())
 
     def _create_skip_control(self) -> SkipControl | None:
-        """A replayed step needs no batch, but only if each step takes exactly one batch."""
+        """Creates the `SkipControl` that skips the input of replayed steps.
+
+        Skipping is possible only if each step consumes exactly one batch.
+        """
         layout, controller = self._layout, self._job.controller
         has_one_batch = self._reads_single_steps and len(layout.devices) == 1
         if not (has_one_batch and layout.waits_for_all and self._batches >= 0):

@@ -1,1 +1,1 @@
-"""Workers that share out the pieces of every batch, however many of them there are."""
+"""Elastic training: splits each global batch among the workers that are currently connected."""

@@ -1,4 +1,4 @@
-"""Who computes which pieces of a batch, and the runs of a worker that computes some of them."""
+"""Assigns the pieces of each global batch to workers, and drives a worker's elastic steps."""
 
 import heapq
 import statistics
@@ -7,46 +7,48 @@ from typing import Any
 
 import numpy as np
 
+from tf_syncdist.training.elastic import stage_sums
 from tf_syncdist.training.runtime.controller import Mode, RunController, remember_first_error
 from tf_syncdist.training.runtime.interfaces import StepSite
 from tf_syncdist.transport.session.session import Session
 
-# A worker's speed is the median of so many steps, and is known after so many. So a step in which
-# something is compiled says nothing.
+# A worker's time per piece is the median of its last `_RECENT` steps, and is reported once it has
+# timed `_ENOUGH` steps. This keeps a step that includes compilation from skewing the estimate.
 _RECENT, _ENOUGH = 5, 3
-# A worker that was too slow for any piece is believed to be faster from update to update, until it
-# is given one again.
+# Decay factor for the estimated time of a worker that is too slow to be assigned any piece, so that
+# the worker eventually gets a piece and is measured again.
 _FORGIVEN = 0.99
-# Workers whose speeds are closer to the usual one keep their pieces, which they prepare ahead.
+# Workers within this factor of the median time count as equally fast. This keeps assignments
+# stable, so that prefetched pieces are not wasted.
 _ALIKE = 1.15
-# The input sets the pace of a worker that mostly waits for it for so long, and for this part of the
-# time in which it computes. It is taken to do so for so many runs more.
+# A worker is input-bound if, in most recent steps, it waited for input longer than both
+# `_WAITING_SECONDS` and the fraction `_WAITING_PART` of its compute time. It then counts as
+# input-bound for the next `_READING_RUNS` steps.
 _WAITING_SECONDS, _WAITING_PART, _READING_RUNS = 0.002, 0.25, 50
-# What such a worker says in place of its speed.
+# Sentinel that an input-bound worker reports instead of its time per piece.
 _READS = -1.0
-# For how many runs ahead the input is prepared.
+# Number of steps for which input is prefetched.
 _READ_AHEAD = 2
 
 
 class Pieces:
-    """Shares out the pieces of each batch among the workers that are there.
+    """Assigns the pieces (per-replica batches) of each global batch to the connected workers.
 
-    With its gradients, every worker gives a *record*: that it is there, how long a piece takes it,
-    how many pieces have examples, and which ones it has computed. All workers receive the sum of
-    the records, so all know who computes which pieces next, without another message. If pieces are
-    missing, as those of a worker that was lost, the others share them out, and exchange their
-    gradients in the same run. A worker that does not know the last record computes nothing until it
-    has seen one.
+    Every worker appends a *record* to its gradients: a presence flag, its time per piece, the
+    number of non-empty pieces, and the pieces that it has computed. The all-reduce sums the
+    records, so all workers derive the same next assignment without another message. If pieces are
+    missing, for example after a worker failure, the remaining workers compute them and run another
+    all-reduce in the same step. A worker that has missed the latest summed record computes nothing
+    until it receives one.
 
-    Where the input sets the pace, shares are equal. Each change would waste what was prepared
-    ahead, and the time that this takes would bring about the next change.
+    If any worker is input-bound, pieces are split equally. A reassignment would discard prefetched
+    input, and the resulting delay would trigger the next reassignment.
 
     Attributes:
-        mine: The pieces that this worker is to compute now.
-        missing: Those of which the gradients are not there yet.
-        filled: How many pieces of this worker's batch have examples; these are the first ones.
-        expected: Which of how many it is going to compute, if nothing changes: the first one, the
-            one behind the last, and that number.
+        mine: The pieces that this worker must compute now.
+        missing: The pieces whose gradients have not been aggregated yet.
+        filled: Number of non-empty pieces in this worker's batch. Empty pieces come last.
+        expected: This worker's predicted range of pieces, as `(start, stop, total pieces)`.
     """
 
     def __init__(self, worker: int, num_workers: int, count: int) -> None:
@@ -56,9 +58,9 @@ class Pieces:
         self._count = self.filled = count
         self.missing = set(range(count))
         self.expected = (0, 0, count)
-        # How long a piece takes each worker that was in the last exchange; 0 if that is unknown.
+        # Time per piece of each worker in the last all-reduce; 0 if unknown.
         self._seconds: dict[int, float] = {}
-        # How many pieces had examples in the run before, and how many all workers count on.
+        # Number of non-empty pieces in the previous step, and the number that all workers assume.
         self._filled_before, self._usual = 0, count
         self._next_run = self._measured = 0
         self._recent: list[float] = []
@@ -73,16 +75,19 @@ class Pieces:
         self.begin_stage()
 
     def begin_stage(self) -> None:
-        """Shares out all pieces once more."""
+        """Marks all pieces of the batch as missing and assigns them to the workers."""
         self.missing = set(range(self._count))
         self._share_out()
         own = [piece for piece in self.mine if piece < self._usual]
         self.expected = (own[0], own[-1] + 1, self._usual) if own else (0, 0, self._usual)
 
     def give(self, pieces: Iterable[int], seconds: float, waited: float = 0.0) -> np.ndarray:
-        """Returns this worker's record: it has computed these pieces in so many seconds.
+        """Updates this worker's speed estimate and returns the record to send with its gradients.
 
-        0 stands for a time that says nothing of its speed. Before, it has `waited` for its input.
+        Args:
+            pieces: The pieces that this worker has computed.
+            seconds: Their total compute time, or 0 if they were not timed.
+            waited: Seconds that the worker waited for their input.
         """
         done = list(pieces)
         computed = sum(piece < self.filled for piece in done)
@@ -105,10 +110,14 @@ class Pieces:
         return record
 
     def take(self, record: np.ndarray, is_even: bool = True) -> float:
-        """Takes the sum of the records, perhaps multiplied by something.
+        """Marks the pieces in an all-reduce result as done, and reassigns the missing ones.
 
-        Returns by what the gradients that have come with it are to be multiplied; 0 if they do not
-        count. `is_even` says whether they are those of the same workers.
+        Args:
+            record: The sum of the workers' records, possibly scaled by the aggregation service.
+            is_even: Whether the same workers contributed to the record and to all gradients.
+
+        Returns:
+            The factor that undoes the scaling of the gradients, or 0 if they must be discarded.
         """
         scale = float(record[: self._num_workers].max())
         if not scale:
@@ -118,8 +127,8 @@ class Pieces:
         self._usual = max(1, round(filled.max()))
         counts = np.rint(done)
         found = set(np.flatnonzero(counts).tolist())
-        # Who was cut off may have believed in another record than the others, so a piece may be
-        # there twice. All see that, and compute those pieces again.
+        # A worker that was disconnected may have used an outdated assignment, so the sum can
+        # contain a piece twice. All workers detect this, discard the sum and recompute its pieces.
         counts_once = is_even and bool(found) and counts.max() == 1 and found <= self.missing
         if counts_once:
             self.missing -= found
@@ -128,7 +137,7 @@ class Pieces:
 
     def _share_out(self) -> None:
         missing, first = sorted(self.missing), 0
-        # Those that are most likely empty go with the last one that is not.
+        # Pieces that are probably empty go to the worker with the last non-empty piece.
         filled = sum(piece < self._usual for piece in missing) or len(missing[:1])
         self.mine = ()
         for worker, count in sorted(shares(filled, self._seconds).items()):
@@ -140,10 +149,10 @@ class Pieces:
 
 
 def shares(count: int, seconds: Mapping[int, float]) -> dict[int, int]:
-    """Returns how many pieces each worker computes, so that all of them are done soonest.
+    """Returns how many of `count` pieces each worker computes, to minimize the step time.
 
-    `seconds` says how long one takes each worker; 0 if that is unknown. They are taken to be
-    equal if the input sets the pace of any.
+    `seconds` maps each worker to its time per piece: 0 if unknown, and negative if the worker is
+    input-bound. If any worker is input-bound, all workers are treated as equally fast.
     """
     if any(s < 0 for s in seconds.values()):
         seconds = dict.fromkeys(seconds, 0.0)
@@ -163,7 +172,7 @@ def shares(count: int, seconds: Mapping[int, float]) -> dict[int, int]:
 
 
 class ElasticController(RunController):
-    """Takes a worker through runs that have as many exchanges as it takes to have all pieces."""
+    """Step controller that repeats the all-reduce until every piece of the batch is aggregated."""
 
     def __init__(self, session: Session, *args: Any, pieces: int, **options: Any) -> None:
         super().__init__(session, *args, **options)
@@ -174,7 +183,7 @@ class ElasticController(RunController):
         self._since: float | None = None
         self._total: list[np.ndarray] = []
         self._trained: set[int] = set()
-        # Up to which run an input has prepared this worker's pieces ahead.
+        # Last step for which the input pipeline has prefetched this worker's pieces.
         self._prepared_until = -1
 
     def take_trained(self) -> set[int] | None:
@@ -188,11 +197,15 @@ class ElasticController(RunController):
             self._pieces.begin(self.run)
         self._total = []
         self._session.pieces, self.share = 0, 0.0
-        # Who is behind has no pieces, and is given the stored sums by the same exchanges.
+        # A lagging worker needs no replay branch: it is assigned no pieces, and its all-reduces
+        # return the stored sums.
         return Mode.COMPUTE if mode is Mode.REPLAY else mode
 
     def is_cold(self, site: StepSite) -> bool:
-        """Returns whether this worker has come to a job that trains, and is about to take part."""
+        """Returns whether this worker has joined a running job and is about to take its first step.
+
+        Blocks until the job has started.
+        """
         self._session.wait_started()
         return self._has_just_come and not site.synchronized
 
@@ -202,16 +215,19 @@ class ElasticController(RunController):
         return self._is_new and started is not None and started.in_progress
 
     def expected(self) -> tuple[int, int, int]:
-        """Returns which pieces of a coming batch are worth preparing; see `Pieces.expected`."""
+        """Returns the range of pieces to prefetch for an upcoming batch; see `Pieces.expected`."""
         if self._has_just_come or self.replays(self.run + _READ_AHEAD):
             return 0, 0, 1
         self._prepared_until = self.run + _READ_AHEAD
         return self._pieces.expected
 
     def take_share(self, filled: int, is_timed: bool = True) -> np.ndarray:
-        """Returns the pieces that this worker computes now, of a batch that has so many.
+        """Returns the indices of the batch pieces that this worker must compute now.
 
-        Of the stages of a run, only the last one `is_timed`, so that shares stay the same in it.
+        Args:
+            filled: Number of non-empty pieces in the batch.
+            is_timed: Whether to measure the compute time. Only the last stage of a step is timed,
+                so that the assignment stays the same within the step.
         """
         with remember_first_error(self):
             self._since = self._clock() if is_timed else None
@@ -224,34 +240,37 @@ class ElasticController(RunController):
                 self.share += len(own) / filled
             return np.array(own, np.int32)
 
-    def exchange_share(self, sums: Sequence[np.ndarray]) -> bool:
-        """Gives the sums over this worker's pieces; returns whether some are missing.
+    def exchange_share(
+        self, sums: Sequence[np.ndarray], tables: stage_sums.Tables = stage_sums.NO_TABLES
+    ) -> bool:
+        """All-reduces the sums over this worker's pieces; returns whether pieces are still missing.
 
-        Then it is to take another share.
+        If so, the caller must call `take_share` again and compute the reassigned pieces.
         """
         with remember_first_error(self):
             seconds = 0.0 if self._since is None else max(self._clock() - self._since, 1e-6)
             waited = self.input.times.last_seconds if self.run <= self._prepared_until else 0.0
             record = self._pieces.give(self._computes, seconds, waited)
-            self._add(self.exchange([*sums, record]))
+            specs, parts = stage_sums.by_tensor([*sums, record], tables)
+            plan = self.plan(specs)
+            sent = [part for bucket in plan.buckets for t in bucket.tensors for part in parts[t]]
+            self._add(self.exchange_last(plan, 0, sent), tables)
             return bool(self._pieces.missing) and not self._exchanges.lost
 
     def take_total(self) -> list[np.ndarray]:
-        """Returns the sums over all pieces, and ends a stage."""
+        """Returns the sums over all pieces of the batch, and resets them for the next stage."""
         total, self._total = self._total, []
         self._pieces.begin_stage()
         return total
 
-    def _add(self, results: Sequence[np.ndarray]) -> None:
-        """Adds what an exchange has brought. All workers do it here, so they get the same bits."""
+    def _add(self, results: Sequence[np.ndarray], tables: stage_sums.Tables) -> None:
+        """Adds an all-reduce result to the running totals, bit-identically on all workers."""
         *sums, record = results
         factor = self._pieces.take(record, self._session.exchanges.is_even)
         wide = [np.asarray(s, np.float32 if s.dtype.itemsize == 2 else s.dtype) for s in sums]
         if self._exchanges.lost:
-            # Another worker's state is going to take the place of what comes of it.
+            # The values do not matter: this worker will restore its training state from a peer.
             self._total = wide
         elif factor:
-            parts = [w if factor == 1 else w * w.dtype.type(factor) for w in wide]
-            pairs = zip(self._total, parts, strict=True)
-            # What is computed from a single number is no array.
-            self._total = [*map(np.asarray, [a + b for a, b in pairs] if self._total else parts)]
+            parts = stage_sums.scaled(wide, factor, tables)
+            self._total = stage_sums.added(self._total, parts, tables) if self._total else parts

@@ -1,12 +1,12 @@
-"""What is different in the graph if workers share out the pieces of every batch.
+"""Builds the graph of an elastic step, in which a worker computes a varying part of the batch.
 
-A step is traced for one piece, which stands for a replica, and cut into stages (`stages.py`). Of
-those that are for each piece, the graph has:
+The step function is traced for one piece (per-replica batch) and split into stages (`stages.py`).
+Each per-piece stage becomes a loop that repeats until all pieces are aggregated:
 
-    until all pieces are there:   compute each piece of this worker's share
-                                  exchange their sum, and who has computed what
+1. Compute each piece that is assigned to this worker.
+2. All-reduce their sum, together with a record of which pieces it contains.
 
-Most stages have one exchange. There is another one if a worker is lost, or where a job begins.
+One iteration is usually enough. Another is needed at the start of a job or after a worker failure.
 """
 
 import contextlib
@@ -23,6 +23,7 @@ from tf_syncdist.training.elastic import staged_step
 from tf_syncdist.training.elastic.elastic_controller import ElasticController
 from tf_syncdist.training.elastic.staged_step import Known, PieceStage, StagedStep, Summand
 from tf_syncdist.training.losses.loss_scale import LossScale
+from tf_syncdist.training.step import sparse_updates
 from tf_syncdist.training.step.common_variables import optimizer_variables
 from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.tf_internals import adapter, graph_effects, variables
@@ -30,7 +31,7 @@ from tf_syncdist.training.tf_internals.replacing import replaced_here
 
 
 class _Trace(NamedTuple):
-    """The trace of a step for one piece, while it is made."""
+    """State that is collected while a step function is traced for one piece of a batch."""
 
     graph: tf.Graph
     share: tf.Tensor
@@ -38,11 +39,11 @@ class _Trace(NamedTuple):
 
 
 class _Nested(BaseException):
-    """Unwinds a trace in which a function, condition or loop exchanges something."""
+    """Aborts tracing when an all-reduce occurs inside a nested function, conditional or loop."""
 
 
 class ElasticTracer(StepTracer):
-    """Turns training steps into runs of which each worker computes a share."""
+    """Traces training steps so that each worker computes only its assigned pieces of the batch."""
 
     controller: ElasticController
     always_traces = True
@@ -51,11 +52,13 @@ class ElasticTracer(StepTracer):
     def in_pieces(
         self, fn: Callable, cut: Callable[[tuple], PiecesOfBatch], compiles: bool, owner: object
     ) -> Callable:
-        """Returns a (converted) replica function that takes the batch of all workers.
+        """Wraps a step function so that it takes the global batch and processes it piece by piece.
 
         Args:
-            cut: Is given the function's arguments.
-            owner: A trace is good for as long as this is the same.
+            fn: The step function, already converted by AutoGraph.
+            cut: Splits the function's `(args, kwargs)` into pieces.
+            compiles: Whether to compile the per-piece stages with XLA.
+            owner: Cache key for eager execution; the step is retraced when this object changes.
         """
 
         def emit(*args: Any, **kwargs: Any) -> Any:
@@ -79,7 +82,7 @@ class ElasticTracer(StepTracer):
 
         return step
 
-    # What a step does while it is traced for a piece.
+    # Hooks that the step function calls while it is traced for one piece.
 
     def all_reduce(self, reduce_op: tf.distribute.ReduceOp, values: list) -> list:
         if self._trace is None:
@@ -92,12 +95,15 @@ class ElasticTracer(StepTracer):
         return True
 
     def combine_assigned(self, variables: Sequence[tf.Variable]) -> None:
-        """Does nothing, since stages leave no weights apart."""
+        """Does nothing: `StagedStep` already averages direct weight assignments over the batch."""
 
     def _apply(
         self, original: Callable, optimizer: Any, /, grads: Any, trainable_variables: Any = None
     ) -> Any:
-        """Gives an optimizer the gradients of the whole batch, which it may clip or accumulate."""
+        """Replaces `Optimizer.apply`: sums gradients over all pieces before they are applied.
+
+        Clipping and accumulation therefore operate on the gradients of the global batch.
+        """
         if self.updates.is_reduced:
             return original(optimizer, grads, trainable_variables)
         grads = list(grads)
@@ -106,29 +112,34 @@ class ElasticTracer(StepTracer):
             return original(optimizer, grads, trainable_variables)  # It says what is wrong.
         if any(getattr(variable, "overwrite_with_gradient", False) for variable in trained):
             raise ValueError(
-                "Expected no float8 layers for elastic=True, because their scales are maxima over "
-                "a batch, and the pieces of an elastic step are added up. Received: a variable "
-                "with `overwrite_with_gradient=True`. Leave `elastic` out, or use 'mixed_bfloat16'."
+                "`elastic=True` does not support float8 layers, because their scales are maxima "
+                "over the batch, and an elastic step can only sum over batch pieces. Received: a "
+                "variable with `overwrite_with_gradient=True`. Remove `elastic=True`, or use "
+                "'mixed_bfloat16'."
             )
         places = [n for n, gradient in enumerate(grads) if gradient is not None]
         own, scale = [grads[n] for n in places], self.loss_scale
         shapes = [tf.TensorShape(trained[n].shape) for n in places]
-        totals = self._add_up(own if scale is None else scale.parts(own), shapes)
+        self.updates.explain_summed_rows(optimizer, own)
+        keeps_sparse = sparse_updates.supports(optimizer)
+        totals = self._add_up(own if scale is None else scale.parts(own), shapes, keeps_sparse)
         for place, total in zip(places, totals, strict=True):
             grads[place] = total
-        with self.scaling(None), self.updates.of_reduced_gradients():
+        with self.scaling(None), self.updates.of_reduced_gradients(unique_rows=True):
             return original(optimizer, grads, trainable_variables)
 
-    def _add_up(self, values: Sequence[Any], shapes: Sequence[tf.TensorShape]) -> list[tf.Tensor]:
+    def _add_up(
+        self, values: Sequence[Any], shapes: Sequence[tf.TensorShape], keeps_sparse: bool = False
+    ) -> list[Any]:
         assert self._trace is not None
         if tf.compat.v1.get_default_graph() is not self._trace.graph:
             raise _Nested
-        summands, totals = staged_step.add_up(values, shapes)
+        summands, totals = staged_step.add_up(values, shapes, keeps_sparse)
         self._trace.sums.append(summands)
         return totals
 
     def _traced(self, fn: Callable, batch: PiecesOfBatch) -> tuple[Any, list[list[Summand]]]:
-        """Returns a concrete function of a piece, and what it adds up."""
+        """Traces `fn` for one piece; returns the concrete function and the tensors to sum."""
         sums: list[list[Summand]] = []
         seams = [
             (keras.optimizers.Optimizer, "apply", self._apply),
@@ -155,24 +166,26 @@ class ElasticTracer(StepTracer):
                 function = tf.function(of_piece, autograph=False)
                 return function.get_concrete_function(*batch.spec), sums
             seams.append((adapter.FUNCTION, "__call__", adapter.call_in_place))
-        raise staged_step.refusal("makes an update or an exchange in a condition or a loop")
+        raise staged_step.refusal(
+            "runs an optimizer update or an all-reduce in a condition or a loop"
+        )
 
-    # The graph of a run.
+    # Graph construction.
 
     def _emit_step(self, step: StagedStep, batch: PiecesOfBatch, compiles: bool) -> Any:
         site, known = self._site, Known()
         loops = [stage for stage in step.stages if isinstance(stage, PieceStage)]
-        # Who is behind has no pieces, and is given the stored sums.
+        # A lagging worker needs no replay function: it gets no pieces and receives the stored sums.
         site.replay = lambda: None
-        if any(not s.spec.shape.is_fully_defined() for stage in loops for s in stage.summands):
-            site.unlike_replay = "the size of an exchange depends on the batch"
+        if any(not s.is_sized for stage in loops for s in stage.summands):
+            site.unlike_replay = "the size of an all-reduce depends on the batch"
         states = [(v, v.read_value()) for v in step.local if variables.is_random_state(v)]
         after = batch.checks()
         for stage in step.stages:
             if not isinstance(stage, PieceStage):
                 known |= stage(known)
                 continue
-            # What is computed again has the same dropout.
+            # Rewind the random generators, so that a recomputed forward pass has the same dropout.
             for variable, value in states if stage is not loops[0] else ():
                 variable.assign(value)
             with tf.control_dependencies(after):
@@ -187,17 +200,22 @@ class ElasticTracer(StepTracer):
     def _emit_stage(
         self, stage: PieceStage, batch: PiecesOfBatch, known: Known, is_last: bool
     ) -> tuple[Known, tf.Tensor]:
-        """Returns what a stage has made, and a tensor that is there when it is over."""
+        """Builds the loop of a per-piece stage; returns its outputs and a completion tensor."""
         sums = [tf.TensorSpec(s.spec.shape, _summed_as(s)) for s in stage.summands]
-        is_sized = all(spec.shape.is_fully_defined() for spec in sums)
+        is_sized = all(summand.is_sized for summand in stage.summands)
+        tables = {n: s.table_rows for n, s in enumerate(stage.summands) if s.is_indices}
         likes = list(stage.results.values())
-        # Zeros of which the size is not known are a single one, until something is added.
-        loose = [s.shape if s.shape.is_fully_defined() else tf.TensorShape(None) for s in sums]
+        # An accumulator of unknown shape starts as a scalar zero, which the first sum broadcasts.
+        starts = [
+            spec if summand.is_sized else _single(spec)
+            for summand, spec in zip(stage.summands, sums, strict=True)
+        ]
+        loose = [s.spec.shape if s.is_sized else tf.TensorShape(None) for s in stage.summands]
         shapes = (tf.TensorShape(()), loose, [tf.TensorShape(None)] * len(likes))
 
         def plus(own: list, piece: Any, found: list) -> list:
             triples = zip(own, stage.summands, found, strict=True)
-            return [_plus(o, value, piece.share if s.is_mean else None) for o, s, value in triples]
+            return [_plus(total, summand, value, piece.share) for total, summand, value in triples]
 
         def exchange(_: tf.Tensor, __: list, results: list) -> tuple:
             (share,) = adapter.call_python(
@@ -215,7 +233,7 @@ class ElasticTracer(StepTracer):
                 piece = batch.piece(tf.constant(0))
                 return [tf.zeros_like(s) for s in plus(zeros, piece, stage.values(piece, known)[0])]
 
-            zeros = [_zeros(s if s.shape.is_fully_defined() else _single(s)) for s in sums]
+            zeros = [_zeros(spec) for spec in starts]
             _, own, results = tf.while_loop(
                 lambda index, *_: index < tf.size(share),
                 add,
@@ -225,7 +243,7 @@ class ElasticTracer(StepTracer):
             )
             sent = own if is_sized else tf.cond(tf.size(share) > 0, lambda: own, sized)
             give = self._only_in_step(
-                lambda arrays: [np.array(self.controller.exchange_share(arrays))]
+                lambda arrays: [np.array(self.controller.exchange_share(arrays, tables))]
             )
             (goes_on,) = adapter.call_python(
                 give,
@@ -250,7 +268,8 @@ class ElasticTracer(StepTracer):
         found = dict(zip(stage.results, results, strict=True))
         for summand, total in zip(stage.summands, totals, strict=True):
             dtype = summand.spec.dtype
-            found[summand.total] = tf.cast(total if dtype.is_floating else tf.round(total), dtype)
+            is_rounded = total.dtype.is_floating and not dtype.is_floating
+            found[summand.total] = tf.cast(tf.round(total) if is_rounded else total, dtype)
         for result, like in zip(results, likes, strict=True):
             result.set_shape(like.shape)
         return found, done
@@ -262,22 +281,24 @@ def _rehearse(
     batch: Callable[[], PiecesOfBatch],
     local: Sequence[tf.Variable],
 ) -> None:
-    """Computes the smallest and the largest piece for nothing, so that XLA has compiled both."""
+    """Warms up XLA on the smallest and the largest piece, then restores the local variables."""
     pieces, before = batch(), [variable.read_value() for variable in local]
     numbers = tf.stack([0, pieces.count - 1])
     piece_of, zeros = pieces.piece, tf.nest.map_structure(_zeros, known)
     found = [
         stage.compute(p, zeros) for p in map(piece_of, tf.unstack(numbers)) for stage in stages
     ]
-    # What nobody uses would not be computed.
+    # Consume the outputs, or TensorFlow would prune the computation.
     adapter.call_python(lambda *_: [], tf.nest.flatten(found), [])
     for variable, value in zip(local, before, strict=True):
         variable.assign(value)
 
 
 def _summed_as(summand: Summand) -> tf.DType:
-    """Integers and logs are neither rounded on their way nor where the sum is scaled."""
+    """Returns the dtype of a sum: float64 for integers and scalar means, to avoid rounding."""
     dtype = summand.spec.dtype
+    if summand.is_indices:
+        return dtype
     is_exact = not dtype.is_floating or (summand.is_mean and summand.spec.shape.rank == 0)
     return tf.float64 if is_exact else graph_effects.SUM_DTYPES[dtype]
 
@@ -290,11 +311,15 @@ def _zeros(spec: tf.TensorSpec) -> tf.Tensor:
     return tf.zeros([size or 0 for size in spec.shape] if spec.shape.rank else (), spec.dtype)
 
 
-def _plus(total: tf.Tensor, given: Sequence[tf.Tensor], weight: tf.Tensor | None) -> tf.Tensor:
-    """Adds a piece's value to a sum; some rows of a table are their values and numbers."""
+def _plus(
+    total: tf.Tensor, summand: Summand, given: Sequence[tf.Tensor], share: tf.Tensor
+) -> tf.Tensor:
+    """Adds one piece's value to `total`; `given` is `(dense,)` or sparse `(values, indices)`."""
     value = tf.cast(given[0], total.dtype)
+    if summand.table_rows:
+        return tf.concat([total, tf.ensure_shape(value, summand.spec.shape)], 0)
     if len(given) > 1:
         return tf.tensor_scatter_nd_add(total, given[1][:, None], value)
     if total.shape.is_fully_defined() and total.shape.rank:
         value = tf.ensure_shape(value, total.shape)
-    return total + (value if weight is None else value * tf.cast(weight, total.dtype))
+    return total + (value * tf.cast(share, total.dtype) if summand.is_mean else value)

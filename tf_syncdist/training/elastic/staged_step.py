@@ -1,4 +1,4 @@
-"""A step that was traced for one piece of a batch, and what is emitted for each of its stages."""
+"""Splits the graph of a step, traced for one piece of a batch, into one function per stage."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -17,41 +17,61 @@ from tf_syncdist.training.elastic.stages import (
 from tf_syncdist.training.losses.probe import is_float_scalar
 from tf_syncdist.training.tf_internals import adapter, graph_parts, update_rules, variables
 
-# Their second input is all that they do to a variable.
+# Assignment ops whose effect on a variable is fully determined by their second input.
 _ASSIGNS = ("AssignVariableOp", "AssignAddVariableOp", "AssignSubVariableOp")
 
-# By their names in the trace: the tensors that earlier stages have made.
+# Tensors that earlier stages have computed, keyed by their names in the traced graph.
 Known = dict[str, tf.Tensor]
 
 
 def refusal(received: str) -> ValueError:
     return ValueError(
-        "Expected a training step that can be computed piece by piece for elastic=True. Received: "
-        f"one that {received}. Change that, or leave `elastic` out."
+        "`elastic=True` requires a training step that can be computed piece by piece over the "
+        f"batch. Received: a step that {received}. Change the step, or remove `elastic=True`."
     )
 
 
 class Summand(NamedTuple):
-    """What is added up over the pieces of a batch.
+    """A tensor in the traced graph that is summed over all pieces of a batch.
 
     Args:
-        names: That of a piece's value; or those of some rows of a table, and of their numbers.
-        total: The name by which the sum is used, and
-        spec: what that is like.
-        is_mean: Whether a piece's value counts by its examples.
+        names: Name of the per-piece tensor; for `IndexedSlices`, the names of values and indices.
+        total: Name by which later operations refer to the sum.
+        spec: Shape and dtype of the sum.
+        is_mean: Whether each piece is weighted by its fraction of the batch's examples.
+        table_rows: If not 0, the tensor is one half of a sum that stays sparse, for a table with
+            this many rows. The halves are adjacent summands: the indices, then the rows.
     """
 
     names: tuple[str, ...]
     total: str
     spec: tf.TensorSpec
     is_mean: bool = False
+    table_rows: int = 0
+
+    @property
+    def is_indices(self) -> bool:
+        return bool(self.table_rows) and self.spec.dtype.is_integer
+
+    @property
+    def is_sized(self) -> bool:
+        """Whether a worker knows the shape of the sum without computing a piece."""
+        return bool(self.table_rows) or self.spec.shape.is_fully_defined()
 
 
-def add_up(values: Sequence[Any], shapes: Sequence[tf.TensorShape]) -> tuple[list[Summand], list]:
-    """Takes note of values in a trace that are to be added up; returns what stands for the sums."""
-    summands, totals = [], []
+def add_up(
+    values: Sequence[Any], shapes: Sequence[tf.TensorShape], keeps_sparse: bool = False
+) -> tuple[list[Summand], list]:
+    """Returns the summands of traced values, and placeholders for the sums over all pieces."""
+    summands: list[Summand] = []
+    totals = []
     for value, shape in zip(values, shapes, strict=True):
         is_rows = isinstance(value, tf.IndexedSlices) and shape.is_fully_defined()
+        if is_rows and keeps_sparse and shape.rank > 1:
+            halves, total = _sparse_sum(value, shape)
+            summands += halves
+            totals.append(total)
+            continue
         given = (value.values, value.indices) if is_rows else (tf.convert_to_tensor(value),)
         totals.append(tf.compat.v1.placeholder(value.dtype, shape))
         spec = tf.TensorSpec(shape, value.dtype)
@@ -59,14 +79,27 @@ def add_up(values: Sequence[Any], shapes: Sequence[tf.TensorShape]) -> tuple[lis
     return summands, totals
 
 
+def _sparse_sum(
+    value: tf.IndexedSlices, shape: tf.TensorShape
+) -> tuple[list[Summand], tf.IndexedSlices]:
+    indices = tf.compat.v1.placeholder(tf.int64, [None])
+    rows = tf.compat.v1.placeholder(value.dtype, [None, *shape[1:]])
+    halves = [
+        Summand((own.name,), total.name, _spec(total), table_rows=shape[0])
+        for own, total in ((value.indices, indices), (value.values, rows))
+    ]
+    return halves, tf.IndexedSlices(rows, indices, tf.constant(shape.as_list(), tf.int64))
+
+
 class PieceStage(NamedTuple):
-    """A stage that is executed for each piece.
+    """A part of a training step that runs once for each piece of the batch.
 
     Args:
-        compute: Is given a piece and what is known. Returns the tensors of each summand, and the
-            values of `results`.
-        values: The same without effects and results.
-        results: By their names, what those are like that are returned as the last piece has them.
+        compute: Takes a piece and the outputs of earlier stages. Returns the tensors of each
+            summand and the values of `results`.
+        values: Like `compute`, but evaluates only the summands, without side effects.
+        summands: The tensors to sum over all pieces.
+        results: Specs, by name, of the step outputs that are taken from the last piece.
     """
 
     compute: Callable[[Any, Known], tuple[list, list]]
@@ -76,18 +109,19 @@ class PieceStage(NamedTuple):
 
 
 class StagedStep:
-    """The stages of a trace.
+    """A traced training step, split into stages that run either once or for each batch piece.
 
     Args:
-        traced: A concrete function of a piece.
-        sums: What `add_up` has returned in it.
-        local: Variables that each worker holds for itself, and
-        trained: those of optimizers.
-        compiles: Whether XLA is to compile what is executed for each piece.
+        traced: The step's concrete function for one piece.
+        sums: The summands from each call of `add_up` during tracing.
+        local: Worker-local variables, such as metrics.
+        trained: Variables that optimizers own or update.
+        compiles: Whether to compile the per-piece stages with XLA.
 
     Attributes:
-        stages: Those that are executed once are functions that add to what is known.
-        local: The variables that differ between workers while an epoch runs.
+        stages: A `PieceStage` for each per-piece stage. A stage that runs once is a function that
+            takes the tensors computed so far and returns new ones.
+        local: The variables that differ between workers during an epoch.
 
     Raises:
         ValueError: If the step cannot be cut into stages.
@@ -109,7 +143,7 @@ class StagedStep:
         captured = {t.name for t in self._graph.internal_captures}
         self._pieces = [t.name for t in self._graph.inputs if t.name not in captured]
         used = {id(v.handle): v for v in self._graph.variables}
-        # A step is a list of nodes, of sums, and of the tensors that it returns.
+        # `_steps` lists graph nodes, groups of summands and returned tensors in execution order.
         first = {each[0].total: each for each in sums if each}
         totals = {s.total for each in sums for s in each}
         self._steps: list[Any] = [
@@ -117,7 +151,7 @@ class StagedStep:
             for node in graph_parts.in_order(definition.node)
             if f"{node.name}:0" in first or f"{node.name}:0" not in totals
         ]
-        # What a function returns is copied once more in its graph.
+        # Skip the identity op that TensorFlow adds to each function output.
         self._returned = [t.op.inputs[0] for t in self._graph.outputs]
         self._steps += self._returned
         own, common = (
@@ -139,15 +173,15 @@ class StagedStep:
             stages = stages_of(operations, dependence, states)
         except NoStagesError:
             raise refusal(
-                "computes one value from a variable as it is both before and after an update, or "
-                f"that has more than {MOST_STAGES // 2} exchanges that wait for one another"
+                "computes one value from a variable both before and after an update, or that has "
+                f"more than {MOST_STAGES // 2} all-reduces that depend on each other"
             ) from None
         self._needed = {name for step in self._steps for name in _inputs(step)}
         self._operations = operations
         self.stages = [self._once(s) if s.is_once else self._for_each(s) for s in stages]
 
     def results(self, known: Known) -> Any:
-        """Returns what the step returns, when all stages are emitted."""
+        """Returns the step function's structured outputs. Call it after building all stages."""
         found = iter([known[_as_result(t)] for t in self._returned])
         flat = [None if o is None else next(found) for o in self._outputs]
         return tf.nest.pack_sequence_as(
@@ -155,7 +189,7 @@ class StagedStep:
         )
 
     def _read(self) -> list[Operation]:
-        """Returns what the steps depend on, and do."""
+        """Describes each node, sum and output as an `Operation`, for dependency analysis."""
         handles = {
             inner.name: frozenset({id(outer)})
             for outer, inner in self._graph.captures
@@ -181,7 +215,7 @@ class StagedStep:
         op = self._graph.get_operation_by_name(node.name)
         held = {n: handles[name] for n, name in enumerate(_inputs(node)) if name in handles}
         uses: frozenset[int] = frozenset().union(*held.values())
-        # Loops and functions pass variables on.
+        # Loops and function calls forward variable handles to their outputs.
         handles |= {t.name: uses for t in op.outputs if uses and t.dtype == tf.resource}
         if f"{node.name}:0" in self._pieces:
             return Operation(Kind.OF_PIECE)
@@ -190,19 +224,20 @@ class StagedStep:
         effects = update_rules.effects_of(node, self._functions, held)
         writes: frozenset[int] = frozenset().union(*(held[n] for n in effects.written))
         if effects.is_random and (writes or effects.lasts):
-            # It depends on the piece as if it were given that.
+            # A random op differs between pieces, so make it depend on the piece input.
             inputs = [0, *inputs]
         if writes or effects.lasts:
             return Operation(Kind.EFFECT, inputs, uses, writes)
         return Operation(Kind.OF_PIECE if effects.is_random else Kind.PLAIN, inputs, uses)
 
     def _average(self, numbers: Sequence[int]) -> None:
-        """Lets nodes that change weights by a piece do so by the mean over all pieces."""
+        """Rewrites the given assignment nodes to assign the mean of their value over all pieces."""
         for number in reversed(numbers):
             node = self._steps[number]
             if node.op not in _ASSIGNS:
                 raise refusal(
-                    f"changes weights by the batch without an optimizer, in {node.op} {node.name!r}"
+                    f"changes weights based on the batch without an optimizer, in {node.op} "
+                    f"{node.name!r}"
                 )
             value = self._graph.get_tensor_by_name(_inputs(node)[1])
             node.input[1] = f"{node.name}/mean:0"

@@ -1,21 +1,21 @@
-"""When each operation of a step is executed, if a worker computes several pieces of a batch. Pure.
+"""Schedules the operations of a training step for a worker that computes several batch pieces.
 
-A step is traced for one piece. What depends on the piece is executed for each of them, and all else
-once. So a step becomes *stages*, which take turns:
+The step is traced for one piece (per-replica batch). Operations that depend on the piece run for
+each piece, and all others run once. The step thus becomes alternating *stages*, for example:
 
-    0  once        a counter goes up
-    1  each piece  forward and backward pass, metrics; gradients are added up over all pieces
-    2  once        the update; a teacher follows the weights
+    0  once        increment a counter
+    1  each piece  forward and backward pass, metrics; gradients are summed over all pieces
+    2  once        optimizer update; update a teacher model from the new weights
 
-If a gradient needs the weights of after an update, as in many GANs, more stages follow. Every
-operation sees the variables that all workers hold alike as it does in the program.
+More stages follow if a gradient depends on updated weights, as in many GANs. The schedule preserves
+the program order of reads and writes of replicated variables. This module does not use TensorFlow.
 """
 
 import enum
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-# Each of the stages for pieces may compute the forward pass again.
+# Maximum number of stages. It bounds the cost, as each per-piece stage may repeat the forward pass.
 MOST_STAGES = 33
 
 
@@ -28,12 +28,12 @@ class Kind(enum.Enum):
 
 
 class Operation(NamedTuple):
-    """One operation of a step.
+    """One operation of a training step, with its data and variable dependencies.
 
     Args:
-        inputs: The numbers of the operations whose outputs it is given; all are before it.
-        uses: The variables that it reads or writes, and
-        writes: those that it writes.
+        inputs: Indices of the earlier operations whose outputs it consumes.
+        uses: IDs of the variables that it reads or writes.
+        writes: IDs of the variables that it writes.
     """
 
     kind: Kind
@@ -43,10 +43,11 @@ class Operation(NamedTuple):
 
 
 class Stage(NamedTuple):
-    """What is executed together, in the order of the program.
+    """A group of operations that run together, in program order.
 
     Args:
-        is_once: Whether it is executed once, or else for each piece.
+        is_once: Whether the stage runs once per step, rather than once per piece of the batch.
+        operations: Indices of the stage's operations.
     """
 
     is_once: bool
@@ -54,20 +55,21 @@ class Stage(NamedTuple):
 
 
 class NoStagesError(Exception):
-    """No order of stages lets all operations see what they see in the program."""
+    """The step cannot be split into stages without reordering its variable reads and writes."""
 
 
 class Dependence:
-    """What differs between pieces, or between workers.
+    """Finds the operations whose results differ between batch pieces or between workers.
 
     Args:
-        local: Variables that each worker holds for itself, such as metrics.
-        common: Those that all have to hold alike. Others are local if a piece changes them.
+        local: IDs of worker-local variables, such as metrics.
+        common: IDs of variables that must be identical on all workers. Any other variable becomes
+            local if the step writes a worker-specific value to it.
 
     Attributes:
-        on_piece: Of each operation, whether it depends on the piece, and
-        is_own: whether on that or on a local variable.
-        apart: The operations that would let common variables differ between workers.
+        on_piece: For each operation, whether it depends on the piece.
+        is_own: For each operation, whether it depends on the piece or on a local variable.
+        apart: Indices of the operations that would make `common` variables diverge.
     """
 
     def __init__(
@@ -81,7 +83,7 @@ class Dependence:
         ]
 
     def _follow(self) -> set[int]:
-        """Returns the variables that are written with what only this worker has."""
+        """Propagates dependencies; returns the variables that receive worker-specific values."""
         self.on_piece: list[bool] = []
         self.is_own: list[bool] = []
         for op in self._operations:
@@ -97,12 +99,13 @@ class Dependence:
 def stages_of(
     operations: Sequence[Operation], dependence: Dependence, random_states: Collection[int] = ()
 ) -> list[Stage]:
-    """Returns the stages of a step in which nothing comes `apart`.
+    """Splits a step's operations into stages that run either once or for each batch piece.
 
-    Every stage that draws numbers by one of the `random_states` advances it as the program does.
+    `dependence.apart` must be empty. A stage that draws from one of the `random_states` also
+    includes the operations that advance that generator.
 
     Raises:
-        NoStagesError: If there are none, or too many.
+        NoStagesError: If no valid schedule exists within `MOST_STAGES` stages.
     """
     plan = _Plan(operations, dependence)
     found = []
@@ -119,7 +122,10 @@ def stages_of(
 
 
 class _Plan:
-    """Finds a time for each *root*: an effect, a sum or a result. Even ones are for once."""
+    """Assigns a stage index (*time*) to each *root*: a side effect, a sum or a step output.
+
+    Even stages run once per step, and odd stages run for each piece of the batch.
+    """
 
     def __init__(self, operations: Sequence[Operation], dependence: Dependence) -> None:
         self._operations, self._dependence = operations, dependence
@@ -127,7 +133,7 @@ class _Plan:
             n for n, op in enumerate(operations) if op.kind not in (Kind.PLAIN, Kind.OF_PIECE)
         ]
         self.times = {n: int(self._is_for_each(n)) for n in self._roots}
-        # What these have made is there for all later stages.
+        # Roots whose outputs stay available to all later stages, and so are never recomputed.
         self._kept = {
             n for n in self._roots if operations[n].kind is Kind.SUM or not self._is_for_each(n)
         }
@@ -138,7 +144,7 @@ class _Plan:
         self._put_off()
 
     def needed_by(self, roots: Collection[int]) -> set[int]:
-        """Returns some roots, and what is to be executed with them."""
+        """Returns `roots` and the upstream operations that must be computed in the same stage."""
         found, left = set(roots), list(roots)
         while left:
             for number in self._operations[left.pop()].inputs:
@@ -148,13 +154,13 @@ class _Plan:
         return found
 
     def fits(self, root: int, time: int) -> bool:
-        """Returns whether a root would see the right values at a time."""
+        """Returns whether operation `root` can run in stage `time` given its dependencies."""
         return self._earliest[root] <= time <= self._latest(root)
 
     def _is_for_each(self, number: int) -> bool:
         kind = self._operations[number].kind
         if kind is Kind.RESULT:
-            # A metric's result is read when all pieces are in it.
+            # A metric's result is read once, after all pieces have updated the metric.
             return self._dependence.on_piece[number]
         return kind is Kind.SUM or self._dependence.is_own[number]
 
@@ -162,9 +168,9 @@ class _Plan:
         return min((self.times[n] for n in self._before[root]), default=self.last)
 
     def _find_order(self) -> tuple[dict[int, list[int]], dict[int, list[int]]]:
-        """Returns of each root which ones it has to follow, and which ones have to follow it."""
+        """Returns two maps: the predecessors and the successors of each root operation."""
         operations, local = self._operations, self._dependence.local
-        # A large model has tens of thousands of operations, so sets of roots are bits.
+        # A large model has tens of thousands of operations, so sets of roots are bit masks.
         bit = {n: 1 << place for place, n in enumerate(self._roots)}
         after, before = [0] * len(operations), [0] * len(operations)
         numbers = range(len(operations))
@@ -206,7 +212,7 @@ class _Plan:
                 raise NoStagesError
 
     def _put_off(self) -> None:
-        """Has results read at the end, and metrics updated where their inputs are computed."""
+        """Delays outputs to the last valid stage, and metric updates to their inputs' stage."""
         operations, on_piece = self._operations, self._dependence.on_piece
         sums = [n for n in self._roots if operations[n].kind is Kind.SUM]
         computed: dict[int, frozenset[int]] = {}

@@ -11,16 +11,16 @@ from tf_syncdist.transport.session.session import Session
 
 
 class CommonRates:
-    """Has all workers train with the learning rate that worker 0's callbacks set after a batch.
+    """Keeps learning rates identical on all workers when callbacks change them after a batch.
 
-    Callbacks are given the logs of this worker's part of a batch, so what they make of them may
-    differ. With each run, a worker says which rates they have set. Once these differ, the service
-    picks a step that no worker can have passed. From that step on, the workers agree on the rates
-    after every batch.
+    Callbacks see the logs of the local batch only, so they may set different rates on different
+    workers. Each worker therefore reports a hash of its rates with every step. If the hashes
+    differ, the service picks a step that no worker can have passed. Starting at that step, all
+    workers copy worker 0's rates after every batch.
 
     Args:
-        agree: Called with learning rates, to take over worker 0's, and with whether workers have
-            trained with different ones since they were compared last.
+        agree: Copies worker 0's rates. Takes the rate variables, and whether workers have trained
+            with different rates since the last comparison.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class CommonRates:
         self._session.rates = 0
 
     def after_batch(self) -> None:
-        """Is called when all callbacks have been."""
+        """Synchronizes the learning rates or records their hash. Call it after all callbacks."""
         begin = self._session.job_state.run_of(pb.RATES_AGREED, self._fit)
         if begin is not None and self._controller.run >= begin:
             self._agree(self._rates, not self._has_met)

@@ -1,4 +1,4 @@
-"""Turns one worker's need for a checkpoint into one of all workers, after the same step."""
+"""Coordinates checkpoints: when one worker requests one, all workers save after the same step."""
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.runtime.controller import RunController
@@ -15,7 +15,7 @@ class CheckpointRequests:
         self._is_requested = False
 
     def ignore_past(self) -> None:
-        """Forgets the checkpoints up to this step, in which this worker cannot take part."""
+        """Marks all checkpoints scheduled up to the current step as handled."""
         self._handled, self._is_requested = self._controller.run, False
 
     def is_due(self, wants: bool, is_urgent: bool) -> bool:
@@ -23,8 +23,8 @@ class CheckpointRequests:
 
         Args:
             wants: Whether this worker needs a checkpoint soon.
-            is_urgent: Whether it needs one at once. It then waits for the decision, so that no
-                further step is taken if all workers do.
+            is_urgent: Whether it needs one at once. The call then blocks until the service has
+                chosen the step, so that no further step runs if all workers make an urgent request.
         """
         step, chosen = self._controller.run, self._chosen
         is_planned = chosen is not None and chosen > self._handled

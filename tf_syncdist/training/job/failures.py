@@ -1,9 +1,9 @@
-"""Raises an exception that has left `fit` on one worker on all the others.
+"""Propagates an exception in one worker's `fit` to all other workers.
 
-If the exception ends its process, the other workers continue without it, as for any lost worker.
-So a worker reports its exception only when it is clear that the program has caught it: after a
-short delay, or when the program trains again. The others then raise it from whatever they wait for.
-Before the next step, all workers agree on a step number and abandon the steps before it.
+If the exception terminates its process, the other workers continue as after any worker failure. A
+worker therefore reports an exception only once the user's script has evidently caught it: after a
+short delay, or when the script trains again. The other workers then raise it from their current
+blocking call. Before the next step, all workers agree on a step number and abandon earlier steps.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ _MAX_TEXT_BYTES, _MAX_CLASSES, _MAX_NAME_BYTES = 2000, 8, 200
 
 
 class FitAborted(SyncDistError):
-    """Ends a wait because `fit` has failed on another worker. The program never sees it."""
+    """Interrupts a blocking call because `fit` has failed on another worker. Internal only."""
 
 
 class FitFailures:
@@ -33,7 +33,7 @@ class FitFailures:
     Args:
         session: The worker's session.
         controller: The worker's step controller.
-        forget_steps: Called when the steps so far are not to be combined or compared any more.
+        forget_steps: Excludes the steps so far from metric aggregation and weight comparison.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class FitFailures:
 
 
 def _is_of_program(error: Exception) -> bool:
-    """Errors of the job itself reach every worker that they concern."""
+    """Returns whether an error must be forwarded; job errors reach affected workers anyway."""
     return not isinstance(error, SyncDistError) or isinstance(error, NonFiniteGradientError)
 
 
@@ -132,7 +132,7 @@ def describe(error: Exception) -> pb.RaisedError:
 
 
 def rebuild(error: pb.RaisedError, worker: int) -> Exception:
-    """Returns an exception that the same `except` clauses catch as another worker's.
+    """Recreates another worker's exception, so that the same `except` clauses catch it.
 
     It is an instance of a class that this process has already defined. No module is imported, and
     the constructor of that class is not called.

@@ -1,4 +1,4 @@
-"""How a process finds its part in a job, also in one whose cluster does not name it."""
+"""Resolves this process's role in a job and prepares it to join, also as a new elastic worker."""
 
 import contextlib
 import functools
@@ -30,23 +30,23 @@ def resolve(
     elastic: bool,
     max_workers: int | None,
 ) -> ClusterRole:
-    """Returns the role of this process, which may have to ask a running job for one.
+    """Returns this process's role, from the cluster spec or by asking a running job for a slot.
 
-    There can be `max_workers`; `None` stands for those that the cluster names.
+    `max_workers` limits the size of an elastic job; `None` means the size of the cluster spec.
     """
     text = os.environ.get(JOIN_VARIABLE, "").strip()
     if not elastic and (text or max_workers is not None):
         given = f"{JOIN_VARIABLE}={text}" if text else f"max_workers={max_workers}"
         raise ValueError(
-            "Expected elastic=True for a job to which workers come that its cluster does not name. "
-            f"Received: {given}. Give `elastic` to all workers, or leave that out."
+            "Adding workers that are not in the cluster spec requires `elastic=True`. Received: "
+            f"{given} with elastic=False. Pass `elastic=True` on all workers, or remove {given}."
         )
     if not text:
         role = roles.resolve(cluster_resolver, may_grow=bool(max_workers))
         if max_workers and not role.workers:
             say(
-                f"this program trains alone, although max_workers={max_workers}: without TF_CONFIG "
-                "or Slurm there is no address at which other workers could join it"
+                f"training with a single worker although max_workers={max_workers}: without "
+                "TF_CONFIG or Slurm, the job has no address at which other workers could join"
             )
             return role
         if max_workers is not None and max_workers < role.num_workers:
@@ -57,14 +57,15 @@ def resolve(
         return role._replace(most_workers=max_workers or 0)
     if os.environ.get("TF_CONFIG", "").strip() or cluster_resolver is not None:
         raise ClusterConfigError(
-            f"Expected TF_CONFIG or {JOIN_VARIABLE}, because a worker that the cluster names need "
-            f"not ask for a place. Received: both, with {JOIN_VARIABLE}={text}. Unset one of them."
+            f"Set either TF_CONFIG or {JOIN_VARIABLE}, which is only for workers that are not in "
+            f"the cluster spec. Received: both a cluster spec and {JOIN_VARIABLE}={text}. Unset "
+            "one of them."
         )
     addresses = [address.strip() for address in text.split(",")]
     if not all(map(roles.is_address, addresses)):
         raise ClusterConfigError(
-            f"Expected host:port[,host:port] in {JOIN_VARIABLE}. Received: {text!r}. Name worker 0 "
-            "or a `ps` task of a running job."
+            f"Expected host:port[,host:port] in {JOIN_VARIABLE}. Received: {text!r}. Use the "
+            "address of worker 0 or of a `ps` task of a running job."
         )
     with _ended_by_sigterm():
         wait = connection.connect_timeout_seconds
@@ -75,9 +76,9 @@ def resolve(
 
 @contextlib.contextmanager
 def _ended_by_sigterm() -> Iterator[None]:
-    """Lets SIGTERM end this process, also where it is the first one of a container.
+    """Makes SIGTERM terminate this process, even if it is PID 1 in a container.
 
-    The system has such a process ignore every signal that it does not handle.
+    The kernel ignores signals to PID 1 for which the process has no handler.
     """
     is_free = signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
     if not is_free or threading.current_thread() is not threading.main_thread():
@@ -91,7 +92,10 @@ def _ended_by_sigterm() -> Iterator[None]:
 
 
 def join_or_serve(role: ClusterRole, connection: ConnectionOptions, record_trace: str = "") -> None:
-    """Prepares a worker for its job; a `ps` task serves here, and does not return."""
+    """Checks and configures a worker before it joins. A `ps` task becomes the aggregator here.
+
+    In a `ps` task, the function does not return.
+    """
     given, port = connection.credentials, connection.status_port
     devices.keep_to_quota()
     if not role.is_aggregator:
@@ -104,11 +108,12 @@ def join_or_serve(role: ClusterRole, connection: ConnectionOptions, record_trace
     if not role.is_aggregator:
         check_index(role)
         if role.is_named and not role.aggregators:
-            # What worker 0 is refused is said to all, and not that it never came.
+            # Validate the service's options on every worker, so that all workers report the actual
+            # error instead of timing out while they wait for worker 0.
             command(role.address, given.insecure, given.uses_tls, role.addresses)
     if role.is_aggregator:
         before = {machine_of(address) for address in role.aggregators[: role.task_index]}
-        # One page for each machine.
+        # One status page per machine.
         port = 0 if machine_of(role.address) in before else port
         become_aggregator(
             role,
@@ -121,16 +126,16 @@ def join_or_serve(role: ClusterRole, connection: ConnectionOptions, record_trace
     if port and role.task_index == 0 and not role.aggregators:
         check_free(port)
     if len(role.neighbours) > 1:
-        # They take time from the other workers and the service.
+        # Spinning threads would take CPU time from the other workers and the service.
         adapter.let_threads_sleep()
         take_own_gpus(role)
 
 
 @functools.cache
 def _answer_probes(port: int, given: Credentials) -> ChildAggregator:
-    """Starts a service that has nothing to do but to answer, until this process ends.
+    """Starts an idle aggregator that answers health probes until this process exits.
 
-    A job that is scaled down to one worker has the same probes as before.
+    This keeps the probes of a job working when it is scaled down to one worker.
     """
     host = ANY_HOST if given.uses_tls or given.insecure else "127.0.0.1"
     variables = {**given.variables(), STATUS_PORT_VARIABLE: str(port)}
@@ -140,22 +145,22 @@ def _answer_probes(port: int, given: Credentials) -> ChildAggregator:
 
 
 def tell_of_unused_gpus(role: ClusterRole) -> None:
-    """Says so if this machine has GPUs and TensorFlow cannot use them, for which it needs CUDA."""
+    """Warns if this machine has GPUs that TensorFlow cannot use, for example without CUDA."""
     is_first_here = role.neighbours[:1] in ((), (role.task_index,))
     if not is_first_here or tf.config.list_physical_devices("GPU"):
         return
     if count := machine_gpus.unused(os.environ):
         say(
-            "training uses the CPU, because TensorFlow finds none of this machine's "
-            f"{count} GPU(s). Install what it needs for them: pip install "
-            f"'tensorflow[and-cuda]'. If you want no GPU, set {machine_gpus.VISIBLE_VARIABLE}=-1"
+            f"training uses the CPU, because TensorFlow finds none of this machine's {count} "
+            "GPU(s). Install the CUDA libraries: pip install 'tensorflow[and-cuda]'. To train on "
+            f"the CPU without this warning, set {machine_gpus.VISIBLE_VARIABLE}=-1"
         )
 
 
 def take_own_gpus(role: ClusterRole) -> None:
-    """Leaves the GPUs of other workers on this machine alone.
+    """Restricts TensorFlow to this worker's share of the machine's GPUs.
 
-    What the program has chosen by `tf.config.set_visible_devices` stays.
+    Does nothing if the user's script has selected GPUs with `tf.config.set_visible_devices`.
     """
     gpus = tf.config.list_physical_devices("GPU")
     if not gpus or tf.config.get_visible_devices("GPU") != gpus:
@@ -167,17 +172,17 @@ def take_own_gpus(role: ClusterRole) -> None:
     try:
         tf.config.set_visible_devices(own, "GPU")
         if share.is_shared is not False:
-            # The program may have given each a limit of memory, which does as well.
+            # This fails if the script has set memory limits, which serve the same purpose.
             with contextlib.suppress(ValueError):
                 for gpu in own:
                     tf.config.experimental.set_memory_growth(gpu, True)
     except RuntimeError:
         if share.is_shared or len(own) < len(gpus):
             say(
-                f"worker {role.task_index} takes all memory of all {len(gpus)} GPUs that it sees, "
-                f"and so do the others of the {workers} workers on this machine, because "
-                "TensorFlow had begun before the strategy was made. Make the strategy first, or "
-                f"set {machine_gpus.VISIBLE_VARIABLE} for each worker"
+                f"worker {role.task_index} could not configure its GPUs, because TensorFlow was "
+                f"initialized before the strategy was created. All {workers} workers on this "
+                f"machine will try to reserve all memory of all {len(gpus)} GPUs. Create the "
+                f"strategy first, or set {machine_gpus.VISIBLE_VARIABLE} for each worker"
             )
         return
     if share.is_shared or len(own) < len(gpus):

@@ -41,8 +41,8 @@ _log = logging.getLogger("tf_syncdist")
 
 @unfailing
 def say(text: str) -> None:
-    """Prints a line for the user on stderr."""
-    print(f"tf_syncdist: {text}", file=sys.stderr, flush=True)
+    """Logs a warning for the user, which appears on stderr by default."""
+    _log.warning(text)
 
 
 def _fields_of(message: Any, kind: Any) -> Any:
@@ -93,7 +93,7 @@ class Membership:
                 if status_port and STATUS_PROXY_VARIABLE not in os.environ:
                     scheme = "https" if config.credentials.uses_tls else "http"
                     host = role.address.rpartition(":")[0]
-                    say(f"the job's page is at {scheme}://{host}:{status_port}/")
+                    say(f"the status page is at {scheme}://{host}:{status_port}/")
             elif role.address in (standby.address for standby in config.standbys):
                 self._standby = threading.Thread(
                     target=self._stand_by, name="tf_syncdist_standby", daemon=True
@@ -127,9 +127,9 @@ class Membership:
             session.close()
             if time.monotonic() > deadline:
                 raise AggregatorUnreachableError(
-                    f"Expected another service at {config.addresses[0]} for another strategy of "
-                    "this program. Received: that of the strategy before, which has not ended. "
-                    "Every worker has to create as many strategies, one after the other."
+                    "The new strategy cannot connect: the aggregation service of the previous "
+                    f"strategy is still running at {config.addresses[0]}. Make sure that all "
+                    "workers create the same number of strategies, in the same order."
                 )
             time.sleep(_PAUSE_SECONDS)
 
@@ -151,7 +151,7 @@ class Membership:
             child = self._start_service(_log.info)
         except (SyncDistError, OSError) as e:
             tell = say if isinstance(e, AggregatorUnreachableError) else _log.info
-            tell(f"the job goes on without a service on this machine: {e}")
+            tell(f"continuing without an aggregation service on this machine: {e}")
             return
         with self._ending:
             if not self.is_closed:
@@ -275,7 +275,10 @@ class Membership:
                 if gone:
                     self.session.dismiss()
                 elif not self.session.has_failed:
-                    say(f"some workers were not done {seconds:g} s after this one")
+                    say(
+                        f"some workers had not finished {seconds:g} s after this worker; leaving "
+                        "the job without waiting for them"
+                    )
                 if self._print_report and is_chief and run:
                     print(self._final_report(), flush=True)
         except Exception as e:  # noqa: BLE001 - the program is over; this must not hide its result

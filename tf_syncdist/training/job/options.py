@@ -34,9 +34,9 @@ def policy(backup_workers: int | None, cutoff: CutoffPolicy | None) -> CutoffPol
     """Returns the cutoff policy that one of two arguments stands for."""
     if cutoff is not None and backup_workers is not None:
         raise ValueError(
-            "Expected `backup_workers` or `cutoff`, because backup_workers=b is short for "
+            "Pass either `backup_workers` or `cutoff`, because backup_workers=b is short for "
             f"cutoff=BackupWorkers(b). Received: backup_workers={backup_workers} and "
-            f"cutoff={cutoff}. Leave one of them out."
+            f"cutoff={cutoff}. Remove one of the two arguments."
         )
     if cutoff is not None:
         serialize(cutoff)  # It has to be one that the service knows.
@@ -72,13 +72,15 @@ def check_partial(cutoff: CutoffPolicy, propagation: Propagation) -> None:
     """Raises a `ValueError` if rounds may close without some workers, or updates have to wait."""
     if not waits_for_all(cutoff):
         raise ValueError(
-            "Expected `partial` without `backup_workers` and `cutoff`, because every worker "
-            f"contributes to every round. Received: partial=True, {cutoff}. Leave one of them out."
+            "`partial=True` cannot be combined with `backup_workers` or `cutoff`, because every "
+            f"worker contributes to every step. Received: partial=True, {cutoff}. Remove one of "
+            "the two arguments."
         )
     if not isinstance(propagation, FifoPropagation):
         raise ValueError(
-            "Expected `partial` without `propagation`, because accumulated gradients are there all "
-            f"at once. Received: partial=True, {propagation}. Leave one of them out."
+            "`partial=True` cannot be combined with `propagation`, because accumulated gradients "
+            f"all become available at once. Received: partial=True, {propagation}. Remove one of "
+            "the two arguments."
         )
 
 
@@ -97,15 +99,17 @@ def pieces(
     if not elastic:
         if given is not None:
             raise ValueError(
-                "Expected `pieces` together with elastic=True, because otherwise each worker has "
-                f"one piece of a batch. Received: pieces={given}. Leave it out."
+                "`pieces` requires `elastic=True`; otherwise each worker computes exactly one "
+                f"piece of the global batch. Received: pieces={given}. Pass `elastic=True`, or "
+                "remove `pieces`."
             )
         return 0
     if not waits_for_all(cutoff):
         raise ValueError(
-            "Expected `elastic` without `backup_workers` and `cutoff`, because every piece of a "
-            "batch is in the update, so those of late workers would be computed again. Received: "
-            f"elastic=True, {cutoff}. Leave one of them out; slow workers get fewer pieces."
+            "`elastic=True` cannot be combined with `backup_workers` or `cutoff`, because an "
+            "update needs every piece of the batch, so the pieces of late workers would be "
+            f"recomputed. Received: elastic=True, {cutoff}. Remove one of the two arguments; in "
+            "an elastic job, slow workers get fewer pieces."
         )
     usual = {"deterministic": False, "partial": False, "nonfinite": "pass"}
     unusual = [f"{name}={value!r}" for name, value in others.items() if value != usual[name]]
@@ -113,14 +117,15 @@ def pieces(
         unusual.append(f"propagation={propagation}")
     if unusual:
         raise ValueError(
-            "Expected `elastic` without it, because workers compute other pieces of a batch each "
-            f"time, and all pieces count. Received: elastic=True, {unusual[0]}. Leave one of them "
-            "out."
+            f"`elastic=True` cannot be combined with `{unusual[0]}`, because the assignment of "
+            "batch pieces to workers changes between steps and every piece is required. Received: "
+            f"elastic=True, {unusual[0]}. Remove one of the two arguments."
         )
     if len(role.aggregators) > 1:
         raise ValueError(
-            "Expected at most one `ps` task for elastic=True, because several could begin with "
-            f"different workers. Received: {len(role.aggregators)} of them. Start one, or none."
+            "`elastic=True` supports at most one `ps` task, because several could start with "
+            f"different sets of workers. Received: {len(role.aggregators)} `ps` tasks. Use one "
+            "`ps` task or none."
         )
     if role.num_workers == 1:
         return 0
@@ -128,7 +133,7 @@ def pieces(
     if not role.num_workers <= found <= _MOST_PIECES:
         raise ValueError(
             f"`pieces` must be from the number of workers, {role.num_workers}, to {_MOST_PIECES}. "
-            f"Received: pieces={found}. Leave it out if in doubt."
+            f"Received: pieces={found}. Omit it to use the default."
         )
     return found
 
@@ -137,8 +142,9 @@ def check_devices(devices: Collection[str]) -> None:
     """Raises a `ValueError` if a worker of an elastic job has several devices."""
     if len(devices) > 1:
         raise ValueError(
-            "Expected one device per worker for elastic=True, because it is workers that share out "
-            f"a batch. Received: {len(devices)} devices. Start one worker per device."
+            "`elastic=True` requires one device per worker, because batch pieces are assigned to "
+            f"workers, not to devices. Received: {len(devices)} devices. Start one worker per "
+            "device."
         )
 
 
@@ -163,8 +169,8 @@ def record_trace(path: str | None, role: ClusterRole) -> str:
     found = os.path.abspath(path)
     if not os.path.isdir(os.path.dirname(found)):
         raise FileNotFoundError(
-            "Expected a file in a directory that exists, for the trace of the workers' run-times. "
-            f"Received: record_trace={path!r}. Make the directory first."
+            "`record_trace` must be a file in a directory that exists. Received: "
+            f"record_trace={path!r}. Create the directory first."
         )
     return found
 
@@ -184,9 +190,9 @@ def check_order(deterministic: bool, cutoff: CutoffPolicy) -> None:
     """Raises a `ValueError` if sums want the order of all workers, and some may be missing."""
     if deterministic and not waits_for_all(cutoff):
         raise ValueError(
-            "`deterministic` needs the contributions of all workers: which ones are late is a "
-            f"matter of time. Received: deterministic=True, {cutoff}. Use backup_workers=0, or "
-            "leave `cutoff` out."
+            "`deterministic` needs the contributions of all workers, because timing would "
+            f"otherwise decide which ones are dropped. Received: deterministic=True, {cutoff}. "
+            "Use backup_workers=0, or remove `cutoff`."
         )
 
 
@@ -197,8 +203,8 @@ def is_count(value: Any) -> bool:
 def check_period(period: Any) -> None:
     if not is_count(period):
         raise ValueError(
-            "`period` must be a number of runs from 1. "
-            f"Received: period={period!r}. Use 1 to mix models in every run."
+            f"`period` must be a positive integer. Received: period={period!r}. Use 1 to average "
+            "the models in every step."
         )
 
 
@@ -206,8 +212,8 @@ def runs_between(period: int) -> int:
     """Returns how many runs there are between two rounds, unless a service would refuse them."""
     if period > _MOST_PERIOD:
         raise ValueError(
-            f"With several workers `period` can be at most {_MOST_PERIOD} runs. "
-            f"Received: period={period}. Average more often."
+            f"With several workers, `period` can be at most {_MOST_PERIOD} steps. Received: "
+            f"period={period}. Use a smaller value."
         )
     return int(period) - 1
 
@@ -280,6 +286,7 @@ def _least_connect_timeout() -> float:
         seconds = -1.0
     if not 0 <= seconds < math.inf:
         raise ValueError(
-            f"Expected a number of seconds. Received: {CONNECT_TIMEOUT_VARIABLE}={text}."
+            "The connection timeout must be a finite, non-negative number of seconds. Received: "
+            f"{CONNECT_TIMEOUT_VARIABLE}={text}. Correct or unset the variable."
         )
     return seconds

@@ -1,4 +1,4 @@
-"""This process as a worker of its job."""
+"""Per-worker state of a job: its connection, step controller and coordination helpers."""
 
 import functools
 from collections.abc import Callable
@@ -30,9 +30,9 @@ class Worker:
     """The state that a strategy and its hooks into Keras share.
 
     Args:
-        role: This task's place in the cluster.
+        role: This task's role in the cluster.
         is_synchronous: Whether workers wait for each other, and so count the same steps.
-        slices_batches: Whether workers take different rows of a batch, rather than whole batches.
+        slices_batches: Whether workers take different examples of each batch, not whole batches.
 
     Attributes:
         registry: The variables that were created in the strategy's scope.
@@ -66,7 +66,7 @@ class Worker:
     def join(
         self, connection: ConnectionOptions, config: Callable[[], SessionConfig], record_trace: str
     ) -> None:
-        """Connects to the other workers, if there are any; a `ps` task serves them here."""
+        """Joins the job. In a `ps` task, runs the aggregation service and does not return."""
         join_or_serve(self.role, connection, record_trace)
         if self.role.num_workers > 1:
             prints, port = connection.print_report, connection.status_port
@@ -107,7 +107,7 @@ class Worker:
 
     @property
     def has_rounds(self) -> bool:
-        """Whether this worker does its steps together with others."""
+        """Whether this worker trains synchronously with other workers."""
         return self.member is not None and self.is_synchronous
 
     @property
@@ -168,7 +168,7 @@ class Worker:
         return False
 
     def say_once(self, text: str) -> None:
-        """Prints a message that applies to all workers."""
+        """Logs a message that applies to all workers; in a multi-worker job, once on worker 0."""
         if self.member is None:
             say(text)
         else:

@@ -1,7 +1,7 @@
-"""`jit_compile` with several workers: XLA compiles forward and backward pass, and no more.
+"""Multi-worker `jit_compile`: XLA compiles only the forward and backward pass.
 
-What workers exchange leaves a step through Python, which XLA cannot do. And the update has to give
-the same bits on all workers, which compilers of different machines do not promise.
+The all-reduce calls Python code, which XLA cannot compile. The weight update must be bit-identical
+on all workers, which XLA does not guarantee across machines.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ from tf_syncdist.training.losses.counts_ahead import CountsAhead
 from tf_syncdist.training.tf_internals import adapter, graph_effects
 from tf_syncdist.training.tf_internals.variables import optimizers_of
 
-# Whether a step compiles does not depend on sizes, so those that are not known may be any.
+# Replaces unknown dimensions in the trial compilation, whose success does not depend on sizes.
 _SOME_SIZE = 64
 _MOST_TEXT = 200
 _COMPOSITE = (tf.RaggedTensor, tf.RaggedTensorSpec, tf.SparseTensor, tf.SparseTensorSpec)
@@ -30,12 +30,12 @@ _NODE = re.compile(r"\{\{node ([^}]+)\}\}")
 _OPERATION = re.compile(r"(\w+) \(No registered")
 
 
-# Models whose steps XLA is to compile, and whether it was seen that it can.
+# The models for which XLA was requested, and whether the trial compilation has been run.
 _asked: weakref.WeakKeyDictionary[keras.Model, bool] = weakref.WeakKeyDictionary()
 
 
 def compiles(model: Any) -> bool:
-    """Returns whether the steps of a model are to be compiled, as far as that is known."""
+    """Returns whether XLA was requested for a multi-worker model and has not been disabled."""
     if not isinstance(model, keras.Model) or model.distribute_strategy.num_workers == 1:
         return False
     if model.jit_compile:
@@ -45,22 +45,22 @@ def compiles(model: Any) -> bool:
 
 
 def give_up(model: keras.Model, why: str = "") -> None:
-    """Leaves the steps of a model as they are, and tells the user why, if that is given."""
+    """Disables XLA for a model, and logs the reason `why` unless it is empty."""
     _asked.pop(model, None)
     if why:
         say(f"the steps are not compiled by XLA, because {why}")
 
 
 def _compiles_by_default(model: keras.Model, strategy: Any) -> bool:
-    """Returns what "auto" means, which is what Keras does without a strategy."""
+    """Resolves `jit_compile="auto"` as Keras does without a strategy."""
     on_gpus = any("GPU" in device for device in strategy.extended.worker_devices)
     return on_gpus and all(layer.supports_jit for layer in adapter.all_layers(model))
 
 
 def compile_model(original: Callable, model: keras.Model, /, *args: Any, **kwargs: Any) -> None:
-    """Replaces `Model.compile`, and records whether XLA is to compile the steps."""
+    """Replaces `Model.compile`, and records whether XLA compilation was requested."""
     with warnings.catch_warnings():
-        # Keras 3.16 says that it does not compile for several replicas.
+        # Keras 3.16 warns that it does not compile for several replicas.
         warnings.filterwarnings("ignore", ".*not supported with a multi-replica")
         original(model, *args, **kwargs)
     strategy = model.distribute_strategy
@@ -78,17 +78,17 @@ def compile_model(original: Callable, model: keras.Model, /, *args: Any, **kwarg
 
 
 def _take_over(model: keras.Model) -> None:
-    """Lets Keras leave a model's functions as they are."""
+    """Turns off Keras' own XLA compilation, and marks the model for compilation by this module."""
     model.jit_compile = False
     _asked[model] = False
 
 
 def compiled(model: keras.Model, train_step: Callable, scale: Any) -> Callable:
-    """Returns a replica's step of which XLA compiles all but exchanges and the update."""
+    """Returns a replica's step in which XLA compiles all but the all-reduces and the update."""
 
     @adapter.own_code
     def step(data: Any) -> Any:
-        # Each trace is one of its own, as with steps that are not compiled.
+        # Each trace has separate state, as it does without XLA.
         divided = DividedStep(model, train_step)
 
         def backward(data: Any, totals: tf.Tensor) -> Any:
@@ -107,14 +107,14 @@ def compiled(model: keras.Model, train_step: Callable, scale: Any) -> Callable:
 
 
 class NotDivisibleError(Exception):
-    """A training step does not end with its only update."""
+    """A training step cannot be split into a compiled gradient computation and one final update."""
 
 
 class DividedStep:
-    """One trace of a `train_step` in two parts, of which the second one is the update.
+    """Splits one trace of a `train_step` into the gradient computation and the weight update.
 
     Attributes:
-        tables: The shape of each gradient that is some rows of a table; `None` for the others.
+        tables: The dense shape of each sparse (`IndexedSlices`) gradient; `None` for the others.
     """
 
     tables: list[tf.TensorShape | None]
@@ -124,7 +124,7 @@ class DividedStep:
         self._optimizers = list(optimizers_of(model).values())
 
     def update(self, gradients: Sequence) -> None:
-        """Emits the second part; what `backward` gives as rows of a table may be all of it."""
+        """Emits the weight update. A gradient that was sparse in `backward` may now be dense."""
         given = [
             tf.IndexedSlices(*g, tf.constant(table.as_list(), tf.int64))
             if table is not None and isinstance(g, tuple)
@@ -134,21 +134,23 @@ class DividedStep:
         self._optimizer.apply(given, self._variables)
 
     def backward(self, data: Any) -> tuple[Any, list]:
-        """Emits the first part, and returns the logs and the gradients."""
+        """Emits the forward and backward pass, and returns the logs and the gradients."""
         with _held_back(self._optimizers) as updates:
             logs = self._train_step(data)
         if len(updates) != 1:
-            raise NotDivisibleError(f"the model's train_step makes {len(updates)} updates")
+            raise NotDivisibleError(
+                f"the model's train_step makes {len(updates)} optimizer updates instead of one"
+            )
         self._optimizer, gradients, self._variables, graph, begin = updates[0]
         if graph is not tf.compat.v1.get_default_graph():
             raise NotDivisibleError(
-                "the model's train_step makes the update in a condition or a loop"
+                "the model's train_step applies gradients in a condition or a loop"
             )
         changed = (*adapter.trained_by(self._optimizer), *self._optimizer.variables)
         used = graph_effects.first_used(graph, begin, [v.value for v in changed])
         if used:
             raise NotDivisibleError(f"the model's train_step uses {used!r} after the update")
-        # Outside, only the shape that is known here tells which table rows are of.
+        # The static dense shape of a sparse gradient is lost outside the compiled function.
         self.tables = [
             g.shape if isinstance(g, tf.IndexedSlices) and g.shape.is_fully_defined() else None
             for g in gradients
@@ -161,9 +163,10 @@ class DividedStep:
 
 @contextlib.contextmanager
 def _held_back(optimizers: Sequence[Any]) -> Iterator[list[tuple]]:
-    """Has optimizers leave out their updates, and yields these.
+    """Records calls of `optimizer.apply` instead of executing them, and yields the list of calls.
 
-    Each is the optimizer, gradients, variables, and where in which graph it would have begun.
+    Each entry holds the optimizer, the gradients, the variables, the current graph, and the number
+    of operations in that graph at the time of the call.
     """
     updates: list[tuple] = []
 
@@ -181,9 +184,9 @@ def _held_back(optimizers: Sequence[Any]) -> Iterator[list[tuple]]:
 
 
 def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
-    """Says why XLA cannot compile a model's forward and backward pass, as it is to; or nothing.
+    """Returns why XLA cannot compile a model's forward and backward pass, or an empty string.
 
-    TensorFlow knows only when it compiles, which is when a step is executed.
+    Runs one trial compilation, because TensorFlow would otherwise fail only in the first step.
     """
     if not compiles(model) or _asked[model] or spec is None:
         return ""
@@ -223,7 +226,7 @@ def _example(spec: Any) -> tf.Tensor | None:
 
 
 def _in_short(error: str) -> str:
-    """Returns what an error of TensorFlow's says of the operation that cannot be compiled."""
+    """Shortens an XLA error message to the operation that cannot be compiled."""
     node, operation = _NODE.search(error), _OPERATION.search(error)
     if node is None:
         lines = [line.strip() for line in error.splitlines() if line.strip()]

@@ -102,10 +102,10 @@ def stopping_together(model: Any, stopping: Stopping) -> Iterator[None]:
 
 
 class StopTraining:
-    """`model.stop_training`: assigning it requests a stop, and reading it tells the agreed answer.
+    """A descriptor for `model.stop_training` that stops all workers after the same step.
 
-    A callback cannot do this, because a signal handler or another thread may set the attribute just
-    before Keras reads it.
+    Assigning it requests a stop; reading it returns the job's decision. A callback cannot do this,
+    because a signal handler or another thread may set the attribute just before Keras reads it.
     """
 
     def __get__(self, model: Any, owner: type) -> Any:

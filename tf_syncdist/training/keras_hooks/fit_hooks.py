@@ -1,4 +1,4 @@
-"""What a worker does around `fit`, `evaluate` and the other methods of `keras.Model`."""
+"""Hooks that run around `fit`, `evaluate` and the other methods of `keras.Model`."""
 
 import contextlib
 import re
@@ -101,7 +101,7 @@ class FitHooks:
 
     @property
     def setting(self) -> Setting:
-        """What checkpoints need to know of the strategy."""
+        """The properties of the strategy that the `Checkpointer` needs."""
         return Setting(self.worker)
 
     @property
@@ -110,7 +110,10 @@ class FitHooks:
         return 1
 
     def why_rows_move(self) -> str:
-        """Says why a worker does not get the same rows of each batch, and what to do; or ""."""
+        """Returns why a worker's batch positions change between steps, and the fix.
+
+        The result is empty if they are fixed, as stateful recurrent layers require.
+        """
         return ""
 
     def batch_like(self, batch: Any) -> Any:
@@ -166,9 +169,9 @@ class FitHooks:
         _check_not_compiled(call.model)
         if member.interrupted is not None:
             raise SyncDistError(
-                "Expected a worker that takes part in the job. Received: one that was interrupted "
-                f"by {member.interrupted.name}, so it takes part no more. Start the program "
-                "again to train on; evaluate, predict and save still work."
+                f"This worker cannot train because it was interrupted by {member.interrupted.name} "
+                "and has left the job. Restart the script to continue training; evaluate, predict "
+                "and save still work."
             )
         # TensorFlow's own error for variables of two strategies does not mention the scope.
         for variable, name in variables_in_training(call.model):
@@ -387,9 +390,9 @@ class FitHooks:
             return self._begin_together(call, difference)
         if difference and self.is_elastic and self._index:
             raise ModelMismatchError(
-                "Expected a worker that trains the same model in the same way as the job that "
-                f"it joins. Received: {difference}. Start the same program with the same "
-                "arguments and data, in the same order."
+                "A joining worker must use the same model and training settings as the running "
+                f"job. Received: {difference}. Run the same script with the same arguments, and "
+                "with the same data in the same order."
             )
         worker.controller.start_at(started.epoch.run)
         callbacks = each_callback(call.arguments.get("callbacks"))
@@ -426,7 +429,7 @@ class FitHooks:
         return first_epoch
 
     def why_not_compiled(self, model: Any, batch: Any) -> str:
-        """Says why XLA cannot compile a model's step although it was asked to; or ""."""
+        """Returns why the requested XLA compilation is impossible, or an empty string."""
         with tf.init_scope(), self.tracer.at(TracedStep()), self.tracer.scaling(None):
             return compiled_steps.why_not(model, batch, self.tracer.strategy)
 
@@ -454,8 +457,8 @@ class FitHooks:
         )
         if is_first and call.is_resumed and not data.skip(resumed) and worker.is_chief:
             say(
-                "the position in the input may not be exact, because the `PyDataset` draws its "
-                "batches with a random generator of its own, which a backup does not contain"
+                "the resumed position in the input may not be exact, because the `PyDataset` uses "
+                "its own random generator, whose state is not saved in a backup"
             )
 
     def end_batch(self) -> None:
@@ -508,16 +511,16 @@ def hooks_of(strategy: tf.distribute.Strategy) -> FitHooks | None:
 def _check_cache_conflict(error: tf.errors.OpError) -> None:
     if "IteratorGetNext" in str(error) and _CACHE_CONFLICT.search(str(error)):
         raise ValueError(
-            "Expected a file of its own for what each worker caches. Received: a dataset whose "
-            "`cache(filename)` names one that another worker, or another iterator, is writing. "
-            'Use `cache(f"{filename}-{strategy.worker_index}")`, or `cache()` to keep it in memory.'
+            "Each worker needs its own dataset cache file. Received: a dataset whose "
+            "`cache(filename)` is being written by another worker or iterator. Use "
+            '`cache(f"{filename}-{strategy.worker_index}")`, or `cache()` to cache in memory.'
         ) from error
 
 
 def _check_not_compiled(model: Any) -> None:
     if not isinstance(model, keras.Model) and getattr(model, "jit_compile", None) is True:
         raise ValueError(
-            "Expected `jit_compile` to be False or None for a model of legacy Keras, because "
-            "gradients leave a compiled step through Python, which XLA cannot do. Received: "
-            "jit_compile=True. Compile the model with `model.compile(..., jit_compile=False)`."
+            "`jit_compile` must be False or None for a legacy Keras model, because the gradient "
+            "all-reduce calls Python code, which XLA cannot compile. Received: jit_compile=True. "
+            "Use `model.compile(..., jit_compile=False)`."
         )

@@ -99,16 +99,15 @@ class KerasCall:
         name = "validation_data" if self.method == "fit" else "x"
         if isinstance(self.arguments.get(name), WorkerDataset):
             raise ValueError(
-                f"Expected a dataset that is not distributed as `{name}` of `{self.method}`, "
-                "because every worker evaluates and predicts all of it. Received: one that the "
-                "strategy has distributed, of which each worker has a share. Pass the dataset that "
-                "it was made of."
+                f"The argument `{name}` of `{self.method}` must not be a distributed dataset, "
+                "because every worker needs the whole dataset to evaluate or predict. Received: a "
+                "dataset that the strategy has distributed. Pass the original dataset."
             )
         if self.arguments.get("class_weight") and self.has_input:
             raise ValueError(
-                "Expected a dataset that is not distributed with `class_weight`, because Keras "
-                "turns it into weights of examples before it distributes them. Received: one that "
-                "the strategy has distributed. Pass the dataset that it was made of."
+                "`class_weight` cannot be used with a distributed dataset, because Keras converts "
+                "class weights to sample weights before it distributes the data. Received: a "
+                "dataset that the strategy has distributed. Pass the original dataset."
             )
 
     def inputs(self) -> Inputs:

@@ -32,10 +32,10 @@ def check(fn: Callable[..., Any]) -> None:
     """
     if adapter.is_legacy(fn) and keras_call.current() is None:
         raise ValueError(
-            "Expected a model of Keras 3 with several workers, or one of legacy Keras under "
-            "SyncReplicasStrategy that was told of it. Received: another model of legacy Keras. "
-            "Build it with `import keras`, or under a SyncReplicasStrategy, and import `tf_keras` "
-            "before `with strategy.scope():`."
+            "Multi-worker training of a legacy Keras model requires SyncReplicasStrategy, and "
+            "`tf_keras` must be imported before `with strategy.scope():`. Received: a legacy Keras "
+            "model that does not meet these conditions. Use that strategy and import order, or "
+            "build the model with Keras 3 (`import keras`)."
         )
 
 

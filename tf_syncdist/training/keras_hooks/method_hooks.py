@@ -156,11 +156,10 @@ def build(
     if iterator is not None:
         if call is None or call.model is not model:
             raise SyncDistError(
-                "Expected `fit` and `evaluate` to go through the wrappers that the strategy has "
-                "installed. Received: a call of Keras' original method, so the workers would not "
-                "train together. Another library has probably replaced `keras.Model.fit` by a "
-                "function that it saved earlier. Set that library up before you create the "
-                "strategy, and call the method on the model."
+                "Keras' original `fit` or `evaluate` was called without the strategy's wrapper, so "
+                "the workers would not train together. Another library has probably replaced "
+                "`keras.Model.fit` with a function that it saved earlier. Set that library up "
+                "before you create the strategy, and call the method on the model."
             )
         _in_wrapper.set(None)
         is_read = call.first_batch is not None
@@ -262,8 +261,8 @@ def check_scope(strategy: tf.distribute.Strategy, what: str, always: bool = True
         each.is_open and (always or not each.has_trained) for each in multi_worker_strategies
     ):
         raise ValueError(
-            "Expected a model that was built under the scope of the strategy of this job. "
-            f"Received: {what} built outside of any scope, which every worker would train on its "
-            "own. Build and compile it within `with strategy.scope():`; for a model that each "
-            'worker is to train alone use `with tf.distribute.OneDeviceStrategy("/cpu:0").scope():`'
+            "The model and its optimizer must be created under the strategy's scope, or each "
+            f"worker would train independently. Received: {what} built outside of any scope. Build "
+            "and compile the model within `with strategy.scope():`. To train a separate model on "
+            'each worker, use `with tf.distribute.OneDeviceStrategy("/cpu:0").scope():`'
         )

@@ -49,7 +49,7 @@ class MissingShares:
             f"{', '.join(map(str, self._absent))}), so each epoch leaves out "
             f"{100 * len(self._absent) / count:.0f} % of the examples until they return. "
             + (
-                "These are other examples in each epoch. "
+                "Different examples are left out in each epoch. "
                 if varies
                 else "They may always be the same examples. "
             )
@@ -81,7 +81,10 @@ class MissingShares:
 
 
 def _reshuffles_examples(dataset: tf.data.Dataset) -> bool:
-    """A shuffle of whole batches, or one that a cache freezes, leaves each example in its row."""
+    """Returns whether examples change their position within a batch between epochs.
+
+    They do not if whole batches are shuffled, or if a cache freezes the shuffle.
+    """
     if nodes.kind(dataset) in nodes.CACHES:
         return False
     if nodes.kind(dataset) in SHUFFLES and nodes.reshuffles(dataset):

@@ -134,13 +134,13 @@ class ResumableFit(keras.callbacks.Callback):
         call, worker = self._call, self._setting.worker
         if call is None or worker is None or not call.can_seek:
             return bool(step) * (
-                f"the epoch starts again from its first batch, so {step} steps are repeated. Only "
-                "`SyncReplicasStrategy` can skip batches, and only of an input that `fit` "
+                f"the resumed epoch restarts from its first batch, so {step} steps are repeated. "
+                "Resuming within an epoch requires `SyncReplicasStrategy` and an input that `fit` "
                 "distributes itself"
             )
         is_own = isinstance(call.data, tf.data.Dataset) and sharding.is_per_worker(call.data)
         if isinstance(call.data, types.GeneratorType):
-            why = "the input is a generator, which may yield other batches than before"
+            why = "the input is a generator, which may yield different batches after a restart"
         elif is_own and num_workers != worker.role.num_workers:
             why = "each worker reads its own data, and the number of workers has changed"
         elif call.order is not None and not call.order.is_reproducible:
@@ -148,8 +148,8 @@ class ResumableFit(keras.callbacks.Callback):
         else:
             return ""
         return (
-            f"the position in the input may not be exact, because {why}. As many batches are "
-            "skipped as were trained on, but some examples may be repeated or left out"
+            f"the resumed position in the input may not be exact, because {why}. The completed "
+            "number of batches is skipped, but some examples may be repeated or left out"
         )
 
     @property
@@ -180,7 +180,7 @@ class ResumableFit(keras.callbacks.Callback):
         self.checkpointer.after_step(self._steps_at_end, logs, self.model.stop_training)
 
     def after_last_step(self, read_logs: Callable[[Any], Any], logs: Any) -> Any:
-        """Returns the training logs of the epoch, which `read_logs` makes of the last step's."""
+        """Returns the epoch's training logs, which `read_logs` derives from the last step."""
         stored = self.checkpointer.finish_without_steps()
         found = read_logs(logs if stored is None else stored)
         if not self.model.stop_training:

@@ -1,9 +1,9 @@
-"""What workers have to train with alike that is in no variable: activations, losses, batch sizes.
+"""Checks that all workers use the same training settings: activations, losses, batch sizes.
 
-Worker 0 tells the others its settings where a fit begins, and each compares them with its own. What
-layers have learned by `adapt` is among them: vocabularies are in tables, and a model with another
-one reads other words than those it was trained on. `Normalization` computes with constants, which
-all workers take from worker 0.
+At the start of `fit`, worker 0 broadcasts its settings, and each worker compares them with its own.
+They include the vocabularies learned by `adapt`, which are stored in lookup tables and so are not
+synchronized with the variables. `Normalization` turns its statistics into constants, so all workers
+copy those statistics from worker 0.
 """
 
 import contextlib
@@ -26,10 +26,11 @@ from tf_syncdist.training.tf_internals.variables import optimizers_of
 _MOST_BYTES = 2**22
 _MOST_ITEMS = 64
 _MOST_SHOWN = 60
-# What one worker does not know is not compared.
+# A setting is not compared if it has this value on either worker.
 _UNKNOWN = "(unknown)"
-# Worker 0's initial values count for all, and tables are compared as a whole. The rest differs by
-# how a process was started, by its memory, or where workers draw their own numbers.
+# Configuration keys that are not compared. Initial weights come from worker 0, and vocabularies are
+# compared by hash. The rest depends on how the process was started, on memory addresses, or on
+# per-worker seeds.
 _MAY_DIFFER = set(
     "name seed module registered_name shared_object_id build_config vocabulary vocabulary_size "
     "bin_boundaries".split()
@@ -46,19 +47,19 @@ Settings = Mapping[str, Any]
 
 
 def settings_of(model: Any, **arguments: Any) -> dict[str, Any]:
-    """Returns by name what a fit does, as far as programs can choose it."""
+    """Returns the `fit` arguments and the optimizer, loss and layer settings as a flat dict."""
     found = dict(_flat(arguments, "fit"))
     if not isinstance(model, keras.Model):
         return found
     for name, optimizer in optimizers_of(model).items():
         told = dict(_flat(optimizer, name))
         if optimizer.iterations.numpy():
-            # It is a variable, and one worker may have loaded it from a file.
+            # The learning rate is a variable, which one worker may have loaded from a file.
             told |= {k: _UNKNOWN for k in told if k.endswith(".learning_rate")}
         found |= told
     for name in ("loss", "steps_per_execution"):
         found |= _flat(getattr(model, name, None), name)
-    # A program's own layers may differ in anything, such as where they write.
+    # Custom layers are skipped: they may have per-worker settings, such as output paths.
     layers = [
         layer
         for layer in adapter.all_layers(model)
@@ -73,9 +74,9 @@ def settings_of(model: Any, **arguments: Any) -> dict[str, Any]:
 
 
 def of_arrays(arguments: Mapping[str, Any], compares: bool) -> dict[str, str]:
-    """Returns settings that tell which arrays a fit is given, if any; unknown unless it `compares`.
+    """Returns checksums of the NumPy arrays passed to `fit`; `_UNKNOWN` unless `compares` is set.
 
-    Fractions are rounded, since machines may differ in the last digits of what they prepare.
+    The checksums are rounded, because preprocessing may differ in the last digits between machines.
     """
     found = {}
     for name in ("x", "y"):
@@ -111,7 +112,7 @@ def statistics(model: keras.Model) -> list[keras.Variable]:
 
 
 def normalize_by(model: keras.Model, values: Sequence[np.ndarray]) -> None:
-    """Lets a model normalize by another worker's `statistics`."""
+    """Assigns another worker's `statistics` to the model's adapted `Normalization` layers."""
     for variable, value in zip(statistics(model), values, strict=True):
         variable.assign(value)
     for layer in _adapted(model):
@@ -119,14 +120,14 @@ def normalize_by(model: keras.Model, values: Sequence[np.ndarray]) -> None:
 
 
 def _flat(value: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yields the numbers, texts and kinds of objects that a setting consists of."""
+    """Flattens a setting into (path, value) pairs of numbers, strings and class names."""
     if value is None or isinstance(value, bool):
         yield path, value
     elif isinstance(value, numbers.Real):
-        # Variables hold fewer digits than programs write.
+        # Round to the precision of a float32 variable.
         yield path, f"{float(value):.7g}"
     elif isinstance(value, str):
-        # A path, or the address of an object, is each worker's own.
+        # File paths and object addresses may differ between workers.
         if os.sep not in value and " at 0x" not in value:
             yield path, value
     elif isinstance(value, Mapping):
@@ -142,12 +143,12 @@ def _flat(value: Any, path: str) -> Iterator[tuple[str, Any]]:
         for index, item in enumerate(value[:_MOST_ITEMS]):
             yield from _flat(item, f"{path}[{index}]")
     elif isinstance(value, type) or not hasattr(value, "get_config"):
-        # Of functions and classes; anything else has no such name.
+        # Functions and classes are compared by name; other objects are ignored.
         yield from _flat(getattr(value, "__name__", ()), path)
     else:
         yield f"{path}.class_name", type(value).__name__
         with warnings.catch_warnings(), contextlib.suppress(Exception):
-            # Keras warns of lambdas, and cannot describe all that a program has made itself.
+            # `get_config` warns about lambdas, and may fail for custom objects.
             warnings.simplefilter("ignore")
             yield from _flat(value.get_config(), path)
 
@@ -158,7 +159,7 @@ def packed(settings: Settings) -> list[int]:
 
 
 def _unpacked(words: Sequence[int]) -> Settings:
-    """Returns the settings that `packed` was given; none if they are too many."""
+    """Decodes the result of `packed`; returns no settings if it is invalid or too large."""
     data = np.array(words, "<u8").tobytes()
     try:
         return dict(json.loads(zlib.decompressobj().decompress(data, _MOST_BYTES)))
@@ -167,12 +168,12 @@ def _unpacked(words: Sequence[int]) -> Settings:
 
 
 def first_difference(packed_of_chief: Sequence[int], own: Settings, worker: int) -> str:
-    """Says in what a worker trains otherwise than worker 0; an empty string for nothing."""
+    """Describes the first setting that differs from worker 0's, or returns an empty string."""
     of_chief = _unpacked(packed_of_chief)
     for name in {**of_chief, **own} if of_chief else ():
         pair = [settings.get(name, "(nothing)") for settings in (of_chief, own)]
         if pair[0] != pair[1] and _UNKNOWN not in pair:
             if max(len(str(value)) for value in pair) > _MOST_SHOWN:
-                return f"{name} is another one on worker {worker} than on worker 0"
+                return f"{name} differs between worker {worker} and worker 0"
             return f"{name} is {pair[0]} on worker 0 and {pair[1]} on worker {worker}"
     return ""

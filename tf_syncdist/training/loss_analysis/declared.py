@@ -56,7 +56,7 @@ class DeclarationRules:
                 return TensorValue(factor=given.factor, history=_without_guesses(given.history))
 
     def _of_builtin_layer(self, layer: step_trace.LayerOutput, tensor: tf.Tensor) -> TensorValue:
-        """Keras' layers compute each example by itself, and take the batch along the first axis."""
+        """Classifies the output of a built-in layer, which is per-example along the first axis."""
         inputs = [self.value_of(given) for given in layer.inputs]
         history = _without_guesses(merged(value.history for value in inputs))
         rows = [value for value in inputs if value.form is Form.ROWS]
@@ -71,7 +71,7 @@ class DeclarationRules:
     def _of_custom_layer(
         self, layer: step_trace.LayerOutput, tensor: tf.Tensor, found: TensorValue
     ) -> TensorValue:
-        """A layer's output has one row per example, unless an operation visibly combines them."""
+        """Classifies a custom layer's output as per-example, unless it visibly mixes examples."""
         history = _without_guesses(found.history)
         has_batch_axis = tensor.shape.rank is None or 0 in self.varying_axes(tensor)
         if history is found.history or not has_batch_axis:
@@ -110,7 +110,10 @@ class DeclarationRules:
         return result.doubted(Obstacle.UNKNOWN_OPERATION, tensor.op)
 
     def _of_exchange(self, exchange: step_trace.ExchangeResult) -> TensorValue:
-        """A sum over N replicas turns one factor `share` into 1, or else multiplies by N."""
+        """Classifies the result of an all-reduce.
+
+        A sum over N replicas turns one factor `share` into 1, or else multiplies by N.
+        """
         given = self.value_of(exchange.given)
         if given.history.gradients:
             # `LossScale` weights gradients by their shares.
@@ -131,7 +134,7 @@ def summed(target: TensorValue) -> TensorValue:
 
 
 def _without_guesses(history: History) -> History:
-    """Drops a doubt that rests only on a missing rule."""
+    """Drops a `Doubt` whose only cause is an operation that the analysis has no rule for."""
     if history.doubt is None or history.doubt.obstacle is not Obstacle.UNKNOWN_OPERATION:
         return history
     return dataclasses.replace(history, doubt=None)

@@ -108,7 +108,7 @@ def _keeps_zero(operands: Operands) -> bool:
 
 
 def _of_draw(operands: Operands) -> TensorValue:
-    """Random numbers differ between workers in any case; only their distribution has to match."""
+    """Classifies a random draw, which has to match a single process only in distribution."""
     op, (shape, *others) = operands.op, operands.values
     require(all(v.form is Form.REPLICATED and v.factor == UNSCALED for v in others))
     history = operands.history

@@ -158,7 +158,7 @@ class ValuePropagation:
         ]
 
     def _either(self, tensors: Sequence[tf.Tensor], values: Sequence[TensorValue]) -> TensorValue:
-        """Returns what is known of a result of a condition, given that of each branch."""
+        """Merges the classifications of a `tf.cond` result from its branches."""
         if len({value.factor for value in values if not value.is_zero}) > 1:
             values = list(map(self._rescaled, tensors, values))
         history = merged(value.history for value in values)
@@ -217,7 +217,7 @@ def _is_counter(assignment: tf.Operation) -> bool:
 
 
 def _fits(value: TensorValue, general: TensorValue) -> bool:
-    """Returns whether everything that `general` says of a tensor also follows from `value`."""
+    """Returns whether the classification `value` implies the classification `general`."""
     if value.factor != general.factor or value.positions_in != general.positions_in:
         return False
     if value.form is Form.SIZES and general.form is Form.SIZES:

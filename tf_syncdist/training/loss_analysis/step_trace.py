@@ -11,7 +11,7 @@ from tf_syncdist.training.loss_analysis.values import TensorValue
 
 
 class GivenValue(NamedTuple):
-    """A tensor of which everything is known, such as a part of the batch."""
+    """Declares a tensor whose classification is known in advance, such as a part of the batch."""
 
     value: TensorValue
 

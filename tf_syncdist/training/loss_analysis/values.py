@@ -13,7 +13,7 @@ from tf_syncdist.training.loss_analysis.plan import UNSCALED, InputEdit, ScaleFa
 
 
 class Form(enum.Enum):
-    """The relation, once the tensor's `ScaleFactor` has been removed."""
+    """How a replica's tensor relates to the single-process tensor, apart from its `ScaleFactor`."""
 
     # The tensor equals that of one process.
     REPLICATED = enum.auto()
@@ -137,21 +137,21 @@ class TensorValue:
     distribution: str = ""
 
     def but(self, **changes: Any) -> "TensorValue":
-        """Returns a copy with other attributes."""
+        """Returns a copy with the given attributes replaced."""
         return dataclasses.replace(self, **changes)
 
     def inheriting(self, *histories: History) -> "TensorValue":
-        """Returns a copy that has these histories as well."""
+        """Returns a copy whose `History` is merged with the given histories."""
         history = merged([self.history, *histories])
         return self if history is self.history else self.but(history=history)
 
     def doubted(self, obstacle: Obstacle, op: tf.Operation) -> "TensorValue":
-        """Returns a copy that is only a guess from this operation on."""
+        """Returns a copy that is marked as unproven, with the operation that caused the doubt."""
         return self.inheriting(History(Doubt(obstacle, op, self.history.edits)))
 
     @property
     def has_rows(self) -> bool:
-        """Whether it has rows or counts them."""
+        """Whether the tensor has a batch axis, or is a shape that contains the batch size."""
         return self.form in (Form.ROWS, Form.SIZES)
 
 

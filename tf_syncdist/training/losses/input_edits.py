@@ -29,10 +29,10 @@ _DISTRIBUTIONS = {
 
 
 class ReplicaGroup(Protocol):
-    """What edits need of the replicas that share a batch; see `LossScale`."""
+    """The cross-replica operations that `InputEditor` needs; `LossScale` implements them."""
 
     def correction(self, factor: ScaleFactor) -> Any:
-        """Returns the number that removes a factor."""
+        """Returns the multiplier that cancels a `ScaleFactor`."""
 
     def all_sum(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
         """Returns the sums of float64 tensors over the replicas, with the right gradient."""

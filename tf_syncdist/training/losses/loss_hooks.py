@@ -63,7 +63,7 @@ def leave_unscaled(original: Callable, value: Any) -> Any:
 
 
 def logged_loss(original: Callable, value: Any) -> Any:
-    """Replaces the function that undoes this division for the logs."""
+    """Replaces the Keras function that multiplies a logged loss by the number of replicas."""
     if current_scale() is None:
         return original(value)
     # Keras logs the mean of a loss that is not reduced. Only a scalar is corrected.
@@ -114,7 +114,10 @@ def with_plan(tracer: Any, step: Any) -> Callable:
 
 
 def _with_unknown_batch_size(value: Any) -> Any:
-    """With a static size, Keras would compute in Python what the probe trace has in its graph."""
+    """Hides the static batch size, so that the step has the same operations as the probe trace.
+
+    With a static size, Keras would compute some of them in Python.
+    """
     if not isinstance(value, tf.Tensor) or not value.shape.rank or value.shape[0] is None:
         return value
     return tf.compat.v1.placeholder_with_default(value, [None, *value.shape[1:]])

@@ -162,7 +162,7 @@ class LossScale:
         return gradients
 
     def logged(self, value: Any) -> Any:
-        """Removes the factor from a value that the step logs."""
+        """Rescales a value that the step logs, to cancel the `ScaleFactor` in the plan."""
         factor = self._plan.factors.get(self._position(positions.LOG), UNSCALED)
         if factor == UNSCALED or not is_float_scalar(value):
             return value
@@ -179,7 +179,7 @@ class LossScale:
             return tf.math.multiply_no_nan(value, tf.cast(weight, value.dtype))
 
     def exchanged(self, reduce_op: Any, values: Any, reduce: Callable[[Any], Any]) -> Any:
-        """Makes an all-reduce that the step has asked for itself."""
+        """Performs an all-reduce that the user's step calls explicitly."""
         self.uses += 1
         has_gradients = self._position(positions.EXCHANGE) in self._plan.gradient_exchanges
         with self.suspended():
@@ -255,7 +255,7 @@ class LossScale:
         ]
 
     def _widened(self, gradients: Any, sources: Any) -> Any:
-        """Undoes the scaling of narrow gradients."""
+        """Undoes the scaling that keeps float16 and float8 gradients from overflowing."""
         pairs = zip(tf.nest.flatten(gradients), tf.nest.flatten(sources), strict=True)
         widened = [g if _is_no_gradient(g, v) else times(g, self._num_parts()) for g, v in pairs]
         return tf.nest.pack_sequence_as(gradients, widened)
@@ -356,7 +356,7 @@ def _random_number() -> tf.Tensor:
 
 
 def _is_no_gradient(gradient: Any, variable: Any) -> bool:
-    """The "gradients" of float8 scales are their new values."""
+    """Returns whether a gradient is `None`, or is really a new value, as for float8 scales."""
     return gradient is None or getattr(variable, "overwrite_with_gradient", False)
 
 

@@ -38,9 +38,9 @@ HIDDEN_REPLICA_COUNT = (
     "factor, or write 1 instead of 1.0"
 )
 STEP_CHANGED = (
-    "the step executes other operations than when its loss was analyzed, so this update may "
-    "differ from that of one process. The next trace or eager step is analyzed again. Avoid "
-    f"Python conditions in the loss that change from step to step. {_SEE}"
+    "the step's operations have changed since its loss was analyzed, so this update may differ "
+    "from that of one process. The next trace or eager step is analyzed again. Avoid Python "
+    f"conditions in the loss that change from step to step. {_SEE}"
 )
 EXCHANGE_NOT_POSSIBLE = (
     "the loss needs a sum over the global batch inside a function that XLA compiles, so each "
@@ -77,8 +77,9 @@ def inexact_log(doubt: Doubt) -> str:
 
 def inexact_gradients(doubt: Doubt) -> str:
     return (
-        f"the step changes each worker's gradients instead of the global ones: {_describe(doubt)}. "
-        f"Use the optimizer's clipping options, or remove `partial`. {_SEE}"
+        "the step changes each worker's gradients before the all-reduce, instead of the aggregated "
+        f"gradients: {_describe(doubt)}. Use the optimizer's clipping options, or remove "
+        f"`partial`. {_SEE}"
     )
 
 
@@ -92,8 +93,8 @@ def untraceable(error: Exception, gathers: bool) -> str:
             "assumed to be means over the examples"
         )
     return (
-        f"the step cannot be traced to analyze its loss ({cause}), so {assumption}. Gradients that "
-        f"the step changes itself are those of each worker. {_SEE}"
+        f"the step cannot be traced to analyze its loss ({cause}), so {assumption}. If the step "
+        f"modifies gradients, it modifies each worker's local gradients. {_SEE}"
     )
 
 

@@ -225,7 +225,7 @@ class StepProbe:
         """Returns the position of an event at which the real step verifies its counts."""
         position = self._counter.of_event(signature)
         if position is None:
-            raise ValueError("it updates weights inside a layer of Keras")
+            raise ValueError("it updates weights inside a Keras layer")
         self.trace.counts[position] = dict(self._counter.counts)
         return position
 

@@ -22,13 +22,13 @@ _WORD = 8
 class Combination(enum.Enum):
     """What the common value is."""
 
-    SUM = "the sum of the workers' ones"
-    MEAN = "their mean, weighted by the runs that each worker computed"
-    LARGEST = "the largest one"
-    SMALLEST = "the smallest one"
-    ONE = "worker 0's"
+    SUM = "the sum over workers"
+    MEAN = "the step-weighted mean over workers"
+    LARGEST = "the maximum over workers"
+    SMALLEST = "the minimum over workers"
+    ONE = "worker 0's value"
     # What was there before, and what each worker has added to it since.
-    INCREASES = "the sum of what workers have added"
+    INCREASES = "the sum of the workers' increments"
 
 
 _SAID = {
@@ -96,10 +96,10 @@ def doubt(variable: tf.Variable, rule: UpdateRule | None) -> str:
         return ""
     name = variable.name.split(":")[0]
     return (
-        f"the state {name!r} of a metric is no sum, so logs after an epoch are made of "
-        f"{of_metric(variable, rule).value}. To choose, make it with "
-        "self.add_variable(..., aggregation='mean') or aggregation='only_first_replica'; or let "
-        "update_state add to it, and divide in result"
+        f"metric variable {name!r} is not updated as a sum, so epoch logs use "
+        f"{of_metric(variable, rule).value}. To choose the reduction, pass aggregation='mean' or "
+        "aggregation='only_first_replica' to self.add_variable(), or accumulate a sum in "
+        "update_state() and divide in result()"
     )
 
 
@@ -108,8 +108,9 @@ def check_rows_stay(variables: Iterable[tf.Variable], why_not: str) -> None:
     found = next((v for v in variables if vars_lib.is_recurrent_state(v)), None)
     if why_not and found is not None:
         raise ValueError(
-            "Expected recurrent layers without `stateful=True`, since they would go on from the "
-            f"states of other rows: {why_not} Received: {found.name.split(':')[0]!r}."
+            "Recurrent layers with `stateful=True` must see the same batch positions in every "
+            f"step. Received: {found.name.split(':')[0]!r}, the state of such a layer. However, "
+            f"{why_not}"
         )
 
 

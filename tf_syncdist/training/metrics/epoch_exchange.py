@@ -24,19 +24,19 @@ from tf_syncdist.training.tf_internals import adapter, variables
 from tf_syncdist.training.tf_internals.update_rules import UpdateRule, joint
 from tf_syncdist.transport.session.session import Gathered, Session
 
-# Bytes of what is said of a difference.
+# Maximum size in bytes of the description of a settings mismatch.
 _MOST_TEXT = 512
-# Logs that are longer stay a worker's own.
+# Logs above this size are not broadcast; each worker keeps its local values.
 _MOST_BYTES = 64 * 2**20
 _HARDLY = 1e-15
 
 
 class EpochExchange:
-    """Keeps what was exchanged, and exchanges when a metric is read and there were runs since.
+    """Combines metrics across workers when they are read, and caches them until the next step.
 
     Attributes:
         lacks_callback_state: Whether this worker has rejoined, and its callbacks have no state.
-        has_newcomer: Whether any worker reported that in the last exchange.
+        has_newcomer: Whether any worker reported `lacks_callback_state` in the last exchange.
     """
 
     def __init__(self, session: Session, state: CommonState, controller: RunController) -> None:
@@ -45,21 +45,24 @@ class EpochExchange:
         self._state = state
         self._controller = controller
         self._metrics: dict[int, tf.Variable] = {}
-        # What layers and programs keep in training, and which of it is averaged in any case. What
-        # recurrent layers keep for each row of a batch stays, as every worker has rows of its own.
+        # State that layers and user code update in training, and the subset that is always
+        # averaged. Recurrent states are never combined, because they belong to each worker's own
+        # examples.
         self._kept: dict[int, tf.Variable] = {}
         self._averages: set[int] = set()
-        # Of optimizers. A tf.function within a training function is traced once; what it updates is
-        # not seen when the function around it is traced again.
+        # Optimizer variables. They are remembered because a nested tf.function is traced only once,
+        # so its updates are not seen when the outer function is retraced.
         self._owned: dict[int, tf.Variable] = {}
         self._rules: dict[int, UpdateRule] = {}
-        # Runs before the last exchange, all and those that this worker has computed, and how many
-        # of these were new. And runs before logs were combined.
+        # Step counts at the last exchange: all steps, those that this worker computed, and those
+        # that it computed since the exchange before. `_logged` is the step count when logs were
+        # last combined.
         self._done = self._computed = self._weight = self._logged = 0
-        # Who was in time for the last exchange, and before which runs there was a validation.
+        # The workers that contributed to the last exchange, and the step count at the last
+        # validation.
         self._present: list[int] = []
         self._validated = 0
-        # For every metric variable: the sum over workers, and what this worker held then.
+        # For each metric variable: the combined value, and this worker's local values at that time.
         self._sums: dict[int, tuple[np.ndarray, list[np.ndarray]]] = {}
 
     def add(
@@ -70,7 +73,10 @@ class EpochExchange:
         rules: dict[int, UpdateRule],
         averages: list[tf.Variable],
     ) -> None:
-        """Adds the variables of a training run; it has `rules` for the first copies of some."""
+        """Registers the variables of a training step.
+
+        `rules` maps the `id` of a variable's first per-device copy to the way the step updates it.
+        """
         self._averages |= {id(v) for v in averages}
         self._owned |= {id(v): v for v in owned}
         for variable in written:
@@ -89,9 +95,10 @@ class EpochExchange:
                     self._controller.say_once(doubt)
 
     def synchronize(self, compares: bool = True) -> None:
-        """Exchanges now, if there were runs since the last time.
+        """Combines metrics and layer state across workers, if a step has run since the last time.
 
-        It `compares` the variables of the workers, which takes too long to be done for each batch.
+        With `compares`, it also checks the weights for divergence, which is too slow for every
+        batch.
         """
         self._controller.settle()
         done, computed = self._controller.runs_done
@@ -101,9 +108,10 @@ class EpochExchange:
             self._controller.keep_state(compares)
 
     def agree(self, rates: list[tf.Variable], compares: bool) -> None:
-        """Takes over worker 0's learning rates; all workers do so after the same run.
+        """Copies worker 0's learning rates. All workers must call this after the same step.
 
-        With `compares`, all other variables are compared, and this worker is mended if it differs.
+        With `compares`, it also compares the weights, and resynchronizes this worker if it has
+        diverged.
         """
         if compares:
             self._controller.settle()
@@ -121,14 +129,16 @@ class EpochExchange:
     def begin_fit(
         self, fit: int, largest: int, chosen: Sequence[np.ndarray], difference: str
     ) -> list[np.ndarray]:
-        """Compares with worker 0 what was trained before, where a fit begins.
+        """Checks at the start of a `fit` that this worker's settings and weights match worker 0's.
 
-        If any worker is about to train otherwise than worker 0, and says so by a `difference`, all
-        raise a `ModelMismatchError`. Else they get the largest number that any has given, and what
-        worker 0 has as `chosen`.
+        Returns:
+            The maximum of `largest` over all workers, followed by worker 0's `chosen` arrays.
+
+        Raises:
+            ModelMismatchError: On all workers, if any worker passes a non-empty `difference`.
         """
         self._controller.settle()
-        # What worker 0's program has loaded since is for all.
+        # Weights that worker 0 has loaded since the last step apply to all workers.
         self._controller.keep_state(False)
         mine = self._state.fingerprints({*self._kept})
         said = [(Combination.LARGEST, np.array(largest)), *((Combination.ONE, c) for c in chosen)]
@@ -142,10 +152,10 @@ class EpochExchange:
         return common
 
     def _take_over_loaded(self, fit: int, differing: list[str], reference: int) -> None:
-        """Gives worker 0's variables to all if any worker differs, before anybody goes on.
+        """Broadcasts worker 0's variables before the first step, if any worker has diverged.
 
-        One that asked for them would miss the first run, and so would its examples. But it has to
-        ask if workers know other variables, or are ahead of the others.
+        A regular state transfer would make that worker miss the first step and its examples. It is
+        the fallback if workers have different sets of variables, or if one is ahead of the others.
         """
         layout = layout_of([spec for one in self._state.specs() for spec in one]) % 2**50
         known = np.array(0.0 if self._controller.is_ahead else layout)
@@ -159,19 +169,19 @@ class EpochExchange:
             self._controller.mend(reference, differing, values)
 
     def _refuse(self, fit: int, difference: str) -> None:
-        """Raises on all workers an error that says in what one of them differs."""
+        """Raises a `ModelMismatchError` on all workers that names the mismatched setting."""
         mine = [(Combination.ONE, np.array(difference.encode(), f"S{_MOST_TEXT}"))]
         (told,), *_ = self._gather(pb.START, 5 * fit + 2, mine, weight=bool(difference))
         said = difference or told.item().decode(errors="replace")
         raise ModelMismatchError(
-            "Expected every worker to train the same model in the same way. Received: "
-            f"{said}. Compare the script, its flags and its data on all machines. If the program "
-            "chooses this at random, as a search does, give what chooses the same seed on every "
-            "worker. Adapt layers to the same data in the same order."
+            f"All workers must use the same model and training settings. Received: {said}. Compare "
+            "the script, its flags and its data on all machines. If the script chooses settings at "
+            "random, as a hyperparameter search does, use the same seed on every worker. Call "
+            "`adapt` with the same data in the same order on every worker."
         )
 
     def combines(self, variable: tf.Variable) -> bool:
-        """Returns whether an exchange combines a variable."""
+        """Returns whether a variable is combined across workers after an epoch."""
         is_known = id(variable) in self._metrics or id(variable) in self._kept
         return is_known and not variables.is_recurrent_state(variable)
 
@@ -193,13 +203,13 @@ class EpochExchange:
         self._sums.clear()
 
     def forget_sums(self) -> None:
-        """A training run or an evaluation begins: metrics are this worker's own again."""
+        """Drops the cached cross-worker metric values when a training step or evaluation begins."""
         self._sums.clear()
 
     def read(self, variable: tf.Variable, may_exchange: bool) -> tf.Tensor | None:
-        """Returns a metric variable's value over all workers; `None` for this worker's own.
+        """Returns a metric variable's value over all workers, or `None` to use the local value.
 
-        There may be no exchange during an evaluation.
+        `may_exchange` allows communication with other workers; it must be false during evaluation.
         """
         if may_exchange and id(variable) in self._metrics:
             self.synchronize()
@@ -207,16 +217,16 @@ class EpochExchange:
         if found is None:
             return None
         total, held = found
-        # A variable that was reset or updated since is this worker's own again.
+        # The cached value is stale if the variable has been reset or updated since.
         if any(not np.array_equal(a, b) for a, b in zip(held, _values(variable), strict=True)):
             return None
         return tf.constant(total, variable.dtype)
 
     def share_out(self) -> list[int]:
-        """Returns the workers that have a part of the validation that begins.
+        """Returns the workers among which the next validation is sharded.
 
-        These are those that were in time for the metrics of the epoch. There are none if nothing
-        was trained since the last validation.
+        These are the workers that contributed to the epoch's metrics. The list is empty if no
+        training step has run since the last validation.
         """
         self.synchronize()
         before, self._validated = self._validated, self._done
@@ -225,17 +235,17 @@ class EpochExchange:
     def combine_parts(
         self, said: Sequence[Said], has_part: bool
     ) -> tuple[list[np.ndarray], Sequence[int]]:
-        """Returns what the parts of a validation come to, and the workers that were in time."""
+        """Combines the metrics of the validation shards; also returns the contributing workers."""
         values, _, found = self._gather(pb.VALIDATION, self._done, said, weight=float(has_part))
         return values, found.contributors
 
     def hold(self, metrics: Sequence[tf.Variable], values: Sequence[np.ndarray]) -> None:
-        """Lets metric variables be read as something else, until they are written."""
+        """Makes `read` return `values` for these metric variables until the variables change."""
         for variable, value in zip(metrics, values, strict=True):
             self._sums[id(variable)] = (value, _values(variable))
 
     def _exchange(self, compares: bool) -> None:
-        # Workers that have come later know nothing of models that were trained before.
+        # Workers that joined late do not have the variables of previously trained models.
         trained = self._controller.take_trained()
         metrics, kept = (
             [v for key, v in known.items() if trained is None or key in trained]
@@ -273,7 +283,7 @@ class EpochExchange:
             self._state.now_common(kept)
 
     def _said(self, variable: tf.Variable, copies: list[np.ndarray]) -> Said:
-        """Returns what this worker says of a variable, of which its replicas have copies."""
+        """Returns a variable's reduction and this worker's contribution, from its `copies`."""
         rule = self._rules.get(id(variable))
         if id(variable) in self._metrics:
             combination = combining.of_metric(variable, rule)
@@ -291,11 +301,11 @@ class EpochExchange:
         return combination, value - variable.start if combination is Combination.SUM else value
 
     def combined(self, logs: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the logs of an epoch's last run, but for metrics, as they are on every worker.
+        """Combines the non-metric logs of an epoch's last step across workers.
 
-        Single numbers with a fraction are averaged, weighted by the examples that each worker has
-        computed. Anything else, such as integers and arrays, is one worker's: worker 0's if that is
-        in time. All workers have to ask, with the same keys.
+        Floating-point scalars are averaged, weighted by each worker's number of examples. Other
+        values, such as integers and arrays, are taken from one worker: worker 0 if it contributes
+        in time. All workers must call this with the same keys.
         """
         self.synchronize()
         if not logs or self._logged == self._done:
@@ -308,13 +318,13 @@ class EpochExchange:
             if t.shape.rank != 0 or not t.dtype.is_floating
         }
         said = [
-            # How long it is has to be known first.
+            # Broadcast the size of a serialized value first, and its bytes afterwards.
             (Combination.ONE, np.array(len(data[key])))
             if key in data
             else (Combination.MEAN, np.array(float(t)))
             for key, t in tensors.items()
         ]
-        # Who has logs of an earlier run only speaks if nobody else can.
+        # Logs of an earlier step get a tiny weight: they count only if no worker has current ones.
         weight = self._controller.share or _HARDLY * self._weight
         found = self._gather(pb.LOGS, 2 * self._done, said, [*tensors, "", *data], weight)
         common = dict(zip(tensors, found[0], strict=True))
@@ -337,18 +347,18 @@ class EpochExchange:
         return combining.gather(self._session, kind, serial, self._controller.run, *said, **more)
 
     def _compare(self, mine: list[tuple[str, int]], found: Gathered) -> None:
-        """Mends this worker if it differs from the one whose fingerprints have come."""
+        """Resynchronizes this worker if its fingerprints differ from the reference worker's."""
         differing = self._differing(mine, found)
         if differing:
             self._controller.mend(found.reference, differing)
 
     def _differing(self, mine: list[tuple[str, int]], found: Gathered) -> list[str]:
-        """Returns the names of variables in which this worker differs from that one."""
+        """Returns the names of the variables that differ from the reference worker's."""
         if self._controller.is_ahead or found.reference == self._session.config.worker:
             return []
         own = _named(mine)
         others = dict(zip(found.hashes[::2], found.hashes[1::2], strict=True))
-        # A worker that has come later may know fewer variables, or in another order.
+        # A worker that joined late may have fewer variables, or have them in a different order.
         return [
             name
             for (name, value), key in zip(mine, own[::2], strict=True)
@@ -357,7 +367,7 @@ class EpochExchange:
 
 
 def _named(prints: list[tuple[str, int]]) -> list[int]:
-    """Returns a hash of the name and that of the value, for each variable in turn."""
+    """Returns a flat list with the name hash and the value hash of each variable."""
     seen: collections.Counter[str] = collections.Counter()
     found = []
     for name, value in prints:

@@ -1,4 +1,4 @@
-"""Lets each replica's value count in a `keras.metrics.Mean` as it does in the whole batch."""
+"""Weights each replica's value in a `keras.metrics.Mean` by its share of the global batch."""
 
 from collections.abc import Callable
 from typing import Any

@@ -78,10 +78,10 @@ def doubt_without_graph(model: keras.Model) -> str:
     if not names:
         return ""
     return (
-        f"the states of the metric(s) {', '.join(map(repr, names))} are added up over workers "
-        "after an epoch, whatever they are: with run_eagerly=True nothing tells how training "
-        "updates them. If they are no sums, make them with "
-        "self.add_variable(..., aggregation='mean') or aggregation='only_first_replica'"
+        f"the variables of the metric(s) {', '.join(map(repr, names))} are summed over workers "
+        "after each epoch, because their updates cannot be analyzed with run_eagerly=True. If they "
+        "are not sums, create them with self.add_variable(..., aggregation='mean') or "
+        "aggregation='only_first_replica'"
     )
 
 

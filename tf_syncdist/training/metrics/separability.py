@@ -1,6 +1,6 @@
 """Decides from its graph whether a metric update may be computed on parts of a batch.
 
-An update is separable if combining the workers' states gives the state of one process: each
+An update is separable if the workers' combined states equal the state of a single process: each
 variable adds a sum over examples, or keeps their maximum or minimum. Adding a batch mean or a
 constant is not separable, because every worker would add its own. The checks are allowlists, so an
 unknown operation can cost speed but not correctness.
@@ -107,7 +107,7 @@ def _with_any_batch_size(value: Any) -> Any:
 def _record(
     calls: list, owner: type, original: Callable, metric: Any, /, *args: Any, **kwargs: Any
 ) -> None:
-    """Replaces an update of Keras, which is separable if its arguments are."""
+    """Records a call of a built-in `update_state`, which is separable if its arguments are."""
     if owner is keras.metrics.MeanMetricWrapper and not _has_builtin_function(metric):
         adapter.convert(original)(metric, *args, **kwargs)
     else:
@@ -215,7 +215,7 @@ class _UpdateGraph:
 
 
 def _source(value: tf.Tensor) -> tf.Tensor:
-    """Skips identities, and casts that keep a number apart from rounding errors."""
+    """Follows a tensor back through identities, and casts that keep its value up to rounding."""
     while value.op.type == "Identity" or (value.op.type == "Cast" and _keeps_number(value.op)):
         value = value.op.inputs[0]
     return value

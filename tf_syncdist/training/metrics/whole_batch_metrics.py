@@ -81,7 +81,7 @@ def _update_from_examples(
     _mark(tracer, metric, covers_whole_batches=not why_not)
     if why_not:
         tracer.say(
-            f"the metric {metric.name!r} is computed from each worker's rows of a training batch, "
+            f"the metric {metric.name!r} is computed from each worker's part of a training batch, "
             f"so its value may differ from that of one process: {why_not}. Use its validation value"
         )
         # Means are still weighted by the worker's share, but are not taken for terms of a loss.
@@ -125,7 +125,7 @@ def _ignoring_padding(scale: LossScale, metric: Any) -> Iterator[None]:
 
 
 def _as_one_replica(tracer: StepTracer) -> contextlib.AbstractContextManager:
-    """Without any scale, Keras would divide a `Loss` that a metric calls by the replica count."""
+    """Returns a context in which Keras does not divide a metric's `Loss` by the replica count."""
     return tracer.scaling(LossScale(1, tracer.replicas_in_update))
 
 
@@ -154,15 +154,17 @@ def _why_not_gathered(tracer: StepTracer, arguments: list[Any]) -> str:
     if tracer.piece is not None:
         return "an elastic job computes a batch in pieces"
     if tracer.leaves_worker() and (tracer.defers_updates or not tracer.may_exchange):
-        return "with backup workers, `partial` or P3, a step cannot wait for the others' rows"
+        return (
+            "with backup workers, `partial` or P3, a step cannot wait for other workers' examples"
+        )
     is_nested = scale is None or scale.graph is not tf.compat.v1.get_default_graph()
     if is_nested or adapter.is_compiled():
-        return "rows cannot be exchanged in a condition, a loop or a function that XLA compiles"
+        return "examples cannot be gathered in a condition, a loop or an XLA-compiled function"
     tensors = list(filter(tf.is_tensor, arguments))
     for tensor in filter(_has_rows, tensors):
         size = tensor.shape[1:].num_elements() if isinstance(tensor, tf.Tensor) else None
         if size is None or tensor.dtype == tf.string:
-            return "its arguments are not numbers of a known shape"
+            return "its arguments are not numeric tensors of a known shape"
         if size * tensor.dtype.size > MAX_EXAMPLE_BYTES:
             return "its examples are larger than 1 MiB"
     if not all(map(_has_rows, tensors)) or len({tensor.shape[0] for tensor in tensors}) > 1:

@@ -1,6 +1,6 @@
-"""The central model of learners: what workers have in common, and rounds in which it moves.
+"""Builds the graph that averages learners (local model replicas) into the central model.
 
-How learners and the central model move, `mixing/averaging.py` says.
+The update rules are in `mixing/averaging.py`.
 """
 
 import functools
@@ -21,10 +21,11 @@ from tf_syncdist.training.tf_internals.variables import Spec, VariableRegistry, 
 
 
 class MixingState(CommonState):
-    """The central model, and what goes with it.
+    """The training state that workers synchronize under model averaging.
 
-    Workers begin with all of worker 0's variables. What optimizers hold differs from then on; a
-    worker that takes over a state takes over the giver's first learner's.
+    All workers start with worker 0's variables. Their optimizer states then diverge, and are
+    excluded from consistency checks. A worker that restores its state from a peer receives the
+    optimizer state of that peer's first learner.
     """
 
     def __init__(self, registry: VariableRegistry, learners: Learners) -> None:
@@ -33,14 +34,14 @@ class MixingState(CommonState):
         self._owned: set[int] = set()
 
     def unsynchronized(self, site: TracedStep) -> list[Spec]:
-        # The optimizer that scales a loss is not seen, but the one within it.
+        # `site.updates` lists only the inner optimizer of a `LossScaleOptimizer`.
         scales = filter(vars_lib.is_loss_scale, self._registry.containers(site.variables))
         self._owned |= {id(v) for v in (*optimizer_variables(site), *scales)}
         return super().unsynchronized(site)
 
     def assign_new(self, values: Sequence[np.ndarray | None]) -> None:
         super().assign_new(values)
-        # Learners of another model, which is not new, stay where they are.
+        # Reset only the new variables; the learners of other models keep their values.
         self._learners.restart(self._new)
 
     def assign(self, values: Sequence[np.ndarray]) -> None:
@@ -52,9 +53,9 @@ class MixingState(CommonState):
 
 
 class CentralModel:
-    """The model that a worker's learners make together with those of all others.
+    """The model that tracks the average of all learners (local model replicas) in the job.
 
-    Learners are corrected towards it, in one of so many runs.
+    Every `period` steps, each learner is pulled towards it.
     """
 
     def __init__(self, runs: LearnerTracer, rule: Callable[[], averaging.Rule]) -> None:
@@ -65,7 +66,7 @@ class CentralModel:
         self._run = self._zeros("tf_syncdist_averaging_run", tf.int64)
 
     def _zeros(self, name: str, dtype: tf.DType, shape: Sequence[int] = ()) -> tf.Variable:
-        """Makes a variable in the strategy's scope, so that a worker that joins takes it over."""
+        """Creates a zero variable in the strategy's scope, so that joining workers receive it."""
 
         def make() -> tf.Variable:
             with self._strategy.scope():
@@ -73,7 +74,7 @@ class CentralModel:
 
         made = untraced(make)
         found = adapter.components(made)[0]
-        # Nobody else keeps it.
+        # Keep the distributed variable alive; nothing else references it.
         found.distributed = made
         return found
 
@@ -86,9 +87,9 @@ class CentralModel:
         return -(-self.runs_done // self._rule().period)
 
     def emit(self, step: LearnerStep, compute: Callable[[], Any]) -> Any:
-        """Emits one run: a step of each learner and, if it is time, a round."""
+        """Builds the graph of one step of all local learners, with averaging when it is due."""
         found = self._emit(step, compute)
-        # A graph knows of what it reads; so whoever joins counts on from it.
+        # The explicit read registers the counter with the graph, so joining workers receive it.
         self._run.assign(self._run.read_value() + 1, read_value=False)
         return found
 
@@ -101,7 +102,7 @@ class CentralModel:
         return tf.cond(self._run.read_value() % rule.period == 0, average, compute)
 
     def close(self) -> None:
-        """Ends what has begun, outside of runs; all workers do it at the same place."""
+        """Completes a partial averaging period. All workers must call it after the same step."""
 
     def _restart_if_rates_dropped(self, step: LearnerStep) -> None:
         if self._rule().momentum:
@@ -125,12 +126,11 @@ class CentralModel:
         rule: averaging.Rule,
         compute: Callable[[], Any] = lambda: None,
     ) -> Any:
-        """Emits a round, and `compute` within it: what workers have to say travels meanwhile."""
+        """Builds one averaging round, whose all-reduce overlaps with the steps in `compute`."""
         central = [adapter.components(v)[0] for v in variables]
         before = [z.read_value() for z in central]
-        # What each learner takes on. Of additions TensorFlow makes one operation, which adds in the
-        # order in which memory happens to be free: sums would differ in their last bit from run to
-        # run. Differences it leaves alone.
+        # The correction of each learner. The sums below use subtraction, because TensorFlow fuses
+        # additions into one op whose order depends on memory reuse, which is not bit-reproducible.
         taken = [
             [
                 averaging.correction_of(z, v.copies[number].read_value(), rule.correction)
@@ -168,31 +168,32 @@ class CentralModel:
 
 
 class LocalSteps:
-    """The steps between two rounds of what one function trains; it does not keep the variables.
+    """Counts and plans the local steps that one step function takes between two averaging rounds.
 
-    Where rounds do not wait for a slow worker, it leaves out the last steps before them.
+    If rounds do not wait for stragglers, a slow worker skips steps near the end of the period to
+    arrive in time. The trained variables are referenced weakly.
     """
 
     def __init__(self, variables: Sequence[tf.Variable], period: int, count: tf.Variable) -> None:
         self._refs = [weakref.ref(v) for v in variables]
         self._period = self._planned = period
-        # How many there were since the last round.
+        # Number of steps since the last round.
         self.count = count
         self._made = 0
 
     @property
     def variables(self) -> list[tf.Variable]:
-        """Those that are still there."""
+        """The trained variables that have not been garbage-collected."""
         return [v for ref in self._refs if (v := ref()) is not None]
 
     def rests(self) -> bool:
-        """Returns whether the coming step is left out. The one before a round never is."""
+        """Returns whether to skip the next step. The last step of a period is never skipped."""
         if self._planned == self._period:
             return False
         return self._planned - 1 <= int(self.count.numpy()) < self._period - 1
 
     def note(self, made: bool, round_over: bool, in_time: bool) -> None:
-        """Counts a step, and plans the next ones if it was the last before a round."""
+        """Counts a step; after an averaging round, plans how many steps the next period takes."""
         self._made += made
         if round_over:
             given = (self._period, self._planned, self._made)
@@ -200,9 +201,9 @@ class LocalSteps:
 
 
 class OuterRounds(CentralModel):
-    """A central model with an optimizer of its own, from which all learners go on after a round.
+    """A central model that an outer optimizer updates; learners restart from it after each round.
 
-    What one function trains has rounds of its own, so that functions may take turns.
+    Each set of trained variables has its own step counter, so that step functions can alternate.
     """
 
     def __init__(
@@ -215,7 +216,7 @@ class OuterRounds(CentralModel):
         super().__init__(runs, rule)
         self._waits_for_all, self._emit_step = waits_for_all, emit_step
         self._known: list[LocalSteps] = []
-        # Closes the rounds of these.
+        # The cached `tf.function` of `close`, and the step counters that it was traced for.
         self._closing: tuple[list[LocalSteps], Callable[[], None]] = ([], lambda: None)
         self._count = self._zeros("tf_syncdist_rounds", tf.int64)
 
@@ -228,7 +229,7 @@ class OuterRounds(CentralModel):
         trained = self._trained(step.trained)
         site = self._runs.site
         if site is not None:
-            # A worker that is late leaves out its learners' steps.
+            # A late worker skips its learners' steps.
             site.replay = functools.partial(self.emit, step, lambda: None)
             site.local_steps = None if self._waits_for_all else trained
         done = trained.count.read_value() + 1
@@ -249,8 +250,8 @@ class OuterRounds(CentralModel):
         site = self._runs.site
         if site is not None:
             site.replay = functools.partial(self._emit_open, known)
-        # What is delivered is the mean of the learners. Momentum would carry it beyond them, the
-        # further the fewer steps there were.
+        # The final model is the plain mean of the learners. Outer momentum would overshoot it,
+        # especially after a short period.
         mean = averaging.Rule(self._strategy.correction, restarts=True)
         for trained in known:
             self._round_if(trained.count.read_value() > 0, trained, mean)

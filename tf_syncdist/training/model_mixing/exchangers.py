@@ -126,8 +126,8 @@ class GossipExchanger(Exchanger):
         model = self._wait_for_model(number, float(begun[0]))
         if model is None and is_first and session.came_again is not None:
             self.on_notice(
-                "no worker has a model of this job (any more), so worker "
-                f"{self._worker} begins with its own; load what was saved before, if anything was"
+                f"no peer has a copy of the job's model, so worker {self._worker} starts from its "
+                "own weights; load a checkpoint, if you have one, to keep earlier progress"
             )
         model = model or Model(0, values)
         self.server.publish(model)

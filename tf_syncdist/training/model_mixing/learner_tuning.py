@@ -70,11 +70,14 @@ def tune(
         say("learners per device\n" + tuning.table(rates, chosen))
         if devices.cuts_operations():
             say(
-                "TensorFlow cuts each operation over several cores, where learners get into each "
-                f"other's way; try with {devices.INTRAOP_THREADS}=1 in the environment, too"
+                "TensorFlow runs each operation on several cores, so the learners compete for "
+                f"them; also try the environment variable {devices.INTRAOP_THREADS}=1"
             )
     elif tells:
-        say("learners_per_device='auto' is 1, since input of unknown length is not read twice")
+        say(
+            "learners_per_device='auto' uses 1 learner, because input of unknown length is not "
+            "read twice to measure throughput; pass an integer to use more"
+        )
     return dataset
 
 

@@ -270,9 +270,9 @@ class LearnerTracer(StepTracer):
         learners = self.learners
         if parts and parts != learners.count:
             raise ValueError(
-                "Expected a PerReplica value to have a part for each learner of this worker, as "
-                "datasets have that this strategy distributes. "
-                f"Received: {parts} parts for {learners.count} learners."
+                "A PerReplica argument must have one part for each learner of this worker. "
+                f"Received: {parts} parts for {learners.count} learners. Use batches from a "
+                "dataset that this strategy has distributed."
             )
         learners.prepare(step)
 
@@ -346,9 +346,9 @@ class LearnerTracer(StepTracer):
     def on_older_optimizer(self, optimizer: object) -> None:
         if self.site is not None:
             raise ValueError(
-                "Expected an optimizer of Keras 3, because a strategy that mixes models has to "
-                "know what is trained. Received: one of legacy Keras or of tf.compat.v1. Use one "
-                "of `keras.optimizers`, or SyncReplicasStrategy."
+                "This strategy requires an optimizer of Keras 3, to detect which variables are "
+                "trained. Received: a legacy Keras or tf.compat.v1 optimizer. Use an optimizer "
+                "from `keras.optimizers`, or SyncReplicasStrategy."
             )
 
     def on_variable(self, variable: tf.Variable) -> None:

@@ -101,7 +101,9 @@ class NonblockingSteps:
             except SyncDistError as e:
                 if not self.session.has_failed:
                     raise
-                self.on_notice(f"the model is as this worker knew it last: {e}")
+                self.on_notice(
+                    f"could not fetch the shared model; using this worker's last copy: {e}"
+                )
                 return
             if not self._was_rewritten:
                 model.assign(common, own=False)
@@ -161,10 +163,10 @@ class NonblockingSteps:
         if is_back and self._key is not None and self._key[0] == self.fit():
             names = ", ".join(name for name, _, _ in model.specs[:3])
             raise ValueError(
-                "Expected a program that trains one set of variables, and perhaps another one "
-                "after it, because models are mixed as a whole. Received: one that goes to and "
-                f"fro between sets, and is back at {names}. Update all variables in one "
-                "function that is given to strategy.run."
+                "Asynchronous strategies cannot alternate between sets of trained variables, "
+                "because they synchronize the model as a whole. Received: a step that switches "
+                f"back to {names}. Update all variables in one function, and pass that function "
+                "to strategy.run."
             )
 
     def _next_key(self, is_new: bool) -> Key:

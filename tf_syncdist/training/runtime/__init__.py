@@ -1,1 +1,1 @@
-"""Takes a worker through its steps at run time. Nothing here imports TensorFlow."""
+"""Controls a worker's training steps at run time. Nothing here imports TensorFlow."""

@@ -1,4 +1,4 @@
-"""Chooses what a worker takes for each run, and finds out where its input ends. No TensorFlow."""
+"""Decides for each step whether a worker reads a batch, and detects the end of its input."""
 
 import dataclasses
 import enum
@@ -6,13 +6,13 @@ import enum
 from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.transport.session.session import Session
 
-# Where its end is to be found, a worker reads also for runs that it replays, unless it is further
-# behind than this.
+# With input of unknown length, a worker reads batches even for replayed steps in order to find the
+# end, unless it lags by more than this number of steps.
 _MOST_BEHIND = 4
 
 
 class Choice(enum.IntEnum):
-    """What a worker takes for a run: another batch, the one before once more, or nothing."""
+    """The input action for a step: read a new batch, reuse the previous one, or end the input."""
 
     READ = 0
     REPEAT = 1
@@ -21,15 +21,15 @@ class Choice(enum.IntEnum):
 
 @dataclasses.dataclass
 class BatchChooser:
-    """Chooses, run by run, whether a worker reads its input, and finds out where that ends.
+    """Decides for each step whether a worker reads a batch, and reports where its input ends.
 
-    A worker that is behind does not read what it is not going to compute with: a round that is over
-    never opens again, so the batch before stands in for the one of a replay.
+    A lagging worker applies the stored results of completed rounds without computing. It reuses its
+    previous batch as a placeholder for these steps, instead of reading new ones.
 
     Args:
-        ends: Whether workers have to agree on the end, because its place is not known.
-        alike: Whether the input of all workers has the same length.
-        skips: Whether a worker that is behind does without reading; every batch is for one run.
+        ends: Whether the input's length is unknown, so that workers must agree on its end.
+        alike: Whether the input has the same length on all workers.
+        skips: Whether a lagging worker may skip reading. Requires one step per batch.
     """
 
     session: Session
@@ -39,19 +39,19 @@ class BatchChooser:
     skips: bool
 
     def __post_init__(self) -> None:
-        # The pass that is being read, which all workers begin after the same run, and name by it,
-        # and the run for which a batch was chosen last.
+        # The ID of the current pass over the input (its first step, the same on all workers), and
+        # the last step for which a batch was chosen.
         self._place = (0, 0)
-        # Whether the next run takes the next batch, as far as can be seen.
+        # Whether steps and batches correspond one to one so far, and whether this worker lags.
         self._is_in_step = self._is_behind = False
-        # Whether all was read in this pass, and in the one before.
+        # Whether the current and the previous pass were read to the end.
         self._is_read, self._was_read = True, False
-        # The run of the first batch. The first pass may be named after an earlier one, if other
-        # input was read since.
+        # The step of the first batch. The first pass's ID may be an earlier step, if another
+        # dataset was read in between.
         self._first_run: int | None = None
 
     def begin_pass(self) -> int:
-        """Begins to read the input anew; returns the name of the pass."""
+        """Starts a new pass over the input; returns its ID, which is its first step."""
         passes = self.controller.input
         passes.may_end = passes.may_end or self.ends
         self._was_read, self._is_read, self._is_behind = self._is_read, False, False
@@ -59,12 +59,14 @@ class BatchChooser:
         return passes.begin_pass(self.controller.run)
 
     def choose(self, begin: int, index: int, has_read: bool = True) -> Choice:
-        """Chooses what to take in a pass that has begun with a run, for the batch of that number.
+        """Decides whether to read the next batch, reuse the previous one, or end the pass.
 
         Args:
-            has_read: Whether there is a batch that can be repeated.
+            begin: First step of the current pass over the input.
+            index: Index of the batch within the pass.
+            has_read: Whether a previous batch is available for reuse.
         """
-        # A custom loop may do several runs with a batch, but no run that is over opens again.
+        # A custom loop may take several steps per batch, so the batch index is only a lower bound.
         run = max(max(begin, self._first_run or 0) + index, self.controller.run)
         self._place, self._is_in_step = (begin, run), run == begin + index
         if self.ends and not self.session.enter_run(begin, run):
@@ -74,16 +76,16 @@ class BatchChooser:
         return Choice.REPEAT if self._is_behind else Choice.READ
 
     def take(self) -> None:
-        """Is called when there is the batch that was chosen."""
+        """Records that the batch for the step of the last `choose` call is available."""
         if self.ends:
             self.controller.input.has_read(*self._place)
 
     def find_end(self) -> None:
-        """Is called when all is read, most often while the last batch is in use.
+        """Reports the end of the input early, usually while the last batch is still in use.
 
-        If the pass before was left earlier, it may be the end of that which was found. And where
-        workers have more or less input, those that have more do one more run with it, so that it
-        does not depend on the speed of reading how many runs there are.
+        Nothing is reported if the previous pass was abandoned, because the end may belong to that
+        pass. Nothing is reported either if the workers' inputs can differ in length: workers with
+        more input then take one more step, so that the step count does not depend on read speed.
         """
         if self.alike and self._was_read and self._is_in_step:
             self._is_read = True
@@ -91,7 +93,7 @@ class BatchChooser:
             self.session.enter_pass(input_pass, end=run + 1, is_common=True)
 
     def go_on_without(self) -> bool:
-        """Is called when there is no batch for a run; returns whether that takes place."""
+        """Reports that this worker is out of input; returns whether the job still runs the step."""
         self._is_read = True
         input_pass, run = self._place
         self.session.enter_pass(input_pass, end=run, is_common=self.alike)

@@ -308,7 +308,10 @@ class RunController:
     def update_at_once(self, why: str) -> None:
         self.settle()
         self._updates_at_once = True
-        self.say_once(f"updates are made at the end of each run, not in the next one: {why}")
+        self.say_once(
+            "updates are applied at the end of each step instead of overlapping with the next "
+            f"one: {why}"
+        )
 
     def say_once(self, text: str, is_common: bool = True) -> None:
         """Tells the user something once; worker 0 does, if it is the same on all workers."""
@@ -404,8 +407,8 @@ class RunController:
         more = f" and {len(names) - 1} more variable(s)" if len(names) > 1 else ""
         self.settle()
         self._on_notice(
-            f"worker {self._session.config.worker} differs from worker {giver} in {names[0]!r}"
-            f"{more} after {self.run} run(s): it takes over that worker's variables"
+            f"worker {self._session.config.worker} diverged from worker {giver} in "
+            f"{names[0]!r}{more} after {self.run} step(s); resynchronizing from worker {giver}"
         )
         if values is None:
             self._take_over(giver)
@@ -426,8 +429,8 @@ class RunController:
         if over is not None and self.run >= over.run:
             self._is_past_end = True
             self.say_once(
-                f"worker {over.worker}'s program ended, and the job with it after {over.run} "
-                "run(s); further training runs do nothing",
+                f"the job ended after {over.run} step(s) because worker {over.worker}'s script "
+                "finished; further training steps do nothing",
                 is_common=False,
             )
         if self._is_past_end:
@@ -450,8 +453,9 @@ class RunController:
         if site not in self._explained:
             self._explained.add(site)
             self._on_notice(
-                f"worker {self._session.config.worker} executes the whole training function, with "
-                f"stored results, also in rounds that are over, because {site.unlike_replay}"
+                f"worker {self._session.config.worker} executes the whole training function when "
+                "it replays completed steps, so it will catch up more slowly. It cannot skip the "
+                f"computation because {site.unlike_replay}"
             )
 
     def _synchronise(self, site: StepSite) -> None:
@@ -482,16 +486,16 @@ class RunController:
             self._session.hold(specs)
             self._take_over(level_will_do=True)
             self._on_notice(
-                f"worker {self._session.config.worker} has taken over the state of round "
-                f"{self._resume_at} and goes on from there"
+                f"worker {self._session.config.worker} restored its training state from a peer "
+                f"and resumes at step {self._resume_at}"
             )
 
     def _refresh(self) -> None:
         """Takes over the state of an up-to-date worker."""
         self._take_over()
         self._on_notice(
-            f"worker {self._session.config.worker} was too far behind in round {self.run}: it has "
-            f"taken over the state of round {self._resume_at} and skips the rounds between"
+            f"worker {self._session.config.worker} was too far behind at step {self.run}; it "
+            f"restored its training state from a peer and skips to step {self._resume_at}"
         )
 
     def _take_over(self, giver: int | None = None, **how: bool) -> None:

@@ -13,7 +13,7 @@ VariableSpec = tuple[str, str, tuple[int, ...]]
 
 
 class StepSite(Protocol):
-    """One place in a program where training steps happen; see `TracedStep` for the attributes."""
+    """A call site of a training step in the user's script; see `TracedStep` for the attributes."""
 
     outputs: list[np.ndarray] | None
     unlike_replay: str
@@ -32,13 +32,13 @@ class StepSite(Protocol):
 
 
 class VariableStore(Protocol):
-    """The variables that are identical on all workers, and the new ones that will be."""
+    """A worker's synchronized variables, and the new ones that await their initial broadcast."""
 
     def unsynchronized(self, site: Any) -> list[VariableSpec]:
-        """Selects the variables that a step uses for the first time as the new ones."""
+        """Marks the variables that a step uses for the first time as new; returns their specs."""
 
     def read_new(self) -> list[np.ndarray]:
-        """Returns the values of the new variables."""
+        """Returns the values of the variables that await their initial broadcast."""
 
     def assign_new(self, values: Sequence[np.ndarray | None]) -> None:
         """Overwrites the new variables, except where a value is `None`."""

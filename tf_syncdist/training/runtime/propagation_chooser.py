@@ -30,9 +30,9 @@ def choose(measured: Sequence[tuple[float, float]], num_slices: int) -> tuple[bo
     hidden = min(exposed, compute * _FORWARD_SHARE)
     cost = num_slices * _SLICE_SECONDS
     found = (
-        f"of {compute + exposed:.3f} s per round {exposed:.3f} s are spent waiting for the network "
-        f"after backpropagation; the next forward pass could hide {hidden:.3f} s of them, and "
-        f"{num_slices} slices would cost {cost:.3f} s"
+        f"each step takes {compute + exposed:.3f} s, of which {exposed:.3f} s are spent waiting "
+        f"for the network after backpropagation; the next forward pass could hide {hidden:.3f} s "
+        f"of that, and sending {num_slices} slices would cost {cost:.3f} s"
     )
     return hidden - cost > _LEAST_GAIN * (compute + exposed), found
 
@@ -72,7 +72,7 @@ class PropagationChooser:
         by_priority, reason = choose([(c, e) for c, e, there in rows if there], num_slices)
         self.in_order, self._has_chosen = not by_priority, True
         name = "by priority" if by_priority else "in the order of backpropagation"
-        self._say(f"gradients travel {name}: {reason}")
+        self._say(f"gradients are sent {name}: {reason}")
 
     def measured(self, run: int, compute_seconds: float, exposed_seconds: float) -> None:
         if not self._has_chosen and run >= _FIRST_ROUND:

@@ -12,10 +12,11 @@ import numpy as np
 
 from tf_syncdist.errors import NonFiniteGradientError
 from tf_syncdist.observability.timeline import Timeline
-from tf_syncdist.propagation.rows import Rows
+from tf_syncdist.propagation.rows import RowCollector, Rows
 from tf_syncdist.propagation.slices import Bucket, ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.runtime.interfaces import StepSite
+from tf_syncdist.transport.session.results import Output
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.wire.message_socket import SMALL_BYTES
 
@@ -32,6 +33,7 @@ class _Block:
 
     def __init__(self, specs: Sequence[TensorSpec]) -> None:
         self.specs = specs
+        specs = [spec for spec in specs if not spec.by_rows]
         sizes = [np.dtype(s.dtype).itemsize * s.elements for s in specs]
         starts = np.cumsum([0, *(-(-n // _ALIGNMENT) * _ALIGNMENT for n in sizes)]).tolist()
         memory = np.empty(starts[-1] + _ALIGNMENT, np.uint8)
@@ -48,6 +50,10 @@ class _Block:
     @property
     def is_unused(self) -> bool:
         return self._count() == self._references
+
+    def outputs(self) -> list[Output]:
+        dense = iter(self.arrays)
+        return [RowCollector(s.dtype, s.shape) if s.by_rows else next(dense) for s in self.specs]
 
     def _count(self) -> list[int]:
         return [sys.getrefcount(array) for array in self._known]
@@ -89,12 +95,12 @@ class RunExchanges:
         self.count = 0
         self._collected: dict[int, np.ndarray | Rows] = {}
         # Where the result of the next exchange is going to be, and how that is cut.
-        self._awaited: tuple[ExchangePlan, list[np.ndarray]] | None = None
+        self._awaited: tuple[ExchangePlan, list[Output]] | None = None
         self.gives = False
         self.late = self.lost = self.withheld = self.nonfinite = False
         self.run = run
         self.site = site
-        self.results: list[np.ndarray] = []
+        self._outputs: list[Output] = []
         self.settings: list[np.ndarray] | None = None
 
     @property
@@ -146,13 +152,12 @@ class RunExchanges:
         self.nonfinite = True
         if self._raises:
             name = self.site.name_of(self.count, tensor)
-            variable = f", that of {name!r}," if name else ""
+            variable = f" (variable {name!r})" if name else ""
             raise NonFiniteGradientError(
-                'Expected finite gradients, because nonfinite="error" was given. Received: NaN or '
-                f"Inf in tensor {tensor}{variable} of exchange {self.count} in run {self.run} on "
-                f"worker {self._session.config.worker}. Look at this worker's input of that run "
-                'and at the learning rate, or use nonfinite="drop" to go on without such '
-                "contributions."
+                f"The gradients contain NaN or Inf in tensor {tensor}{variable} of all-reduce "
+                f"{self.count} in step {self.run} on worker {self._session.config.worker}, and "
+                'nonfinite="error" is set. Check the input of that step and the learning rate, or '
+                'use nonfinite="drop" to discard such gradients and continue.'
             )
         self.withhold()
 
@@ -160,7 +165,7 @@ class RunExchanges:
         if self.gives:
             self.withheld = self.late = True
 
-    def _end(self, plan: ExchangePlan) -> list[np.ndarray]:
+    def _end(self, plan: ExchangePlan) -> list[Output]:
         """Ends the current exchange; returns the memory for its results."""
         awaited, self._awaited = self._awaited, None
         self._collected = {}
@@ -177,22 +182,31 @@ class RunExchanges:
             self.withheld = False
         for tensor, array in in_place.items():
             results[tensor] = array
-        return [np.zeros_like(r) for r in results] if self.lost else results
+        return self._as_arrays(results)
 
     def leave(self, plan: ExchangePlan, settings: list[np.ndarray]) -> None:
         """Ends the last exchange, of which `receive_part` is going to return the result."""
-        self.plan, self.results, self.settings = plan, self._end(plan), settings
+        self.plan, self._outputs, self.settings = plan, self._end(plan), settings
 
     def receive_part(self, number: int) -> list[np.ndarray]:
         bucket = self.plan.buckets[number]
         if not self.lost:
-            self._receive(self.plan, self.results, bucket.slices)
-        found = [self.results[t] for t in bucket.tensors]
-        return [np.zeros_like(r) for r in found] if self.lost else found
+            self._receive(self.plan, self._outputs, bucket.slices)
+        return self._as_arrays([self._outputs[t] for t in bucket.tensors])
 
-    def _receive(
-        self, plan: ExchangePlan, results: list[np.ndarray], *parts: Any, **how: Any
-    ) -> int:
+    @property
+    def results(self) -> list[np.ndarray]:
+        """All results of the last exchange, once `receive_part` has received every bucket."""
+        return self._as_arrays(self._outputs)
+
+    def _as_arrays(self, outputs: Sequence[Output]) -> list[np.ndarray]:
+        """Returns results as the graph takes them: a sparse one as its indices, then its rows."""
+        arrays: list[np.ndarray] = []
+        for output in outputs:
+            arrays.extend(output.result() if isinstance(output, RowCollector) else [output])
+        return [np.zeros_like(array) for array in arrays] if self.lost else arrays
+
+    def _receive(self, plan: ExchangePlan, results: list[Output], *parts: Any, **how: Any) -> int:
         """Returns in how many slices this worker's values are."""
         found = self._session.receive(self.run, self.count - 1, plan, results, *parts, **how)
         if found is None:
@@ -204,14 +218,14 @@ class RunExchanges:
         self.late = self.late or (self.gives and used < total)
         return used
 
-    def _memory(self, specs: Sequence[TensorSpec]) -> list[np.ndarray]:
-        """Returns one uninitialised array per spec, contiguous and aligned."""
+    def _memory(self, specs: Sequence[TensorSpec]) -> list[Output]:
+        """Returns one output per spec; a dense one is uninitialized, contiguous and aligned."""
         for block in self._blocks:
             if block.specs is specs and block.is_unused:
-                return block.arrays.copy()
+                return block.outputs()
         block = _Block(specs)
         self._blocks = [*self._blocks[1 - _MOST_BLOCKS :], block]
-        return block.arrays.copy()
+        return block.outputs()
 
 
 def zeros(plan: ExchangePlan) -> list[np.ndarray]:

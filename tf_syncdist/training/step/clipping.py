@@ -1,4 +1,4 @@
-"""Clips the gradients of a whole batch as Keras' optimizers do, with the same bits everywhere."""
+"""Clips aggregated gradients as Keras' optimizers do, with bit-identical results on all workers."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -7,13 +7,13 @@ import tensorflow as tf
 
 
 def clips(optimizer: Any) -> bool:
-    """Returns whether an optimizer of Keras is to clip."""
+    """Returns whether a Keras optimizer has gradient clipping enabled."""
     limits = (optimizer.clipnorm, optimizer.global_clipnorm, optimizer.clipvalue)
     return any(limit and limit > 0 for limit in limits)
 
 
 def clipped(optimizer: Any, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-    """Returns gradients as an optimizer that `clips` is to apply them."""
+    """Returns the gradients clipped by an optimizer's settings; requires `clips(optimizer)`."""
     if optimizer.clipnorm:
         return [one for g in gradients for one in _within(optimizer.clipnorm, [g])]
     if optimizer.global_clipnorm:
@@ -28,10 +28,11 @@ def _within(limit: float, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
 
 
 def _squares(gradient: tf.Tensor) -> tf.Tensor:
-    """Returns the sum of the squares, of which the first 24 bits are the same on all machines.
+    """Returns the sum of squares, reproducible across machines to float32 precision.
 
-    In which order all elements are added depends on the number of cores. One row is added by one
-    of them, and what the order does to the sum of the rows is rounded away.
+    The summation order of a full reduction depends on the number of cores. So each row is summed by
+    one core, and the row sums are added in float64, where the effect of the order is later rounded
+    away.
     """
     squares = tf.square(tf.cast(gradient, tf.float32) if gradient.dtype.size < 4 else gradient)
     if squares.shape.rank > 1 and 1 not in squares.shape:

@@ -1,4 +1,4 @@
-"""What is being traced or executed on the current thread."""
+"""Thread-local state of the step that is being traced or executed."""
 
 import contextlib
 import threading
@@ -12,11 +12,11 @@ from tf_syncdist.training.step.traced_step import TracedStep
 
 
 class ThreadState(threading.local):
-    """Attributes that each thread has for itself. TensorFlow traces each replica on a thread."""
+    """Thread-local attributes. TensorFlow traces each replica on a separate thread."""
 
     @contextlib.contextmanager
     def changed(self, **values: Any) -> Iterator[None]:
-        """Gives some attributes other values for the duration of the context."""
+        """Overrides attributes for the duration of the context."""
         before = {name: getattr(self, name) for name in values}
         vars(self).update(values)
         try:

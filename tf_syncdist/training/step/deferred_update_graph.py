@@ -17,6 +17,7 @@ import tensorflow as tf
 
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.training.step import table_rows
 from tf_syncdist.training.tf_internals import adapter, graph_effects
 from tf_syncdist.training.tf_internals.devices import operation_threads
 
@@ -55,33 +56,44 @@ class DeferredUpdate:
         self.why_not = self.why_not or why
 
     def hold(
-        self, reduce_op: tf.distribute.ReduceOp, values: Sequence, wire: Sequence, nested: bool
-    ) -> list[tf.Tensor] | None:
+        self,
+        reduce_op: tf.distribute.ReduceOp,
+        values: Sequence,
+        wire: Sequence,
+        stay_sparse: Sequence[bool],
+        nested: bool,
+    ) -> list[Any] | None:
         """Keeps the values of an exchange until the update that they are for is known.
 
         Returns tensors that stand for the results and are not to be computed with; `None` if the
         exchange has to be made now.
         """
         if self._held:
-            self.refuse("it has several exchanges")
+            self.refuse("the step has several all-reduces")
         if nested:
-            self.refuse("its update is in a condition, a loop or a function of its own")
+            self.refuse("the update is in a condition, a loop or a nested tf.function")
         if reduce_op != tf.distribute.ReduceOp.SUM:
-            self.refuse("it reduces a mean")
+            self.refuse("the step's all-reduce computes a mean")
         if not all(v.shape.is_fully_defined() for v in wire):
             self.refuse("the shape of a gradient is not known")
         if self.why_not:
             return None
         self._wire = list(wire)
         self._dtypes = [v.dtype for v in values]
-        self._held = [tf.zeros(v.shape, v.dtype) for v in values]
-        return list(self._held)
+        self._stay_sparse = stay_sparse
+        stand_ins = [
+            table_rows.zeros(value.shape, value.dtype, is_sparse)
+            for value, is_sparse in zip(values, stay_sparse, strict=True)
+        ]
+        self._held = [table_rows.values_of(stand_in) for stand_in in stand_ins]
+        return stand_ins
 
     def takes(self, gradients: Sequence[tf.Tensor]) -> bool:
         """Returns whether these are the results that were held back, all of them and unchanged."""
         if not self._held or self._pushed or self.why_not:
             return False
-        return [id(_source(g)) for g in gradients] == [id(h) for h in self._held]
+        sources = [_source(table_rows.values_of(gradient)) for gradient in gradients]
+        return [id(source) for source in sources] == [id(held) for held in self._held]
 
     def push(
         self,
@@ -97,7 +109,8 @@ class DeferredUpdate:
         """
         graph = tf.compat.v1.get_default_graph()
         if self.plan is None:
-            self.plan = self._controller.plan(specs_of(self._wire), _first_uses(graph, variables))
+            specs = table_rows.specs_of(self._wire)
+            self.plan = self._controller.plan(specs, _first_uses(graph, variables))
             self._optimizer, self._apply = optimizer, apply
             self._updates = [self._update_of(b.tensors) for b in self.plan.buckets]
             # Of these the update is given the values that they have in this run.
@@ -119,16 +132,16 @@ class DeferredUpdate:
         Returns whether the trace can be used, also without deferring anything.
         """
         if not self._held:
-            self.refuse("it has no exchange of a Keras optimizer")
+            self.refuse("the step has no all-reduce from a Keras optimizer")
         elif not self._pushed:
-            self.refuse("its gradients are not applied by a Keras optimizer as they come")
+            self.refuse("the reduced gradients are not applied unchanged by a Keras optimizer")
         if self.why_not:
             return not self._held
         if any(map(_is_used, self._held)):
-            self.refuse("it computes with the reduced gradients")
+            self.refuse("the step computes with the reduced gradients")
         used = graph_effects.first_used(graph, self._pushed, self.variables.values())
         if used:
-            self.refuse(f"it uses the variable {used!r} after the update")
+            self.refuse(f"the step uses the variable {used!r} after the update")
         return not self.why_not
 
     def begin_trace(self) -> None:
@@ -146,16 +159,17 @@ class DeferredUpdate:
         the forward pass would wait for these. They are called stateless, and given something that
         differs from run to run: whatever depends on constants only is computed once.
         """
-        controller, plan, specs = self._controller, self.plan, self._specs()
+        controller, plan = self._controller, self.plan
         call = functools.partial(adapter.call_python, stateful=False)
         learning_rate, step = call(controller.pending_settings, [begun], self._settings)
         token, updates = begun, []
         for number in reversed(range(len(plan.buckets))):
-            likes = [specs[t] for t in plan.buckets[number].tensors]
+            tensors = plan.buckets[number].tensors
+            likes = table_rows.part_specs(self._specs(tensors))
             # One receive waits at a time: each holds one of TensorFlow's threads.
             receive = functools.partial(controller.pending_part, number)
             token, *results = call(receive, [token], [begun, *likes])
-            self._updates[number](tuple(results), learning_rate, step)
+            self._updates[number](self._gradients(tensors, results), learning_rate, step)
             updates.append(graph_effects.last_call())
         with tf.control_dependencies(updates):
             # What nobody takes a value of is left out, although others wait for it.
@@ -169,8 +183,14 @@ class DeferredUpdate:
 
     def prepare(self) -> Any:
         """Traces the update that is made outside of runs, and returns that function."""
-        function = tf.function(self.update_all, autograph=False)
-        self._settled = function.get_concrete_function(self._specs(), *self._settings)
+
+        def update(parts: list[tf.Tensor], learning_rate: tf.Tensor, step: tf.Tensor) -> None:
+            gradients = self._gradients(range(len(self.plan.specs)), parts)
+            self.update_all(gradients, learning_rate, step)
+
+        function = tf.function(update, autograph=False)
+        likes = table_rows.part_specs(self.plan.specs)
+        self._settled = function.get_concrete_function(likes, *self._settings)
         return self._settled
 
     def apply_pending(self, arrays: Sequence[np.ndarray], settings: Sequence[np.ndarray]) -> None:
@@ -178,8 +198,17 @@ class DeferredUpdate:
 
     # How.
 
-    def _specs(self) -> list[tf.TensorSpec]:
-        return [tf.TensorSpec(s.shape, tf.as_dtype(s.dtype)) for s in self.plan.specs]
+    def _specs(self, tensors: Sequence[int]) -> list[TensorSpec]:
+        return [self.plan.specs[t] for t in tensors]
+
+    def _gradients(self, tensors: Sequence[int], parts: Sequence[tf.Tensor]) -> tuple:
+        """Returns the results for some tensors, sparse exactly where those of a replay are."""
+        specs = self._specs(tensors)
+        results = table_rows.from_parts(specs, parts)
+        return tuple(
+            result if self._stay_sparse[tensor] else table_rows.to_dense(result, spec.shape)
+            for tensor, spec, result in zip(tensors, specs, results, strict=True)
+        )
 
     def _update_of(self, tensors: Sequence[int]) -> Callable:
         """Returns the function that updates some variables, the same wherever it is called from."""
@@ -203,20 +232,6 @@ class DeferredUpdate:
                         variable.assign(value)
 
         return tf.function(update, autograph=False)
-
-
-def specs_of(values: Sequence[tf.Tensor | tf.IndexedSlices]) -> list[TensorSpec]:
-    return [
-        TensorSpec(v.dtype.name, tuple(v.shape), isinstance(v, tf.IndexedSlices)) for v in values
-    ]
-
-
-def parts(values: Any) -> list[tf.Tensor]:
-    """Returns tensors as they are, and rows of a table as their numbers and themselves."""
-    found = []
-    for value in values:
-        found += [value.indices, value.values] if isinstance(value, tf.IndexedSlices) else [value]
-    return found
 
 
 def _source(tensor: tf.Tensor) -> tf.Tensor:

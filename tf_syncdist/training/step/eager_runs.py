@@ -1,4 +1,4 @@
-"""Executes training runs that have no graph: in custom loops, and with `run_eagerly=True`."""
+"""Executes training steps eagerly: in custom loops, and with `run_eagerly=True`."""
 
 import weakref
 from collections.abc import Callable
@@ -14,22 +14,23 @@ from tf_syncdist.training.tf_internals.variables import is_local
 
 
 class EagerRuns:
-    """Finds out what a function does by executing it."""
+    """Runs step functions eagerly, and records their all-reduces and updates for later replay."""
 
     def __init__(self, runs: StepTracer, controller: RunController) -> None:
         self._runs, self._controller = runs, controller
         self._sites: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
 
     def run(self, given: Callable, fn: Callable[[], Any], training: bool) -> Any:
-        """Executes one run of a replica function without a graph.
+        """Executes one step of a replica function eagerly.
 
-        `given` is the function as the user gave it, which tells one place from another.
+        `given` is the user's original function, which identifies the call site.
         """
-        # A bound method is made anew for each call; its object and its function stay.
+        # Each attribute access creates a new bound method, so use its object and function as keys.
         owner, function = getattr(given, "__self__", given), getattr(given, "__func__", given)
         sites = self._sites.setdefault(owner, weakref.WeakKeyDictionary())
         if function not in sites:
-            # What a step of Keras' changes may be averaged although nothing else is exchanged.
+            # Variables that a Keras step assigns may need averaging even if it has no other
+            # all-reduce.
             is_run = training or self._runs.loss_scale is not None
             outputs = [] if is_run else self._outputs_without_exchange(fn)
             if outputs:
@@ -66,25 +67,28 @@ class EagerRuns:
             ]
             self._runs.combine_assigned(site.averaged)
         expected = len(site.updates) + len(site.scalers)
-        # Runs that accumulate gradients, or whose gradients overflow, update nothing.
+        # Steps that accumulate gradients, or whose gradients overflow, update nothing.
         site.updates = site.updates or earlier
-        # Only now is it known which optimizers there are, and what they hold.
+        # The optimizers and their variables are known only after the step has run.
         site.synchronized = False
         self._runs.on_traced(site)
         if not training:
-            site.unlike_replay = "it runs without a graph and is not Keras' own train_step"
+            site.unlike_replay = "the step runs eagerly and is not Keras' own train_step"
         elif site.replay is None and len(site.exchanges) != expected:
-            site.unlike_replay = "some of its exchanges are not those of a Keras optimizer"
+            site.unlike_replay = "the step has all-reduces outside of a Keras optimizer"
         elif site.updates and not earlier:
             site.unlike_replay = foreign_change(site.updates, before)
         elif not site.updates:
-            site.unlike_replay = "its optimizer has not updated anything so far"
+            site.unlike_replay = "the optimizer has not applied an update yet"
 
     def _outputs_without_exchange(self, fn: Callable[[], Any]) -> list[Any]:
-        """Returns what a function returns; nothing, and has done nothing, if it is a run."""
+        """Calls `fn` and returns `[result]`, unless it turns out to be a training step.
+
+        In that case, it restores the variables and returns an empty list.
+        """
         probe = TracedStep(is_probe=True)
         self._runs.was_outside = False
-        # If it is no run it may read what waits for the next one.
+        # Apply any deferred update first, because the function may read the weights.
         self._controller.settle()
         copies = [c for v in self._runs.registry.alive() for c in adapter.components(v)]
         before = [(c, c.read_value()) for c in copies]
@@ -94,7 +98,7 @@ class EagerRuns:
         except TrainingFound:
             pass
         except tf.errors.OpError:
-            # The exchange is in a tf.function that was traced in another run.
+            # The all-reduce is in a tf.function that was traced in another step.
             if not self._runs.was_outside:
                 raise
         for variable, value in before:

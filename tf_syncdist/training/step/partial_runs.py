@@ -1,4 +1,4 @@
-"""What is different in the graph if workers contribute the microbatches that they have finished."""
+"""Implements `partial=True`, where a slow worker contributes the microbatches it has finished."""
 
 import collections
 import functools
@@ -18,20 +18,20 @@ from tf_syncdist.training.step.update import UpdateSequence
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.transport.session.session import Session
 
-# A clock that does not advance yields 0, which stands for a microbatch that was left out.
+# Minimum recorded duration, because 0 marks a skipped microbatch.
 _LEAST_SECONDS = 1e-6
 
 
 class Microbatches:
     """Decides how many microbatches of a round a worker computes.
 
-    With its gradients every worker gives a *record* of how long its microbatches took, into a row
-    of its own. So their sum tells all workers how much of everybody's work is in the update, and
-    all choose the same threshold for the next round.
+    With its gradients, each worker sends a *record*: a matrix with its microbatch times in its own
+    row. From the summed records, all workers learn how many microbatches the update contains, and
+    compute the same time threshold for the next round.
 
     Attributes:
-        used: int64, [num_workers]. How many microbatches of each worker updates were made of,
-        possible: and of how many they could have been.
+        used: int64, [num_workers]. The number of each worker's microbatches included in updates.
+        possible: The same count if no microbatch had been skipped.
     """
 
     def __init__(self, worker: int, num_workers: int) -> None:
@@ -42,7 +42,7 @@ class Microbatches:
         self._threshold = math.inf
         self._seconds: list[float] = []
         self._is_over = False
-        # When the last run ended; NaN if there was something else to do since.
+        # When the last microbatch ended; NaN while timing is paused.
         self._since = math.nan
         self._sent_at = self._overhead = 0.0
 
@@ -57,19 +57,19 @@ class Microbatches:
         self._since = now
 
     def pause(self) -> None:
-        """The time until the next microbatch does not count."""
+        """Pauses timing until the next microbatch begins."""
         self._since = math.nan
 
     def forget(self) -> None:
-        """What was computed for this round belongs to no update."""
+        """Discards this round's microbatch times, because no update will include that work."""
         self._seconds = []
         self._since = math.nan
 
     def give(self, now: float, microbatches: int) -> np.ndarray:
-        """Returns this worker's record of a round.
+        """Returns this worker's timing record for the round.
 
-        It is float64, [num_workers, 2 + microbatches], and has in this worker's row 1, by how much
-        the round before was longer than its computing, and the seconds that each microbatch took.
+        The record is float64, [num_workers, 2 + microbatches]. This worker's row holds 1, the
+        previous round's communication overhead, and the duration of each microbatch in seconds.
         """
         self._sent_at = now
         record = np.zeros((len(self.used), 2 + microbatches))
@@ -78,10 +78,13 @@ class Microbatches:
         return record
 
     def take(self, record: np.ndarray) -> float:
-        """Learns from the records of all workers; with several optimizers, from the first ones.
+        """Updates the time threshold from all workers' timing records, once per round.
 
-        `record` is their sum, perhaps multiplied by something. Returns by what the mean
-        contribution is to be multiplied to be the mean over the microbatches that were used.
+        Args:
+            record: The sum of the workers' records, possibly scaled by a constant.
+
+        Returns:
+            The factor that turns the mean gradient into the mean over the computed microbatches.
         """
         there = record[:, 0] > 0
         rows = record[there] / record[there, :1]
@@ -101,7 +104,7 @@ class Microbatches:
         return float(possible.sum() / used.sum())
 
     def end_round(self, now: float) -> None:
-        """Ends a round if the records of all workers have come."""
+        """Resets the timing for the next round, if `take` has received this round's records."""
         if not self._is_over:
             return
         self._seconds = []
@@ -111,10 +114,10 @@ class Microbatches:
 
 
 class PartialController(RunController):
-    """Takes a worker through runs of which each is a microbatch.
+    """The step controller for `partial=True`, where each step is one microbatch.
 
-    To the graph a microbatch that is left out is a replay: the optimizer accumulates zeros. If the
-    round ends with it, what was accumulated before is exchanged as always.
+    A skipped microbatch runs as a replay in which the optimizer accumulates zeros. If it is the
+    last of its round, the gradients accumulated so far are all-reduced as usual.
     """
 
     def __init__(self, session: Session, *args: Any, **options: Any) -> None:
@@ -137,10 +140,13 @@ class PartialController(RunController):
             return mode
         is_worth = self._microbatches.begin(self._clock())
         if not is_worth and site.unlike_replay:
-            self.say_once(f"`partial` leaves no microbatch out here, because {site.unlike_replay}")
+            self.say_once(
+                "`partial=True` cannot skip microbatches on slow workers, because "
+                f"{site.unlike_replay}"
+            )
         self._is_computing = is_worth or bool(site.unlike_replay) or site.outputs is None
         if not self._is_computing:
-            # It still gives what was accumulated before.
+            # The worker still contributes the gradients that it has accumulated.
             self._mode = Mode.REPLAY
         return self._mode
 
@@ -176,7 +182,7 @@ class PartialController(RunController):
 
 
 class _AccumulatingUpdates(UpdateSequence):
-    """Remembers how many microbatches the optimizer has that is about to exchange its gradients."""
+    """Records `gradient_accumulation_steps` of the optimizer whose all-reduce comes next."""
 
     microbatches: int | None = None
 
@@ -184,18 +190,17 @@ class _AccumulatingUpdates(UpdateSequence):
         steps = getattr(optimizer, "gradient_accumulation_steps", None)
         if not steps:
             raise ValueError(
-                "Expected an optimizer that accumulates gradients for partial=True, because a "
-                "worker contributes the microbatches that it has finished. "
-                f"Received: gradient_accumulation_steps={steps} in {type(optimizer).__name__}. "
-                "Give the optimizer gradient_accumulation_steps=8, for instance, and `fit` an "
-                "eighth of the batch size; or leave `partial` out."
+                "partial=True requires gradient accumulation, because each worker contributes the "
+                f"microbatches that it has finished. Received: gradient_accumulation_steps={steps} "
+                f"in {type(optimizer).__name__}. For example, pass gradient_accumulation_steps=8 "
+                "to the optimizer and divide the batch size by 8, or remove `partial`."
             )
         self.microbatches = steps
         return super().begin(optimizer, gradients, variables)
 
 
 class PartialTracer(StepTracer):
-    """Turns `strategy.run(fn)` into steps of which each is a microbatch."""
+    """Traces each `strategy.run(fn)` as one microbatch, and all-reduces timings with gradients."""
 
     controller: PartialController
     update_class = _AccumulatingUpdates
@@ -211,18 +216,18 @@ class PartialTracer(StepTracer):
 
     def all_finite(self, optimizer: object, finite: tf.Tensor) -> tf.Tensor:
         raise ValueError(
-            "Expected an optimizer without loss scaling for partial=True, because with it workers "
-            "wait for one another after every microbatch. Received: a LossScaleOptimizer, which "
-            "Keras also makes for the dtype policy 'mixed_float16'. Use 'mixed_bfloat16'."
+            "partial=True cannot be combined with loss scaling, which synchronizes the workers "
+            "after every microbatch. Received: a LossScaleOptimizer, which Keras also creates for "
+            "the dtype policy 'mixed_float16'. Use 'mixed_bfloat16'."
         )
 
     def all_reduce(self, reduce_op: tf.distribute.ReduceOp, values: list) -> list:
         microbatches, self.updates.microbatches = self.updates.microbatches, None
         if microbatches is None:
             raise ValueError(
-                "Expected no other exchange than that of a Keras optimizer for partial=True, "
-                "because workers leave out different microbatches. Received: an `all_reduce` of "
-                f"{len(values)} value(s) in the training function. Leave it or `partial` out."
+                "partial=True supports only the all-reduce of a Keras optimizer, because workers "
+                f"skip different microbatches. Received: an `all_reduce` of {len(values)} value(s) "
+                "in the training function. Remove that call or `partial`."
             )
         give, take = self.controller.give_record, self.controller.take_record
         with tf.control_dependencies(None if tf.executing_eagerly() else values):
@@ -235,6 +240,6 @@ class PartialTracer(StepTracer):
     def _replay_exchange(
         self, site: TracedStep, number: int, wire: Sequence[tf.Tensor]
     ) -> list[tf.Tensor]:
-        # A worker that leaves a microbatch out contributes what it has accumulated before. One that
-        # is late is kept from giving anything by its controller.
+        # A worker that skips a microbatch still contributes its accumulated gradients. If the
+        # worker is late, its controller suppresses the contribution.
         return self._exchange(site, wire)

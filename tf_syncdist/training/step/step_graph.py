@@ -97,7 +97,7 @@ def run_in_graph(
         replay = apply.get_concrete_function()
     elif runs.has_learners:
         # A stored result is only what they are corrected by.
-        site.unlike_replay = "its learners take steps of their own"
+        site.unlike_replay = "each learner (local replica) takes its own optimizer steps"
     else:
         try:
             replay = apply.get_concrete_function()
@@ -105,7 +105,7 @@ def run_in_graph(
                 runs, site, writes, graph_effects.count_writes(replay)
             )
         except Exception as e:  # noqa: BLE001 - whatever an optimizer of the user's own objects to
-            site.unlike_replay = f"its optimizer cannot apply stored results ({e})"
+            site.unlike_replay = f"the optimizer cannot apply stored results ({e})"
 
     def finish(values: Sequence[tf.Tensor]) -> None:
         after = graph_effects.last_call()
@@ -158,10 +158,10 @@ def run_in_graph(
 def check_not_compiled() -> None:
     if adapter.is_compiled():
         raise ValueError(
-            "Expected a training function that is not compiled as a whole, because what workers "
-            "exchange leaves it through Python, which XLA cannot do. Received: one in a "
-            "tf.function(jit_compile=True). Leave jit_compile out there, and compile parts that "
-            "exchange nothing, such as the forward pass."
+            "A training function cannot be compiled as a whole, because communication between "
+            "workers calls Python code, which XLA cannot compile. Received: a training function in "
+            "a tf.function(jit_compile=True). Remove jit_compile there, and compile only parts "
+            "that do not communicate, such as the forward pass."
         )
 
 
@@ -185,8 +185,8 @@ def _trace(runs: StepTracer, site: TracedStep, trace: Callable[[], Any]) -> Any:
     is_complete = site.deferral.check(traced.graph)
     if site.deferral.why_not:
         runs.controller.say_once(
-            "the update of a training function is made at its end, not in the next run: "
-            f"{site.deferral.why_not}"
+            "the weight update cannot overlap with the next step and is applied at the end of each "
+            f"step: {site.deferral.why_not}"
         )
         site.deferral = None
     return traced if is_complete else trace()
@@ -197,18 +197,18 @@ def _first_difference(
 ) -> str:
     """Says what the function does that a replay of its updates does not, or nothing."""
     if site.changes_gradients:
-        return "it changes the gradients between their all-reduce and the optimizer"
+        return "the step changes the gradients between their all-reduce and the optimizer"
     if site.exchanges != site.replayed_exchanges:
         return (
-            "its exchanges are not one after the other inside of the same Keras optimizers, but "
-            "for instance in a condition, in a loop or applied by hand"
+            "the step's all-reduces are not a fixed sequence of Keras optimizer calls (for "
+            "example, they are in a condition or a loop, or gradients are applied by hand)"
         )
     inside = runs.registry.containers(site.variables)
     outside = [v for v in site.variables if not runs.registry.knows(v)]
     for variable in (*inside, *outside):
         copies = () if is_local(variable) else adapter.components(variable)
         if any(computed[id(v)] != replayed[id(v)] for v in copies):
-            return f"it writes the variable {variable.name.split(':')[0]!r} besides"
+            return f"the step also writes the variable {variable.name.split(':')[0]!r}"
     return ""
 
 
@@ -216,8 +216,8 @@ def _check_outputs(tensors: Sequence[tf.Tensor]) -> None:
     for tensor in tensors:
         if tensor.dtype in (tf.variant, tf.resource):
             raise TypeError(
-                "Expected a training function that returns tensors of numbers or strings, because "
-                "a worker that skips a round returns its previous outputs. "
-                f"Received: a tensor of dtype {tensor.dtype.name} ({tensor.name}). Do not return "
-                "TensorArrays, datasets or iterators from the function given to strategy.run."
+                "A training function must return numeric or string tensors, because a worker that "
+                "skips a step returns its previous outputs. Received: a tensor of dtype "
+                f"{tensor.dtype.name} ({tensor.name}). Do not return TensorArrays, datasets or "
+                "iterators from the function passed to strategy.run."
             )

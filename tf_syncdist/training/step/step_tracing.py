@@ -19,8 +19,8 @@ from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.training.losses.loss_scale import LossScale
 from tf_syncdist.training.losses.replica_count import ReplicaCount
 from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.training.step import table_rows
 from tf_syncdist.training.step.context import StepContext
-from tf_syncdist.training.step.deferred_update_graph import parts, specs_of
 from tf_syncdist.training.step.traced_step import TracedStep, TrainingFound, apply_updates
 from tf_syncdist.training.step.update import UpdateSequence
 from tf_syncdist.training.tf_internals import adapter, graph_effects, number_variables
@@ -215,7 +215,7 @@ class StepTracer:
         try:
             with self.at(site):
                 if site.replay is None:
-                    apply_updates(self.strategy, site.updates)
+                    apply_updates(self.strategy, site.updates, site.tables)
                 else:
                     site.replay()
         finally:
@@ -239,6 +239,10 @@ class StepTracer:
         wire = [self._as_sent(value) for value in self.updates.restore_sparsity(values)]
         if not all(value.shape.is_fully_defined() for value in wire):
             wire = [tf.convert_to_tensor(value) for value in wire]
+        # Only an optimizer gets sparse results, and only in a traced step. An eager step is
+        # replayed with dense ones, which might round differently.
+        allows_sparse = self.updates.reduces_gradients and site.root.building_function
+        stay_sparse = [allows_sparse and isinstance(v, tf.IndexedSlices) for v in values]
         recorded = site.replayed_exchanges if site.replaying else site.exchanges
         number = len(recorded)
         recorded.append(graph_effects.nesting(site.root))
@@ -246,12 +250,16 @@ class StepTracer:
             results = self._replay_exchange(site, number, wire)
         else:
             if site.deferral is not None:
-                held = site.deferral.hold(reduce_op, values, wire, bool(recorded[-1]))
+                held = site.deferral.hold(reduce_op, values, wire, stay_sparse, bool(recorded[-1]))
                 if held is not None:
                     return held
             results = self._exchange(site, wire)
         # Compressed values are widened before anything is computed from them.
         results = [self._as_summed(r, v) for r, v in zip(results, values, strict=True)]
+        results = [
+            result if is_sparse else table_rows.to_dense(result, value.shape)
+            for result, value, is_sparse in zip(results, values, stay_sparse, strict=True)
+        ]
         if reduce_op == tf.distribute.ReduceOp.MEAN:
             results = [r / tf.cast(int(self.replicas_in_update), r.dtype) for r in results]
         return [tf.cast(r, v.dtype) for r, v in zip(results, values, strict=True)]
@@ -315,11 +323,10 @@ class StepTracer:
     def on_gradient_of_exchange(self) -> None:
         if not self.needs_all:
             raise ValueError(
-                "Expected no exchange between workers inside of what is differentiated, because "
-                "with backup workers, or another cutoff than FullSync(), a round goes on without "
-                "some of the workers. Received: for "
-                "instance BatchNormalization(synchronized=True). Leave `synchronized` out, or use "
-                "backup_workers=0, and no `cutoff`."
+                "An all-reduce in the forward pass, as in BatchNormalization(synchronized=True), "
+                "requires all workers, so it cannot be used with backup workers or a cutoff other "
+                "than FullSync(). Remove `synchronized=True`, or use backup_workers=0 without "
+                "`cutoff`."
             )
 
     def on_variable(self, variable: tf.Variable) -> None:
@@ -360,8 +367,8 @@ class StepTracer:
     def _as_sent(self, value: tf.Tensor) -> tf.Tensor:
         if value.dtype not in graph_effects.SUM_DTYPES:
             raise TypeError(
-                f"Expected all_reduce of floats or integers. Received: a tensor of dtype "
-                f"{value.dtype.name} ({value}). Cast it before the exchange."
+                "`all_reduce` supports only floats or integers. Received: a tensor of dtype "
+                f"{value.dtype.name} ({value}). Cast the tensor first."
             )
         if isinstance(value, tf.IndexedSlices):
             return tf.IndexedSlices(self._as_sent(value.values), value.indices, value.dense_shape)
@@ -376,16 +383,19 @@ class StepTracer:
         self, site: TracedStep, number: int, wire: Sequence[tf.Tensor]
     ) -> list[tf.Tensor]:
         controller = self._active_controller
-        # A gradient that is sent as rows is replayed as a whole table.
-        plan = site.plans.get(number) or controller.plan(specs_of(wire))
-        return self._emit(site, lambda _: controller.stored(plan), [], wire)
+        plan = site.plans.get(number) or controller.plan(table_rows.specs_of(wire))
+        likes = table_rows.part_specs(plan.specs)
+        parts = self._emit(site, lambda _: controller.stored(plan), [], likes)
+        return table_rows.from_parts(plan.specs, parts)
 
     def _exchange(self, site: TracedStep, wire: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         controller = self._active_controller
         if tf.executing_eagerly() or not all(value.shape.is_fully_defined() for value in wire):
             return self._emit(site, controller.exchange, wire, wire)
-        plan = controller.plan(specs_of(wire))
-        return self.emit_buckets(site, plan, wire, controller.exchange_last, likes=wire)
+        plan = controller.plan(table_rows.specs_of(wire))
+        likes = table_rows.part_specs(plan.specs)
+        parts = self.emit_buckets(site, plan, wire, controller.exchange_last, likes=likes)
+        return table_rows.from_parts(plan.specs, parts)
 
     def emit_buckets(
         self,
@@ -395,7 +405,7 @@ class StepTracer:
         send_rest: Callable[[ExchangePlan, int, Sequence[np.ndarray]], Any],
         settings: Sequence[tf.Tensor] = (),
         after: Sequence[tf.Tensor] = (),
-        likes: Sequence[tf.Tensor] = (),
+        likes: Sequence[tf.TensorSpec] = (),
     ) -> list[tf.Tensor]:
         """Emits an all-reduce that sends each bucket as soon as backpropagation has computed it.
 
@@ -406,7 +416,7 @@ class StepTracer:
             send_rest: Called with the index of a bucket and all values from that bucket on.
             settings: Passed to `send_rest` ahead of the values.
             after: Tensors that must have been computed before anything is sent.
-            likes: Tensors with the shapes and dtypes of the results.
+            likes: The shapes and dtypes of the results.
         """
         controller = self._active_controller
         site.plans[len(site.exchanges) - 1] = plan
@@ -414,9 +424,10 @@ class StepTracer:
         for number, bucket in enumerate(plan.buckets[:last]):
             offer = functools.partial(controller.offer, plan, number)
             # The controller takes as many arrays as the bucket has, and ignores the others.
-            self._emit(site, offer, [*parts(wire[t] for t in bucket.tensors), *after], ())
+            parts = table_rows.to_parts(wire[t] for t in bucket.tensors)
+            self._emit(site, offer, [*parts, *after], ())
             after = ()
-        rest = parts(wire[t] for bucket in plan.buckets[last:] for t in bucket.tensors)
+        rest = table_rows.to_parts(wire[t] for b in plan.buckets[last:] for t in b.tensors)
         send = functools.partial(send_rest, plan, last)
         return self._emit(site, send, [*settings, *rest, *after], likes)
 
@@ -442,9 +453,9 @@ class StepTracer:
             if not self._active_controller.is_running:
                 self.was_outside = True
                 raise RuntimeError(
-                    "Expected exchanges within `strategy.run` only. Received: an exchange outside "
-                    "of it, in a tf.function that was traced within. Call that function in the "
-                    "one that is given to strategy.run."
+                    "A tf.function that contains an all-reduce was traced inside `strategy.run` "
+                    "and then called outside of it. Call it only from the function passed to "
+                    "`strategy.run`."
                 )
             return send([np.asarray(array) for array in arrays]) or []
 

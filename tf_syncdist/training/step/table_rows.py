@@ -1,21 +1,88 @@
-"""Gradients of tables, such as word embeddings, of which few rows are not zero."""
+"""Keeps the gradients of embedding tables sparse through the all-reduce.
+
+A sparse value passes between the graph and Python as two parts: its indices, then its rows.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.propagation.slices import TensorSpec
+
+
+def specs_of(values: Iterable[Any]) -> list[TensorSpec]:
+    return [
+        TensorSpec(v.dtype.name, tuple(v.shape), isinstance(v, tf.IndexedSlices)) for v in values
+    ]
+
+
+def to_parts(values: Iterable[Any]) -> list[tf.Tensor]:
+    parts = []
+    for value in values:
+        parts += [value.indices, value.values] if isinstance(value, tf.IndexedSlices) else [value]
+    return parts
+
+
+def part_specs(specs: Iterable[TensorSpec]) -> list[tf.TensorSpec]:
+    """Returns the shape and dtype of each part of an all-reduce's results."""
+    parts = []
+    for dtype, shape, is_sparse in specs:
+        if is_sparse:
+            parts += [tf.TensorSpec([None], tf.int64), tf.TensorSpec([None, *shape[1:]], dtype)]
+        else:
+            parts.append(tf.TensorSpec(shape, dtype))
+    return parts
+
+
+def from_parts(specs: Iterable[TensorSpec], parts: Iterable[tf.Tensor]) -> list[Any]:
+    """The inverse of `to_parts`."""
+    remaining, values = iter(parts), []
+    for spec in specs:
+        value = next(remaining)
+        if spec.by_rows:
+            value = tf.IndexedSlices(next(remaining), value, tf.constant(spec.shape, tf.int64))
+        values.append(value)
+    return values
+
+
+def zeros(shape: Sequence[int], dtype: tf.DType, is_sparse: bool) -> Any:
+    """Returns a zero gradient; a sparse one has no rows."""
+    if not is_sparse:
+        return tf.zeros(shape, dtype)
+    no_rows = tf.zeros([0, *shape[1:]], dtype)
+    return tf.IndexedSlices(no_rows, tf.zeros([0], tf.int64), tf.constant(list(shape), tf.int64))
+
+
+def values_of(gradient: Any) -> tf.Tensor:
+    """Returns the rows of a sparse gradient, or all of a dense one."""
+    return gradient.values if isinstance(gradient, tf.IndexedSlices) else gradient
+
+
+def with_values(gradient: Any, values: tf.Tensor) -> Any:
+    """Returns a gradient in which `values` replace what `values_of` returns."""
+    if not isinstance(gradient, tf.IndexedSlices):
+        return values
+    return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
+
+
+def to_dense(gradient: Any, shape: Sequence[int]) -> Any:
+    """Like `tf.convert_to_tensor`, but keeps the static shape, and does not warn about the size."""
+    if not isinstance(gradient, tf.IndexedSlices):
+        return gradient
+    return tf.scatter_nd(gradient.indices[:, None], gradient.values, list(shape))
+
 
 def which_are_rows(gradients: Iterable[Any]) -> list[bool]:
-    """Returns for each gradient that there is whether it is some rows of a table."""
+    """Returns for each gradient other than `None` whether it is sparse (`tf.IndexedSlices`)."""
     return [isinstance(g, tf.IndexedSlices) for g in gradients if g is not None]
 
 
 def in_rows(values: Sequence[Any], were_rows: Sequence[bool]) -> list[Any]:
-    """Returns values, as rows that are not zero where gradients were rows before.
+    """Converts gradients that were originally sparse back to `tf.IndexedSlices` of non-zero rows.
 
-    Keras makes whole tables of them when it clips by norm or accumulates. The others stay, and what
-    follows the gradients does.
+    Keras makes them dense when it clips by norm or accumulates. Other gradients, and any values
+    after the gradients, are returned unchanged.
     """
     if tf.executing_eagerly() or len(values) < len(were_rows):
         return list(values)

@@ -1,12 +1,13 @@
 """What is known of one place in a program where training runs happen."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.propagation.slices import ExchangePlan
+from tf_syncdist.training.step import table_rows
 from tf_syncdist.training.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.training.tf_internals import adapter, graph_effects
 from tf_syncdist.training.tf_internals.update_rules import UpdateRule
@@ -14,7 +15,9 @@ from tf_syncdist.training.tf_internals.update_rules import UpdateRule
 Updates = list[tuple[Any, list[tf.Variable]]]
 
 
-def apply_updates(strategy: tf.distribute.Strategy, updates: Updates) -> None:
+def apply_updates(
+    strategy: tf.distribute.Strategy, updates: Updates, tables: Collection[int]
+) -> None:
     """Lets optimizers update what they have updated; stored results stand in for gradients."""
 
     def apply() -> None:
@@ -22,7 +25,8 @@ def apply_updates(strategy: tf.distribute.Strategy, updates: Updates) -> None:
             by_value = {id(v.value): v for v in adapter.trained_by(optimizer)}
             # Constraints and weight decay look at Keras' variables, not at TensorFlow's inside.
             keras_variables = [by_value.get(id(v), v) for v in variables]
-            optimizer.apply([tf.zeros(v.shape, v.dtype) for v in variables], keras_variables)
+            zeros = [table_rows.zeros(v.shape, v.dtype, id(v) in tables) for v in variables]
+            optimizer.apply(zeros, keras_variables)
 
     with strategy.scope():
         strategy.extended.call_for_each_replica(apply)
@@ -35,7 +39,7 @@ def foreign_change(updates: Updates, before: Sequence[tuple[tf.Variable, np.ndar
     for variable, value in before:
         # Bits, because a variable that is not a number is not equal to itself.
         if id(variable) not in owned and value.tobytes() != variable.numpy().tobytes():
-            return f"it writes the variable {variable.name.split(':')[0]!r} besides"
+            return f"the step also writes the variable {variable.name.split(':')[0]!r}"
     return ""
 
 
@@ -62,6 +66,7 @@ class TracedStep:
         shared_updates: Traced updates, which the computed run and its replay have in common.
         older_optimizers: Optimizers older than Keras 3; a replay knows nothing of them.
         updates: Optimizers in their order, with the variables that each of them updates.
+        tables: The identities of those variables whose reduced gradient is sparse.
         averaged: Variables that it changes without an optimizer, if it has no graph.
         deferral: Its update, if that is made in the next run.
         replay: Emits what a run does that does not compute, if that is no update by optimizers.
@@ -96,6 +101,7 @@ class TracedStep:
         self.plans: dict[int, ExchangePlan] = {}
         self.replayed_exchanges: list[tuple[str, ...]] = []
         self.updates: Updates = []
+        self.tables: set[int] = set()
         self.rules: dict[int, UpdateRule] = {}
         self.older_optimizers: list[object] = []
         self.scalers: dict[int, object] = {}

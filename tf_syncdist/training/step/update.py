@@ -20,25 +20,29 @@ from typing import Any, Protocol
 import keras
 import tensorflow as tf
 
-from tf_syncdist.training.step import clipping, fused_adam, table_rows
+from tf_syncdist.training.step import clipping, fused_updates, sparse_updates, table_rows
 from tf_syncdist.training.step.context import StepContext, ThreadState
 from tf_syncdist.training.step.traced_step import TracedStep
 from tf_syncdist.training.tf_internals import adapter
 
 
 class UpdateHost(Protocol):
-    """What an update needs of the tracer that it belongs to; see `StepTracer`."""
+    """The part of `StepTracer` that `UpdateSequence` uses."""
 
     context: StepContext
     has_learners: bool
     defers_updates: bool
+    say: Callable[[str], None]
 
     @property
     def exchanges_gradients(self) -> bool:
         """Whether an update combines the gradients of several workers."""
 
+    def leaves_worker(self) -> bool:
+        """Returns whether a reduction now covers all workers."""
+
     def count_if_alone(self) -> None:
-        """Counts a step if this worker has no service that does so."""
+        """Counts a step locally if there is no aggregation service to count it."""
 
     def emit_buckets(self, site: TracedStep, *args: Any, **kwargs: Any) -> list[tf.Tensor]:
         """Emits an all-reduce in buckets."""
@@ -49,15 +53,19 @@ class _Progress(ThreadState):
 
     Attributes:
         awaits_all_reduce: Whether the next all-reduce is that of an optimizer's gradients.
+        reduces_gradients: Whether that all-reduce is in progress.
         is_weighed: Whether `begin` has weighed these gradients.
         were_sparse: For each of them, whether it was `IndexedSlices` when the optimizer got it.
         is_reduced: Whether the optimizer was given gradients that are summed over all workers.
+        has_unique_rows: Whether no row occurs twice in any of those gradients.
     """
 
     awaits_all_reduce = False
+    reduces_gradients = False
     is_weighed = False
     were_sparse: Sequence[bool] = ()
     is_reduced = False
+    has_unique_rows = False
 
 
 class UpdateSequence:
@@ -78,9 +86,14 @@ class UpdateSequence:
         """Whether the optimizer on this thread already has the gradients of the whole batch."""
         return self._progress.is_reduced
 
-    def of_reduced_gradients(self) -> contextlib.AbstractContextManager:
+    @property
+    def reduces_gradients(self) -> bool:
+        """Whether the results of the all-reduce on this thread go straight to an optimizer."""
+        return self._progress.reduces_gradients
+
+    def of_reduced_gradients(self, unique_rows: bool = False) -> contextlib.AbstractContextManager:
         """Returns a context in which an optimizer applies gradients without another all-reduce."""
-        return self._progress.changed(is_reduced=True)
+        return self._progress.changed(is_reduced=True, has_unique_rows=unique_rows)
 
     def suspended(self) -> contextlib.AbstractContextManager:
         """Returns a context in which no all-reduce counts as that of the current update."""
@@ -95,6 +108,7 @@ class UpdateSequence:
         progress, scale = self._progress, self._context.loss_scale
         progress.awaits_all_reduce = True
         progress.were_sparse = table_rows.which_are_rows(gradients)
+        self.explain_summed_rows(optimizer, gradients)
         for variable in variables:
             if getattr(variable, "overwrite_with_gradient", False):
                 self._overwritten[id(variable.value)] = variable.value
@@ -105,6 +119,14 @@ class UpdateSequence:
             return gradients
         factor = scale.share * scale.replicas
         return [None if g is None else scale.parts(g, factor) for g in gradients]
+
+    def explain_summed_rows(self, optimizer: Any, gradients: Sequence[Any]) -> None:
+        """Warns once if summing sparse gradients makes an update differ from one process's."""
+        if not self._host.exchanges_gradients or self.is_reduced or self._context.is_probe:
+            return
+        has_tables = any(table_rows.which_are_rows(gradients))
+        if has_tables and sparse_updates.depends_on_occurrences(optimizer):
+            self._host.say(sparse_updates.REPEATED_IDS)
 
     def clips_later(self, optimizer: Any) -> bool:
         """Returns whether an optimizer's gradients are clipped after the all-reduce."""
@@ -118,14 +140,15 @@ class UpdateSequence:
         """Handles any all-reduce of a replica; `reduce` performs it."""
         progress, scale = self._progress, self._context.loss_scale
         are_gradients, progress.awaits_all_reduce = progress.awaits_all_reduce, False
-        if scale is None:
-            return reduce(values)
         if not are_gradients:
-            return scale.exchanged(reduce_op, values, reduce)
-        return reduce(scale.parts(values, 1 / scale.replicas if progress.is_weighed else None))
+            return reduce(values) if scale is None else scale.exchanged(reduce_op, values, reduce)
+        if scale is not None:
+            values = scale.parts(values, 1 / scale.replicas if progress.is_weighed else None)
+        with progress.changed(reduces_gradients=True):
+            return reduce(values)
 
     def restore_sparsity(self, values: Sequence[Any]) -> list[Any]:
-        """Returns the values of an all-reduce, with rows where Keras has made gradients dense."""
+        """Converts gradients that Keras has made dense back to sparse ones for the all-reduce."""
         were_sparse, self._progress.were_sparse = self._progress.were_sparse, ()
         return table_rows.in_rows(values, were_sparse)
 
@@ -135,6 +158,9 @@ class UpdateSequence:
         It must be called on the replica's thread; the result runs in cross-replica context.
         """
         clips = self.clips_later(optimizer)
+        # Sparse gradients that have not come from the service may contain a row several times.
+        is_from_service = self._host.exchanges_gradients and self._host.leaves_worker()
+        has_unique_rows = is_from_service or self._progress.has_unique_rows
 
         # AutoGraph would slow this down, and also everything that the graph calls in Python.
         @adapter.own_code
@@ -145,12 +171,17 @@ class UpdateSequence:
             def apply(gradients: list, learning_rate: Any, indices: Sequence[int] = ()) -> Any:
                 if clips:
                     sums = adapter.select_replica(0, gradients)
-                    gradients = clipping.clipped(optimizer, list(map(tf.convert_to_tensor, sums)))
+                    if not has_unique_rows:
+                        sums = list(map(tf.convert_to_tensor, sums))
+                    clipped = clipping.clipped(optimizer, list(map(table_rows.values_of, sums)))
+                    gradients = list(map(table_rows.with_values, sums, clipped))
                 chosen = [variables[index] for index in indices] or variables
                 pairs = list(zip(gradients, chosen, strict=True))
+                if has_unique_rows:
+                    pairs = sparse_updates.update(optimizer, pairs, learning_rate)
                 # A single worker keeps Keras' own kernel, and so its exact bits.
                 if self._host.exchanges_gradients:
-                    pairs = fused_adam.update(strategy, optimizer, pairs, learning_rate)
+                    pairs = fused_updates.update(strategy, optimizer, pairs, learning_rate)
                 return keras_update(strategy, pairs, learning_rate)
 
             return self._schedule(optimizer, variables, gradients, learning_rate, apply)
@@ -167,6 +198,8 @@ class UpdateSequence:
             return apply(gradients, learning_rate)
         if not site.replaying:
             site.updates.append((site.scalers.get(id(optimizer), optimizer), variables))
+            pairs = zip(gradients, variables, strict=True)
+            site.tables.update(id(v) for g, v in pairs if isinstance(g, tf.IndexedSlices))
         if tf.executing_eagerly() or self.is_reduced:
             return apply(gradients, learning_rate)
         rate = tf.convert_to_tensor(learning_rate)

@@ -35,7 +35,7 @@ def changed(owner: object, attributes: Mapping[str, Any]) -> Iterator[None]:
 
 if keras.config.backend() != "tensorflow":
     raise UnsupportedVersionError(
-        "Expected Keras with the backend 'tensorflow', because the strategies are those of "
+        "tf_syncdist requires the Keras backend 'tensorflow', because it is built on "
         f"tf.distribute. Received: the backend {keras.config.backend()!r}. Set the environment "
         'variable KERAS_BACKEND=tensorflow on every task, or "backend" in ~/.keras/keras.json.'
     )
@@ -486,12 +486,31 @@ def make_anew(variable: keras.Variable) -> None:
     _private(variable, "_initialize")(variable.numpy())
 
 
-def slots_of_adam(optimizer: Any, variable: tf.Variable) -> tuple[tf.Variable, tf.Variable]:
-    """Returns Adam's two moments of a variable; in public they are told apart by names only."""
-    number = _private(optimizer, "_get_variable_index")(variable)
-    moments = (_private(optimizer, name)[number] for name in ("_momentums", "_velocities"))
-    first, second = (moment.value for moment in moments)
-    return first, second
+# Where Keras' optimizers keep their slots, which the public API distinguishes only by name.
+_SLOT_LISTS = {
+    "accumulator": "_accumulators",
+    "average_gradient": "_average_gradients",
+    "momentum": "_momentums",
+    "sgd_momentum": "momentums",
+    "velocity": "_velocities",
+}
+
+
+def slot_of(optimizer: Any, variable: tf.Variable, name: str) -> tf.Variable:
+    """Returns one of the variables that an optimizer keeps for a trained variable."""
+    index = _private(optimizer, "_get_variable_index")(variable)
+    return _private(optimizer, _SLOT_LISTS[name])[index].value
+
+
+def temporary_slot(value: tf.Tensor) -> tf.Tensor:
+    """Returns the handle of a variable that is freed after its last use.
+
+    A `tf.Variable` would outlive the step, and a strategy would synchronize it.
+    """
+    name = _private("tensorflow.python.eager.context", "anonymous_name")()
+    handle = tf.raw_ops.VarHandleOp(dtype=value.dtype, shape=value.shape, shared_name=name)
+    tf.raw_ops.AssignVariableOp(resource=handle, value=value)
+    return handle
 
 
 def mark_as_used(variable: tf.Variable) -> None:

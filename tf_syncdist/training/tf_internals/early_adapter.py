@@ -26,7 +26,7 @@ def private(owner: Any, name: str) -> Any:
         version = sys.modules[library.lower()].__version__
         raise UnsupportedVersionError(
             f"tf_syncdist uses `{place}.{name}`, which {library} {version} does not have. Install "
-            f"a version of {library} that setup.cfg of tf_syncdist names."
+            f"a supported version of {library}; see docs/versions.md."
         ) from None
 
 

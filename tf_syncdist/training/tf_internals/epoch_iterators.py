@@ -1,4 +1,4 @@
-"""How Keras goes through its epochs and their input, which it tells a strategy nothing of."""
+"""Accesses Keras' private epoch iterators, which Keras does not expose to a strategy."""
 
 import contextlib
 import itertools
@@ -14,7 +14,7 @@ from tf_syncdist.training.tf_internals import adapter
 
 
 class CountedBatches:
-    """Keras' data adapter, with another number of batches in an epoch."""
+    """Wraps a Keras data adapter, and overrides its number of batches per epoch."""
 
     def __init__(self, data_adapter: Any, num_batches: int | None) -> None:
         self._adapter = data_adapter
@@ -25,7 +25,7 @@ class CountedBatches:
 
 
 def is_validation(arguments: dict[str, Any]) -> bool:
-    """Returns whether `evaluate` is called by `fit`; only this says so (Keras 3.10 to 3.16)."""
+    """Returns whether `fit` has called `evaluate`, from a private argument (Keras 3.10 to 3.16)."""
     return bool(arguments.get("kwargs", {}).get("_use_cached_eval_dataset"))
 
 
@@ -50,7 +50,7 @@ def validating(model: keras.Model, dataset: Any) -> Iterator[Any]:
         "data_adapter": CountedBatches(batches.data_adapter, None),
         "steps_per_epoch": None,
         "_num_batches": None,
-        # Keras 3.10 would say at the end that there is too little data.
+        # Keras 3.10 would warn that the input ran out of data.
         "_interrupted_warning": lambda: None,
     }
     with adapter.changed(batches, as_unknown):
@@ -63,10 +63,7 @@ def validating_with(model: keras.Model, dataset: Any) -> contextlib.AbstractCont
 
 
 def replica_spec(iterator: Any) -> Any:
-    """Returns what batches of Keras' iterator are like for one replica.
-
-    `None` stands for values that are left out.
-    """
+    """Returns the per-replica element spec of a Keras iterator, with `None` for absent values."""
 
     def single(leaf: Any) -> Any:
         if isinstance(leaf, adapter.PerReplicaSpec):
@@ -81,15 +78,15 @@ def initial_epoch(model: keras.Model) -> int:
 
 
 def set_initial_epoch(model: Any, epoch: int | None) -> None:
-    """Lets a fit that is about to begin start with an epoch, `None` for the one it was given.
+    """Overrides the first epoch of the `fit` that is starting; `None` removes the override.
 
-    Keras keeps it for later fits. `fit` reads the private attribute after `on_train_begin`, as
-    Keras' own BackupAndRestore relies on; there is no public way from a callback.
+    Keras keeps the value for later `fit` calls. It reads the private attribute after
+    `on_train_begin`, as its own BackupAndRestore requires; a callback has no public way to set it.
     """
     if isinstance(model, keras.Model):
         model._initial_epoch = epoch
     else:
-        # Legacy Keras asks what its own BackupAndRestore has left there: for the epoch and a step.
+        # Legacy Keras reads the initial epoch and step from the state of its own BackupAndRestore.
         begin = types.SimpleNamespace(
             maybe_load_initial_counters_from_ckpt=lambda *_, **__: (epoch, 0)
         )

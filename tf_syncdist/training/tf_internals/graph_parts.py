@@ -1,4 +1,4 @@
-"""Emits some operations of a traced graph into another one."""
+"""Copies a subset of a traced graph's operations into another graph."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -7,19 +7,20 @@ import tensorflow as tf
 
 
 def name_of(given: str) -> str:
-    """Returns the name of the tensor that stands for one of a node's inputs."""
+    """Returns the full tensor name for a `NodeDef` input, adding ":0" if it has no output index."""
     return given if ":" in given else f"{given}:0"
 
 
 def inputs_of(node: Any) -> list[str]:
-    """Returns the names of the tensors that a node is given."""
+    """Returns the names of a node's input tensors, without control dependencies."""
     return [name_of(given) for given in node.input if not given.startswith("^")]
 
 
 def in_order(nodes: Sequence[Any]) -> list[Any]:
-    """Returns nodes in their order, but each behind its inputs.
+    """Sorts nodes topologically, and otherwise keeps their order.
 
-    What the gradient of a loop needs is given to that loop long after it was made.
+    Creation order is not enough: TensorFlow adds inputs to an existing loop when it differentiates
+    it.
     """
     waiting = {node.name: node for node in nodes}
     found, left = [], list(reversed(nodes))
@@ -39,12 +40,13 @@ def emit(
     given: Mapping[str, tf.Tensor],
     fetches: Sequence[str],
 ) -> list[tf.Tensor]:
-    """Emits nodes of a function's graph into the current one, which keeps effects in their order.
+    """Copies nodes of a function's graph into the current graph, which orders their side effects.
 
     Args:
-        library: The functions that they may call.
-        given: By their names, what stands for tensors of other nodes. What the graph has captured
-            is captured again.
+        graph: The source graph. Its captured tensors are captured again.
+        nodes: The `NodeDef`s to copy.
+        library: The functions that the nodes may call.
+        given: Replacements, by tensor name, for the outputs of nodes that are not copied.
         fetches: The names of the tensors to return.
     """
     definition = tf.compat.v1.GraphDef(library=library, versions=graph.graph_def_versions)
@@ -52,7 +54,7 @@ def emit(
         copied = definition.node.add()
         copied.CopyFrom(node)
         copied.input[:] = inputs_of(node)
-        copied.attr.pop("_class", None)  # Where others are that are left out.
+        copied.attr.pop("_class", None)  # Colocation may refer to nodes that are not copied.
     here = tf.compat.v1.get_default_graph()
     known = {inner.name: outer for outer, inner in graph.captures} | dict(given)
     used = {name for node in definition.node for name in node.input}.union(fetches)

@@ -15,10 +15,9 @@ from tf_syncdist.training.tf_internals import adapter
 
 def outside_of_run(received: str) -> ValueError:
     return ValueError(
-        "Expected gradients to be computed and applied in a function that `strategy.run` calls, "
-        "because only there do workers train together. "
-        f"Received: {received} outside of `strategy.run`. Put the step of your loop into a "
-        "function, and call `strategy.run(step, args=(x, y))` for each batch."
+        "Gradients must be computed and applied inside `strategy.run`, where they are aggregated "
+        f"across workers. Received: {received} outside of `strategy.run`. Put your training step "
+        "into a function, and call `strategy.run(step, args=(x, y))` for each batch."
     )
 
 

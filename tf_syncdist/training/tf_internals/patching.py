@@ -34,7 +34,7 @@ class Patch:
     reason: str
 
     def install(self) -> None:
-        """Installs the patch, unless the function already leads to it."""
+        """Installs the patch, unless it is already installed, possibly under another wrapper."""
         original = private(self.owner, self.name)
         installed = getattr(original, _MARK, None)
         if installed is not None:

@@ -1,4 +1,4 @@
-"""Has other functions called in place of methods of TensorFlow and Keras, on one thread."""
+"""Temporarily patches methods of TensorFlow and Keras for the current thread only."""
 
 import collections
 import contextlib
@@ -11,7 +11,7 @@ from tf_syncdist.training.tf_internals.adapter import own_code
 
 
 class _Here(threading.local):
-    """What is called in place of methods on this thread."""
+    """The method replacements that are active on the current thread."""
 
     def __init__(self) -> None:
         self.instead: dict[tuple[Any, str], Callable[..., Any]] = {}
@@ -24,9 +24,9 @@ _replaced: collections.Counter[tuple[Any, str]] = collections.Counter()
 
 @contextlib.contextmanager
 def replaced_here(owner: Any, name: str, instead: Callable[..., Any]) -> Iterator[None]:
-    """Has `instead` called in place of a method for a while, on this thread only.
+    """Replaces a method with `instead` for the duration of the context, on this thread only.
 
-    It is given that method before its arguments.
+    `instead` receives the original method, followed by the arguments of the call.
     """
     key = (owner, name)
     with _replacing:

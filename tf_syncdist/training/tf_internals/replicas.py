@@ -109,11 +109,11 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
             if "`merge_call` called while defining a new graph" not in str(e):
                 raise
             raise NotImplementedError(
-                "Expected one device per worker for a training function that updates or reduces "
-                "inside of a condition or loop, such as an optimizer with "
-                "`gradient_accumulation_steps` or `ema_overwrite_frequency`. Received: "
+                "An update or all-reduce inside a condition or loop requires one device per "
+                "worker. This includes optimizers with `gradient_accumulation_steps` or "
+                "`ema_overwrite_frequency`. Received: "
                 f"{len(self.strategy.extended.worker_devices)} devices. Start one worker per "
-                "device, or leave the option out."
+                "device, or remove the option."
             ) from e
 
     @adapter.own_code
@@ -152,8 +152,8 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
     def all_gather(self, value: Any, axis: int, options: Any = None) -> Any:
         if self._hooks.leaves_worker():
             raise NotImplementedError(
-                "Expected no `all_gather` in a function of several workers, because a round closes "
-                "without the values of late workers. Use `all_reduce`."
+                "`all_gather` is not supported with several workers, because a step may complete "
+                "without the values of slow workers. Use `all_reduce`."
             )
         return super().all_gather(value, axis, options)
 

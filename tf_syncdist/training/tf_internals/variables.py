@@ -129,9 +129,10 @@ class VariableRegistry:
     def check(self, variable: tf.Variable, name: str) -> None:
         if not self.knows(variable):
             raise ValueError(
-                "Expected the model and its optimizer to be made under the strategy's scope, since "
-                f"workers do not hold other variables alike. Received: {name!r}, which was made "
-                "outside of it. Build and compile the model within `with strategy.scope():`."
+                "The model and its optimizer must be created under the strategy's scope, because "
+                f"other variables are not synchronized across workers. Received: {name!r}, which "
+                "was created outside of the scope. Build and compile the model within "
+                "`with strategy.scope():`."
             )
 
     def containers(self, captured: Iterable[tf.Variable] | None) -> list[tf.Variable]:

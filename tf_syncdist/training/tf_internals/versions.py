@@ -34,8 +34,8 @@ def check() -> None:
         for name in sorted(set(names.split()) - _names_in(module)):
             raise UnsupportedVersionError(
                 f"tf_syncdist relies on `{name}` in `{module}`, which {library} "
-                f"{installed[library]} does not have. Install a version of {library} that "
-                "setup.cfg of tf_syncdist names."
+                f"{installed[library]} does not have. Install a supported version of {library}; "
+                "see docs/versions.md."
             )
     untested = [
         f"{library} {version} (tested: {_range_of(library)})"

@@ -1,1 +1,1 @@
-"""One worker's connection to one service, and which service that is."""
+"""A worker's connection to one aggregation service, and the discovery of that service."""

@@ -327,7 +327,7 @@ class Connection:
                 seconds = (_SOCKET_SECONDS, Connection._accept_seconds)
                 made.append(MessageSocket.connect(host, port, greeting, tls, *seconds))
             if not made[1].wait(_SOCKET_SECONDS) or made[1].receive() != LET_IN:
-                raise ConnectionRefusedError("the service does not answer there")
+                raise ConnectionRefusedError("the service did not accept the connection")
         except (OSError, CredentialsError, messages.WireError) as e:
             for one in made:
                 one.close()
@@ -377,8 +377,8 @@ class Connection:
             for data in self._call:
                 self._handle(data)
             error = ServiceError(
-                f"Expected the aggregation service at {self.address} to stay until the end of the "
-                "job. Received: the end of its stream."
+                f"The aggregation service at {self.address} closed the stream before the end of "
+                "the job. Check the service's log."
             )
         except grpc.RpcError as e:
             code = e.code()
@@ -410,5 +410,7 @@ def service_error(address: str, error: grpc.RpcError) -> ServiceError:
     """Returns what gRPC says in this package's words."""
     code, details = error.code(), error.details()
     if code == grpc.StatusCode.UNAVAILABLE:
-        return ServiceError(f"The aggregation service at {address} went away ({details}).")
+        return ServiceError(
+            f"Lost the connection to the aggregation service at {address} ({details})."
+        )
     return ServiceError(f"The aggregation service at {address} refused: {code.name}: {details}")

@@ -1,6 +1,6 @@
-"""Finds out by a connection of its own why a service does not let a worker in.
+"""Diagnoses why a worker cannot connect to a service, using a separate probe connection.
 
-gRPC says little, and that in the words of its TLS library.
+gRPC's own errors have little detail and use the terms of its TLS library.
 """
 
 import contextlib
@@ -14,34 +14,33 @@ from tf_syncdist.transport.wire.credentials import Credentials
 
 _SECONDS = 1.5
 
-# A worker may come some seconds before the service.
+# Delay before the first probe, since a worker may start before the service, and between probes.
 _FIRST_SECONDS, _PAUSE_SECONDS = 2.0, 1.0
 
-# How an HTTP/2 client begins: with a text, and a frame of settings without any. The server answers
-# with a frame of the same type.
+# The HTTP/2 client preface and an empty SETTINGS frame. A server replies with a SETTINGS frame.
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 _TYPE, _SETTINGS = 3, 4
 _ALERT = b"\x15\x03"
 
-# What the TLS library calls certificates that are for another host or address.
+# OpenSSL's verification codes for a host name mismatch and an IP address mismatch.
 _OTHER_NAME = (62, 64)
 
 
 class Cause(NamedTuple):
-    """Why a worker is not let in, and what to do about it."""
+    """The cause of a connection failure (`what`) and the suggested fix (`mend`)."""
 
     what: str
     mend: str
     is_lasting: bool = True
-    """Whether waiting is in vain, unless something is changed."""
+    """Whether the failure persists until the user changes something."""
 
 
-_OTHER_PROGRAM = "End that, or give the job another port in TF_CONFIG."
-_SAME_OPTIONS = "Give all tasks the same TLS options; docs/security.md says which."
+_OTHER_PROGRAM = "Stop that program, or assign the job another port in TF_CONFIG."
+_SAME_OPTIONS = "Use the same TLS options on all tasks; see docs/security.md."
 
 
 class Diagnosis:
-    """What is found out while a worker waits for a service."""
+    """Periodically diagnoses the connection while a worker waits for a service."""
 
     def __init__(self, address: str, credentials: Credentials) -> None:
         self._address, self._credentials = address, credentials
@@ -50,9 +49,10 @@ class Diagnosis:
         self.cause: Cause | None = None
 
     def is_certain(self) -> bool:
-        """Returns whether the same lasting cause was found twice; looks only now and then.
+        """Returns whether two consecutive probes found the same permanent connection failure.
 
-        A service that was there before may be about to end.
+        Probes are rate-limited. One is not enough, because it may have reached a previous service
+        that is about to exit.
         """
         if time.monotonic() >= self._next_at and not self._is_certain:
             before, now = self.cause, diagnose(self._address, self._credentials)
@@ -63,17 +63,19 @@ class Diagnosis:
 
 
 def diagnose(address: str, credentials: Credentials) -> Cause | None:
-    """Returns why a service lets nobody in with these credentials; `None` if that is not clear."""
+    """Probes `address`; returns why connecting with `credentials` fails, or `None` if unknown."""
     host, port = host_of(address), int(address.rpartition(":")[2])
     try:
         if credentials.uses_tls:
             return _with_tls(host, port, credentials)
         answer = _answer(host, port)
     except TimeoutError:
-        what = "no answer, as from a firewall that drops what comes, or a machine that is off"
-        return Cause(what, f"Let all tasks reach port {port} of {host}.", is_lasting=False)
+        what = "no answer (a firewall may be dropping packets, or the machine may be down)"
+        return Cause(
+            what, f"Make sure that all tasks can reach port {port} of {host}.", is_lasting=False
+        )
     except OSError:
-        # Nobody may listen yet.
+        # The service may not be listening yet.
         return None
     if answer.startswith(_ALERT) or (not answer and _speaks_tls(host, port)):
         what = "a service with TLS, while this worker has no TLS options"
@@ -88,34 +90,39 @@ def _with_tls(host: str, port: int, credentials: Credentials) -> Cause | None:
     plain = socket.create_connection((host, port), _SECONDS)
     try:
         with plain, context.wrap_socket(plain, server_hostname=host) as encrypted:
-            # Who does not like this worker's own certificate says nothing.
+            # A server that rejects the client certificate closes without sending data.
             if encrypted.recv(1):
                 return None
             if not credentials.tls_cert:
-                return Cause("a service that wants to see a certificate", _SAME_OPTIONS)
-            what = f"a service that does not accept this worker's {credentials.tls_cert}"
-            return Cause(what, "Make another one, which has not expired, with the CA of the job.")
+                return Cause("a service that requires a client certificate", _SAME_OPTIONS)
+            what = (
+                f"a service that does not accept this worker's certificate {credentials.tls_cert}"
+            )
+            return Cause(what, "Use an unexpired certificate that is signed by the job's CA.")
     except ssl.SSLCertVerificationError as error:
         what = f"a certificate that cannot be trusted ({error.verify_message.rstrip('.')})"
         if error.verify_code in _OTHER_NAME:
             kind = "IP" if host.replace(".", "").isdigit() or ":" in host else "DNS"
-            mend = f"Make one there with {kind}:{host} in `subjectAltName`; see docs/security.md."
+            mend = (
+                f"Reissue the service's certificate with {kind}:{host} in `subjectAltName`; see "
+                "docs/security.md."
+            )
             return Cause(what, mend)
         return Cause(what, _SAME_OPTIONS)
     except ssl.SSLError:
         with contextlib.suppress(OSError):
             answer = _answer(host, port)
             if _is_http2(answer):
-                return Cause("a service without TLS, which this worker has", _SAME_OPTIONS)
+                return Cause("a service without TLS, while this worker uses TLS", _SAME_OPTIONS)
             return _of_other_program(answer)
     except TimeoutError:
-        # It may be busy.
+        # The service may be busy.
         pass
     return None
 
 
 def _answer(host: str, port: int) -> bytes:
-    """Returns what a server says to an HTTP/2 client; nothing if it says so or is busy."""
+    """Returns the server's reply to an HTTP/2 preface; empty if it closes or times out."""
     with socket.create_connection((host, port), _SECONDS) as connection:
         with contextlib.suppress(OSError):
             connection.sendall(_PREFACE)
@@ -140,4 +147,4 @@ def _of_other_program(answer: bytes) -> Cause | None:
     if not answer or _is_http2(answer):
         return None
     said = answer.splitlines()[0][:40]
-    return Cause(f"another program, which says {said!r}", _OTHER_PROGRAM)
+    return Cause(f"another program, which replied {said!r}", _OTHER_PROGRAM)

@@ -1,43 +1,45 @@
-"""Which shards are behind thin links. Pure."""
+"""Detects shards with slow network links. No I/O, clocks or locks."""
 
 import collections
 import statistics
 from collections.abc import Mapping, Sequence
 
-# So often links are compared.
+# Interval between link comparisons.
 _PAUSE_SECONDS = 2.0
-# Of so many of the last results of a shard the fastest one counts.
+# A link's speed is the fastest of this many recent results.
 _RESULTS = 2
 
-# A link that is this much thinner than most holds the others up, if anybody has to wait for it.
+# A link is slow if it takes `_THINNESS` times the median time per byte, and its transfers take more
+# than `_LEAST_PART` of the elapsed time.
 _THINNESS = 3.0
 _LEAST_PART = 0.1
-# Nobody waits long for one that takes no more than this.
+# A probe that takes at most this long never marks a link as slow.
 _LEAST_SECONDS = 0.1
-# Of such a link not even this is left when it has recovered, so that nothing changes to and fro.
+# A slow link has recovered below this multiple of the median. The gap to `_THINNESS` prevents
+# flapping.
 _RECOVERED = 2.0
 
 
 class LinkSpeeds:
-    """Compares how fast results come from each shard.
+    """Compares the rates at which results arrive from the shards.
 
-    A host that is busy or stands still for a moment delays one of them, a thin link all.
+    A busy or briefly stalled host delays one result, whereas a slow link delays all of them.
     """
 
     def __init__(self, now: float) -> None:
         self._since = now
-        # Seconds per byte of each shard's last results, and the seconds of those since then.
+        # By shard: seconds per byte of recent results, and transfer time since the last comparison.
         self._paces: dict[int, collections.deque[float]] = {}
         self._seconds: dict[int, float] = {}
 
     def add(self, shard: int, nbytes: int, seconds: float) -> None:
-        """Takes note of a result, and of how long it took from its first byte to its last."""
+        """Records a result's size and its transfer time from first to last byte."""
         paces = self._paces.setdefault(shard, collections.deque(maxlen=_RESULTS))
         paces.append(seconds / nbytes)
         self._seconds[shard] = self._seconds.get(shard, 0.0) + seconds
 
     def slow(self, now: float, before: frozenset[int]) -> frozenset[int]:
-        """Returns the shards behind thin links; where nothing new is known, as it was before."""
+        """Returns the shards with slow links. Unmeasured shards keep their status in `before`."""
         passed = now - self._since
         if passed < _PAUSE_SECONDS:
             return before
@@ -56,12 +58,12 @@ class LinkSpeeds:
 
 
 def recovered(seconds: Mapping[int, float], slow: frozenset[int]) -> frozenset[int]:
-    """Returns which shards are not slow any more, by how long the same data takes to each."""
+    """Returns the shards in `slow` whose probe times (`seconds`) are back to normal."""
     usual = statistics.median_high([s for shard, s in seconds.items() if shard not in slow])
     return frozenset(shard for shard in slow if seconds[shard] < _RECOVERED * usual)
 
 
 def behind_thin_links(seconds: Sequence[float]) -> list[bool]:
-    """Returns which services the same data takes much longer to reach than most."""
+    """Returns, for each service's probe time, whether it is far above the median (a slow link)."""
     usual = statistics.median(seconds)
     return [one > max(_LEAST_SECONDS, _THINNESS * usual) for one in seconds]

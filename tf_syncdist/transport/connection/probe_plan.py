@@ -1,6 +1,6 @@
-"""Chooses which standbys a worker probes, so that its probes do not grow with the job. Pure.
+"""Chooses which standbys a worker probes, so that probe traffic does not grow with the job.
 
-In a job of up to `_SAMPLE` machines, a worker probes all of them.
+In a job of up to `_SAMPLE` machines, a worker probes all of them. No I/O, clocks or locks.
 """
 
 import itertools
@@ -60,11 +60,13 @@ class ProbeSchedule:
         return [next(self._rotation)]
 
     def search(self, targets: Sequence[int], has_coordinator: bool) -> list[int]:
-        """Returns more standbys each time: half of them near the targets, and half in turn.
+        """Returns the standbys to probe for a lost shard; the search widens with each call.
+
+        Half of them are near the targets, and half are chosen round-robin.
 
         Args:
-            targets: The standbys at which the worker looks for its missing shards.
-            has_coordinator: Whether it is connected to the coordinator, which names the shards'
+            targets: The standbys at which the worker expects its missing shards.
+            has_coordinator: Whether it is connected to the coordinator, which announces the shards'
                 terms. A narrow search is enough then.
         """
         if self._num_standbys <= _SAMPLE:

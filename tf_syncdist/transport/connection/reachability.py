@@ -58,22 +58,22 @@ def reach(
                 why = _last_error(channel, credentials)
         if how or is_vain() or diagnosis.is_certain():
             break
-    hint, within = "Look at its output first.", f" within {timeout_seconds:g} s"
+    hint, within = "Check that task's log.", f" within {timeout_seconds:g} s"
     if how:
-        why, within = f"{how}, so nobody serves there", ""
+        why, within = f"{how}, so no service is listening", ""
     elif cause := diagnosis.cause:
         why, hint = cause.what, cause.mend
         within = "" if diagnosis.is_certain() else within
     elif any(reason in why for reason in (_NOBODY, *_NO_SUCH_NAME)):
-        why = f"{why.rpartition(_NOBODY)[2]}; {served_by} never began to serve there"
+        why = f"{why.rpartition(_NOBODY)[2]}; {served_by} never started listening, or has exited"
     else:
         hint = (
-            f"Look at the output of {served_by} first. Then check that all tasks are given the "
-            "same TLS options, and that no firewall stands between."
+            f"Check the log of {served_by}. Then check that all tasks use the same TLS options, "
+            "and that no firewall blocks the port."
         )
     raise AggregatorUnreachableError(
-        f"Expected an aggregation service at {address}{within}. Received: {why or 'no answer'}. "
-        f"{hint}"
+        f"Could not connect to the aggregation service at {address}{within}. Cause: "
+        f"{why or 'no answer'}. {hint}"
     )
 
 

@@ -1,10 +1,11 @@
-"""Asks services that stand by whether the job goes on there."""
+"""Leader discovery: probes the standby services to find which one serves each shard."""
 
 import concurrent.futures
 import functools
+import itertools
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TypeVar
 
 import grpc
@@ -16,47 +17,49 @@ from tf_syncdist.transport.connection.heartbeat import beat
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
 from tf_syncdist.transport.connection.waiting_time import WaitingTime
 
-# A machine that is lost answers nothing, and a new worker waits for its probes before it joins.
+# Probe timeout. It is short because a lost machine never replies, and a new worker waits for its
+# probes before it joins.
 _ANSWER_SECONDS = 1.0
 _PAUSE_SECONDS = 0.25
 _MOST_AT_ONCE = 32
-# Enough to tell a thin link from a quick one, and little beside a step's gradients.
+# Payload of a bandwidth probe: enough to detect a slow link, but small next to a step's gradients.
 _PADDING = bytes(2**19)
 _MEASURE_SECONDS = 10.0
-# A core may have been busy for a moment: what seems to be slow is looked at so often again.
+# Number of times that a slow measurement is repeated, in case a CPU was briefly busy.
 _MORE_LOOKS = 2
 
 T = TypeVar("T")
 
 
 class Scout:
-    """Finds a job that has moved without this worker, which was cut off or started again.
+    """Locates shards that failed over while this worker was disconnected or restarting.
 
     Attributes:
-        addresses: "host:port" of every service that stands by.
+        addresses: "host:port" of every standby service.
         job_seed: Identifies the job once it has begun, so that shards of other jobs are ignored.
         has_found_job: Whether any service was serving a shard when this worker started.
     """
 
     def __init__(self, config: SessionConfig) -> None:
         self.addresses = [standby.address for standby in config.standbys]
+        self._standbys = config.standbys
         self._answer_seconds = _ANSWER_SECONDS * config.timer_scale
         self.job_seed = 0
         self.has_found_job = False
         self._credentials, self._worker = config.credentials, config.worker
-        # Why no new process of this worker may join, by the last look; empty if one may.
+        # From the last probe: why a new process of this worker may not join; empty if it may.
         self._refusal = ""
-        # Where nothing serves, or nothing is reached.
+        # Addresses whose last probe failed with UNAVAILABLE.
         self._refusing: set[str] = set()
 
     def look(
         self, addresses: Sequence[str], is_over: bool = False
     ) -> tuple[dict[int, int], dict[int, int]]:
-        """Asks services for the newest term of each shard, and perhaps says that the job is over.
+        """Probes services for each shard's newest term; `is_over` also reports the job's end.
 
         Returns:
-            The terms of shards that go on there, and those of others that would if more of their
-            workers came.
+            Two maps from shard to term: the shards that are being served, and those that are still
+            waiting for more workers.
         """
         ask = functools.partial(self._ask, is_over=is_over)
         replies = [reply for reply in _at_once(ask, addresses) if reply is not None]
@@ -66,10 +69,13 @@ class Scout:
         return served, {shard: term for shard, term in expected.items() if shard not in served}
 
     def look_first(self, seconds: float) -> tuple[dict[int, int], str]:
-        """Returns the terms of the shards, once no other process of this worker is heard of.
+        """Discovers the shards at startup, waiting for this worker's previous process to expire.
 
-        Else this one could begin another job, together with a machine that replaces another. If
-        one is still heard of after so many seconds, what the services say of it is returned, too.
+        Without the wait, this process could start a second job together with a replacement machine.
+
+        Returns:
+            The term of each shard, and a rejection message if the previous process is still alive
+            after `seconds` (otherwise an empty string).
         """
         waited = WaitingTime(time.monotonic())
         sample = probe_plan.first_sample(len(self.addresses), self._worker)
@@ -85,21 +91,28 @@ class Scout:
             waited.seconds(time.monotonic())
 
     def refusal_at(self, address: str) -> str:
-        """Returns what a service says of another process of this worker, if it hears of one."""
+        """Returns the service's rejection message if another process of this worker is alive."""
         self.look([address])
         return self._refusal
 
-    def is_deserted(self) -> bool:
-        """Returns whether at least half of the machines are there without a process that serves."""
+    def is_deserted(self, members: Collection[int]) -> bool:
+        """Returns whether at least half of the standbys are on live hosts but not listening.
+
+        The same must hold for the standbys on the hosts of `members`, because a job outlives its
+        `ps` tasks and the workers that it has evicted.
+        """
         if 2 * len(self._refusing) < len(self.addresses):
             return False
-        there = _at_once(_is_machine_there, list(self._refusing))
-        return 2 * sum(there) >= len(self.addresses)
+        refusing = list(self._refusing)
+        exited = set(itertools.compress(refusing, _at_once(_is_machine_there, refusing)))
+        of_members = [s.address for s in self._standbys if any(w in members for w in s.workers)]
+        groups = self.addresses, of_members
+        return all(2 * len(exited.intersection(group)) >= len(group) for group in groups)
 
     def measure(self, standbys: Sequence[int]) -> list[float]:
-        """Returns how long it takes to send some data to each of some standbys.
+        """Returns the seconds needed to send a bandwidth probe to each of `standbys`.
 
-        That is infinite for those that are not reached.
+        The time is infinite for an unreachable standby.
         """
         addresses = [self.addresses[standby] for standby in standbys]
         seconds = _at_once(self._measure, addresses)
@@ -111,11 +124,11 @@ class Scout:
         return seconds
 
     def measure_alone(self, address: str) -> float:
-        """Returns how long it takes to send some data to a service, the best time of some."""
+        """Returns the shortest time of several bandwidth probes to one service, in seconds."""
         return min(self._measure(address) for _ in range(1 + _MORE_LOOKS))
 
     def _ask(self, address: str, is_over: bool) -> pb.BeatReply | None:
-        # It has no incarnation, so it is no sign of life of any process.
+        # The request has no incarnation, so the service does not count it as a heartbeat.
         request = pb.BeatRequest(worker=self._worker, is_over=is_over, job_seed=self.job_seed)
         self._refusing.discard(address)
         try:
@@ -125,7 +138,7 @@ class Scout:
             if e.code() is grpc.StatusCode.UNAVAILABLE:
                 self._refusing.add(address)
         except (ValueError, OSError):
-            pass  # A channel that was closed, or files that cannot be used.
+            pass  # The channel was closed, or the credential files are unusable.
         return None
 
     def _measure(self, address: str) -> float:
@@ -160,12 +173,12 @@ def _at_once(ask: Callable[[str], T], addresses: Sequence[str]) -> list[T]:
         with concurrent.futures.ThreadPoolExecutor(_MOST_AT_ONCE) as pool:
             return list(pool.map(ask, addresses))
     except RuntimeError:
-        # Who is done with its program still looks for the job, and a pool takes nothing by then.
+        # A worker still probes during interpreter shutdown, when thread pools reject new work.
         return [ask(address) for address in addresses]
 
 
 def _newest_terms(shards: Iterable[pb.ServedShard]) -> dict[int, int]:
-    """Returns the newest term of each shard, by what services that stand by have said."""
+    """Returns the highest term of each shard in the standbys' probe replies."""
     found: dict[int, int] = {}
     for one in shards:
         found[one.shard] = max(one.term, found.get(one.shard, 0))

@@ -1,4 +1,4 @@
-"""Asks a running job for a seat, for a worker that no cluster names."""
+"""Requests a worker slot in a running elastic job, for a worker outside the cluster spec."""
 
 import random
 import socket
@@ -19,23 +19,23 @@ _PAUSE_SECONDS = 0.5
 _MOST_CALLS = 16
 _REFUSED = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 
-# The program's own generator is not drawn from: it gives all workers the same numbers.
+# Retry jitter must not use the global generator, which is seeded identically on all workers.
 _DICE = random.SystemRandom()
 
 
 def ask_for_seat(
     addresses: Sequence[str], credentials: Credentials, timeout_seconds: float
 ) -> pb.Cluster:
-    """Returns the cluster of a running job, with a seat in it.
+    """Requests a free worker slot from a running job; returns its cluster and the slot.
 
     Args:
-        addresses: "host:port" of some of its services. A name may stand for several machines.
-        timeout_seconds: How long a job is waited for that is about to begin.
+        addresses: "host:port" of some of the job's services. A name may resolve to several hosts.
+        timeout_seconds: How long to wait for a job that is still starting.
 
     Raises:
-        AggregatorUnreachableError: If no job answers in time.
-        CredentialsError: If it refuses this worker.
-        ServiceError: If it takes in nobody.
+        AggregatorUnreachableError: If no job offers a slot in time.
+        CredentialsError: If the job rejects this worker's token.
+        ServiceError: If the job has ended or is not elastic.
     """
     deadline = time.monotonic() + timeout_seconds
     known = dict.fromkeys(addresses)
@@ -46,44 +46,43 @@ def ask_for_seat(
             if found.HasField("seat") and (found.has_begun or _is_free(found, credentials)):
                 return found
             _check(found, address)
-            # Another service of the job decides.
+            # Another service of the job may be the coordinator, which assigns the slots.
             known.update(dict.fromkeys([*found.ps, *found.workers]))
         if len(known) > count:
             continue
         if time.monotonic() > deadline:
             raise AggregatorUnreachableError(
-                f"Expected a running job at {', '.join(addresses)} within {timeout_seconds:g} s. "
-                "Received: no place in one. Is the job over, or as large as `max_workers` allows? "
-                "Name worker 0 or a `ps` task in TF_SYNCDIST_JOIN."
+                f"Could not join a running job at {', '.join(addresses)}: no worker slot was "
+                f"offered within {timeout_seconds:g} s. The job may have ended or reached "
+                "`max_workers`. Check that TF_SYNCDIST_JOIN is the address of worker 0 or a `ps` "
+                "task."
             )
         time.sleep(_DICE.uniform(0.5, 1.5) * _PAUSE_SECONDS)
 
 
 def _is_free(found: pb.Cluster, credentials: Credentials) -> bool:
-    """Returns whether no service hears of a process that has the seat."""
+    """Returns whether no service receives heartbeats from a process in the offered worker slot."""
     replies = _ask_all([*found.ps, *found.workers], credentials, pb.BeatRequest(worker=found.seat))
     return not any(reply.refusal for _, reply in replies)
 
 
 def _check(found: pb.Cluster, address: str) -> None:
-    """Raises a `ServiceError` if a job is never going to have a seat."""
+    """Raises a `ServiceError` if the job cannot be joined: it has ended or is not elastic."""
     if found.is_over:
-        raise ServiceError(
-            f"Expected a running job at {address}. Received: one that is over. Start a new one."
-        )
+        raise ServiceError(f"Cannot join the job at {address}: it has ended. Start a new job.")
     if found.num_workers and not found.elastic:
         raise ServiceError(
-            f"Expected a job at {address} that takes in workers. Received: one that does not. "
-            "Start it with SyncReplicasStrategy(elastic=True, max_workers=...)."
+            f"Cannot join the job at {address}: it is not elastic. Start it with "
+            "SyncReplicasStrategy(elastic=True, max_workers=...)."
         )
 
 
 def _ask_all(
     addresses: Sequence[str], credentials: Credentials, request: pb.BeatRequest
 ) -> Iterator[tuple[str, pb.BeatReply]]:
-    """Asks all machines that some addresses stand for, and yields the answers as they come.
+    """Sends `request` to every host that `addresses` resolve to; yields replies as they arrive.
 
-    A machine may be gone, and a name server may not know that yet.
+    The calls run in parallel, because DNS may still list a host that is down.
     """
     pool = futures.ThreadPoolExecutor(_MOST_CALLS)
     try:
@@ -100,11 +99,11 @@ def _ask_all(
 
 
 def _machines(address: str) -> list[str]:
-    """Returns the addresses of all machines that a name stands for."""
+    """Resolves "host:port" to a list of "ip:port" addresses; empty if resolution fails."""
     host, _, port = address.rpartition(":")
     try:
         infos = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # The latter for a name with an empty part, as in "a..b".
+    except (OSError, UnicodeError):  # UnicodeError: a name with an empty label, as in "a..b".
         return []
     hosts = dict.fromkeys(str(info[4][0]) for info in infos)
     return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in hosts]
@@ -113,9 +112,9 @@ def _machines(address: str) -> list[str]:
 def _ask(
     machine: str, address: str, credentials: Credentials, request: pb.BeatRequest
 ) -> pb.BeatReply | None:
-    """Returns what a machine's service says of its job; `None` if it does not answer.
+    """Sends `request` to the service at `machine`; returns its reply, or `None` on failure.
 
-    Its certificate is for the name in `address`.
+    The service's certificate is verified against the host name in `address`.
     """
     try:
         with credentials.channel(machine, name=host_of(address)) as channel:
@@ -123,7 +122,7 @@ def _ask(
     except grpc.RpcError as e:
         if e.code() in _REFUSED:
             raise CredentialsError(
-                f"Expected the token of the job at {address}. Received: another one, or none. Set "
-                "TF_SYNCDIST_TOKEN to the same text as on the other workers."
+                f"The job at {address} rejected this worker because its token is missing or wrong. "
+                "Set TF_SYNCDIST_TOKEN to the same value as on the other workers."
             ) from None
         return None

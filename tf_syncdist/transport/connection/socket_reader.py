@@ -1,4 +1,4 @@
-"""Who reads what a shard says on a socket: a thread of its own, or the one that waits for it."""
+"""Reads a shard's socket, either on a background thread or on the thread that awaits a result."""
 
 import threading
 import time
@@ -7,17 +7,17 @@ from collections.abc import Callable
 from tf_syncdist.transport.wire.message_socket import Destination, MessageSocket
 from tf_syncdist.transport.wire.messages import Parts
 
-# So long after another thread has read, the socket's own thread looks whether it still does.
+# How long the background thread pauses after another thread has tried to read.
 _ASIDE_SECONDS = 0.02
 
 
 class SocketReader:
-    """Receives messages one after the other, on whichever thread is there first.
+    """Receives messages in order, on whichever thread acquires the socket first.
 
-    A thread that only reads has to wake up the one that waits for a result, and both take the
-    interpreter from each other: a fifth of the time of a small exchange. So whoever waits reads by
-    itself, and the socket's own thread stands aside as long as that goes on. When it goes on, it
-    calls `on_idle`.
+    A background reader has to wake the thread that awaits a result, and the two contend for the
+    GIL, which costs a fifth of a small all-reduce. A waiting thread therefore reads the socket
+    itself while the background thread pauses. The background thread calls `on_idle` when it
+    resumes.
     """
 
     def __init__(
@@ -38,9 +38,9 @@ class SocketReader:
         self.is_aside = False
 
     def run(self) -> None:
-        """Reads until the shard says nothing more; for the socket's own thread.
+        """Reads messages on the background thread until the shard closes the connection.
 
-        It raises what reading or handling a message has raised on any thread.
+        Re-raises any exception from reading or handling a message, including on other threads.
         """
         while True:
             self._stand_aside()
@@ -53,7 +53,7 @@ class SocketReader:
     def read_here(self, seconds: float) -> bool:
         """Reads one message, unless another thread is reading; returns whether one was read.
 
-        If none comes within so many seconds, the socket's own thread goes on.
+        If no message arrives within `seconds`, the background thread resumes.
         """
         self._aside_until = time.monotonic() + _ASIDE_SECONDS
         if not self._reading.acquire(blocking=False):
@@ -61,7 +61,7 @@ class SocketReader:
         try:
             if self._error is None and self._connected.wait(seconds) and self._read():
                 return True
-        except Exception as e:  # noqa: BLE001 - the socket's own thread tells of it
+        except Exception as e:  # noqa: BLE001 - the background thread re-raises it
             self._error = e
             seconds = 1.0
         finally:
@@ -71,7 +71,7 @@ class SocketReader:
         return False
 
     def go_on(self) -> None:
-        """Lets the socket's own thread read."""
+        """Resumes the background reader thread if it is paused."""
         if self.is_aside:
             self._aside_until = 0.0
             self._wanted.set()

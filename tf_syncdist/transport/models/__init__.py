@@ -1,1 +1,1 @@
-"""Models that others read and mix with theirs: in the service, or in a worker that gossips."""
+"""Serving and averaging of models: the service's central model, or a gossiping worker's model."""

@@ -59,8 +59,8 @@ class ModelFormat:
         ours = self._about
         if request.job_seed != ours.job_seed:
             raise messages.WireError(
-                f"Expected a worker of the same job. Received: worker {request.worker} of another "
-                "one. End what is left of the other job."
+                f"Rejected a gossip request from worker {request.worker} of another job. Stop the "
+                "remaining processes of that job."
             )
         return (request.fit, request.revision) == (ours.fit, ours.revision)
 
@@ -72,11 +72,11 @@ class ModelFormat:
         nbytes = self._nbytes if with_values else 0
         found = connected.receive(None, nbytes + MOST_HEADER_BYTES)
         if found is None:
-            raise ConnectionResetError("it has ended the connection")
+            raise ConnectionResetError("the peer closed the connection")
         header, payload = messages.decode(pb.ToWorker, cast(memoryview, found))
         if header.WhichOneof("body") != "center_value":
             raise messages.WireError(
-                header.center_state.error or "Expected a model. Received: something else."
+                header.center_state.error or "The gossip peer sent a message that is not a model."
             )
         if header.center_value.verdict == pb.CENTER_ABSENT:
             return None
@@ -109,4 +109,4 @@ def deadline(connected: MessageSocket, seconds: float) -> Iterator[None]:
     finally:
         timer.cancel()
     if time.monotonic() >= give_up_at:
-        raise TimeoutError(f"it took longer than {seconds:.1f} s")
+        raise TimeoutError(f"the model transfer took longer than {seconds:.1f} s")

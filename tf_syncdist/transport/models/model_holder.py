@@ -1,4 +1,4 @@
-"""A model, or a slice of one, with which others mix theirs: in the service, or in a worker."""
+"""Holds a model, or a slice of one, that workers read and average with their own."""
 
 import threading
 from collections.abc import Sequence
@@ -12,12 +12,11 @@ from tf_syncdist.transport.wire.messages import Parts
 
 
 class Model(NamedTuple):
-    """What is held at a moment.
+    """An immutable snapshot of a model.
 
     Args:
-        version: How often it has taken in values; of a worker's own model, how many steps it had
-            taken.
-        values: Flat arrays. Nobody changes them, so whoever reads them may take its time.
+        version: Number of updates applied; for a worker's own model, its number of steps.
+        values: Flat arrays. They are never modified, so readers need no lock.
     """
 
     version: int
@@ -25,17 +24,17 @@ class Model(NamedTuple):
 
 
 class ModelHolder:
-    """Lets others describe, read and mix a model; it takes in values one after the other."""
+    """Serves read and averaging requests for a model, applying one update at a time."""
 
     def __init__(self, model: Model, policy: CenterPolicy) -> None:
         self.model = model
         self._policy = policy
-        # By worker: its last request, and what became of it.
+        # By worker: the serial number, verdict and staleness of its last request.
         self._served: dict[int, tuple[int, pb.CenterVerdict, int]] = {}
         self._lock = threading.Lock()
 
     def replace(self, model: Model) -> Model:
-        """Holds another model from now on, and returns the one before."""
+        """Replaces the held model and returns the previous one."""
         with self._lock:
             before, self.model = self.model, model
         return before
@@ -43,11 +42,11 @@ class ModelHolder:
     def serve(
         self, worker: int, request: pb.CenterRequest, values: Sequence[np.ndarray] | None = None
     ) -> Parts:
-        """Does what a worker asks for and returns the answer; without values nothing changes."""
+        """Mixes a worker's `values`, if any, into the model, and returns the reply message."""
         said = pb.CenterValue(slice=request.slice, serial=request.serial, verdict=pb.CENTER_DONE)
         with self._lock:
             model = self.model
-            # A worker may have values of a center that died with its service.
+            # The worker's version may be higher if the central model was lost with its service.
             said.staleness = max(0, model.version - request.version)
             if values is not None and self._takes(worker, said):
                 mixed = [self._policy.mix(*pair) for pair in zip(model.values, values, strict=True)]
@@ -56,7 +55,10 @@ class ModelHolder:
         return answer(model, said=said)
 
     def _takes(self, worker: int, said: pb.CenterValue) -> bool:
-        """Returns whether a worker's values are taken in, and says what becomes of them."""
+        """Returns whether to apply a worker's update: it must not be a duplicate or too stale.
+
+        Writes the verdict into the reply `said`.
+        """
         # A worker whose stream broke cannot know whether its last request was served.
         last, verdict, staleness = self._served.get(worker, (-1, said.verdict, 0))
         if last == said.serial:
@@ -71,7 +73,7 @@ class ModelHolder:
 
 
 def answer(model: Model, with_values: bool = True, said: pb.CenterValue | None = None) -> Parts:
-    """Returns what is said of a model, with its values where they are."""
+    """Builds a reply with the model's version and, optionally, its values (without copying)."""
     said = said or pb.CenterValue(verdict=pb.CENTER_DONE)
     said.version = model.version
     buffers = [value.view(np.uint8).data for value in model.values] if with_values else ()

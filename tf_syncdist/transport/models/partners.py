@@ -166,8 +166,9 @@ class Partners:
             self._said[worker] = why
         if is_news:
             self._on_notice(
-                f"worker {worker} at {address} does not answer worker {self._worker}, which goes "
-                f"on without it until it is heard of again ({' '.join(why.split())[:500]})"
+                f"worker {worker} at {address} does not answer worker {self._worker}, which "
+                "continues without this peer until it is reachable again "
+                f"({' '.join(why.split())[:500]})"
             )
 
     def _greet_silent(self) -> None:

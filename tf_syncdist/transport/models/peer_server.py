@@ -123,9 +123,11 @@ class PeerServer:
             with_values = request.action == pb.CENTER_READ
             connected.send(ABSENT if shown is None else answer(shown, with_values))
         elif request.action != pb.CENTER_MIX:
-            raise messages.WireError(f"Expected a known action. Received: action={request.action}.")
+            raise messages.WireError(
+                f"Expected a known action in a gossip request. Received: action={request.action}."
+            )
         elif not self._slots.acquire(timeout=_PUSH_SECONDS):
-            raise TimeoutError("too many models at the same time")
+            raise TimeoutError("too many peers are sending their models at the same time")
         else:
             try:
                 connected.send(DONE)
@@ -134,6 +136,6 @@ class PeerServer:
             finally:
                 self._slots.release()
             if model is None:
-                raise messages.WireError("Expected a model. Received: none.")
+                raise messages.WireError("The gossip peer requested an exchange but sent no model.")
             pushed.serve(request.worker, request, model.values)
             connected.send(DONE)

@@ -1,4 +1,4 @@
-"""What workers agree on outside rounds: gathers, where training stops, and where input ends."""
+"""Worker-side coordination outside rounds: gathers, stop requests and the end of the input."""
 
 import math
 from collections.abc import Sequence
@@ -13,10 +13,13 @@ from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire import messages
 
 _NOTHING = np.empty(0)
+# `strategy.predict` makes any number of large VALIDATION gathers at one step, so only the latest
+# results are kept. A worker that still needs an older one gets it from the service.
+_MAX_VALIDATIONS = 8
 
 
 class Gathered(NamedTuple):
-    """What the contributors' values come to, and the rest of a `GatherResult` of the contract."""
+    """The reduced values of a gather, and the other fields of its `GatherResult`."""
 
     values: np.ndarray
     contributors: Sequence[int]
@@ -26,7 +29,7 @@ class Gathered(NamedTuple):
 
 
 class GathersClient(SessionPart):
-    """The part of a session that is about gathers."""
+    """The worker's side of gathers: small collectives outside rounds, such as for metrics."""
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
@@ -37,13 +40,14 @@ class GathersClient(SessionPart):
     def gather(
         self, kind: Any, serial: int, run: int, values: np.ndarray = _NOTHING, **more: Any
     ) -> Gathered:
-        """Takes part in a gather and waits for what comes of it, perhaps without this worker.
+        """Contributes `values` to a gather and waits for the result, which may omit this worker.
 
         Args:
-            serial: Which one of that kind, counted alike by every worker.
-            run: How many runs this worker has done.
-            values: float64 vector, summed over the workers but for its end.
-            **more: What else a `Gather` of the contract says.
+            serial: Sequence number among gathers of this kind; identical on all workers.
+            run: Number of steps that this worker has completed.
+            values: float64 vector. It is summed over the workers, except for the trailing elements
+                that the `largest` and `copied` fields cover.
+            **more: Further fields of the `Gather` message.
         """
         body = pb.Gather(kind=kind, serial=serial, run=run, **more)
         vector = np.ascontiguousarray(values, "<f8")
@@ -52,7 +56,7 @@ class GathersClient(SessionPart):
                 self._link.say("gather", payload=vector.data.cast("B"), gather=body)
             self._awaited = (kind, serial)
             name = pb.GatherKind.Name(kind).lower()
-            what = f"the other workers' part in gather {serial} ({name}) after run {run}"
+            what = f"the other workers' values for gather {serial} ({name}) after step {run}"
             while (gathered := self._find(kind, serial)) is None:
                 self._link.wait(lambda: self.has_gathered(kind, serial), what, lambda: True)
             self._awaited = None
@@ -65,7 +69,7 @@ class GathersClient(SessionPart):
         return Gathered(total, tuple(found.contributors), found.reference, hashes, found.stop)
 
     def has_gathered(self, kind: int, serial: int) -> bool:
-        """Returns whether the others have told already what came of a gather."""
+        """Returns whether this worker has already received the result of a gather."""
         with self._changed:
             return self._find(kind, serial) is not None
 
@@ -76,8 +80,8 @@ class GathersClient(SessionPart):
     def _on_gather_result(
         self, shard: ShardLink, message: pb.GatherResult, payload: memoryview
     ) -> None:
-        # What others gathered after runs that this worker is past is of no use to it any more. The
-        # last of each kind is for a service that is started again.
+        # Drop results for steps that this worker has passed, but keep the latest of each kind so
+        # that a restarted service can recover it.
         self._gathered = {
             key: (m, p)
             for key, (m, p) in self._gathered.items()
@@ -86,6 +90,10 @@ class GathersClient(SessionPart):
             or m.kind != message.kind
         }
         self._gathered[message.kind, message.serial] = (message, payload)
+        validations = [key for key in self._gathered if key[0] == pb.VALIDATION]
+        for key in validations[:-_MAX_VALIDATIONS]:
+            if key != self._awaited:
+                del self._gathered[key]
 
     def give_stored(self, shard: ShardLink) -> None:
         for message, payload in self._gathered.values() if shard.is_first else ():
@@ -94,17 +102,17 @@ class GathersClient(SessionPart):
 
 
 class EndsClient(SessionPart):
-    """The part of a session that is about the end: of a training, an input pass and the job.
+    """The worker's side of agreeing on where a `fit`, an input pass and the job end.
 
-    An *input pass* is one iteration of the job over its training input. All workers count passes
-    alike from 0, and trainings (`fit`) too, and all of them end a pass at the same number of runs.
+    An *input pass* is one iteration of the job over its training input. All workers number passes
+    and `fit` calls identically, starting at 0, and end each pass at the same step.
 
-    TensorFlow's threads call these methods, perhaps for a run ahead of the one in progress.
+    TensorFlow's threads call these methods, possibly for a step ahead of the current one.
     """
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
-        # In which pass this worker is. Older ones are done with.
+        # This worker's current input pass, as last sent to the service.
         self._said = pb.EnterPass()
 
     def wish_stop(self, fit: int, run: int, waits: bool = False) -> None:
@@ -145,7 +153,7 @@ class EndsClient(SessionPart):
             self._link.say("grace", to_all=True, termination_grace=grace)
 
     def report_failure(self, fit: int, error: pb.RaisedError, waits: bool) -> None:
-        """Reports that an exception has left a `fit`; `waits` for the service's answer."""
+        """Reports an exception raised in a `fit`; if `waits`, blocks until the service confirms."""
         link, request = self._link, pb.StopRequest(fit=fit, error=error)
 
         def is_decided() -> bool:
@@ -157,31 +165,32 @@ class EndsClient(SessionPart):
                 link.wait(is_decided, "the service to confirm that training has failed")
 
     def begin_epoch(self, fit: int, epoch: int, run: int) -> None:
-        """Says where the job is, for workers that come back."""
+        """Reports the start of an epoch, so that rejoining workers know where to resume."""
         link, begun = self._link, pb.EpochBegun(fit=fit, epoch=epoch, run=run)
         with self._changed:
             link.say("epoch", lambda: not link.job_state.lacks(begun), epoch_begun=begun)
 
     def begin_pass(self, before: int | None, run: int) -> int:
-        """Returns the run with which an input pass begins, which is its name.
+        """Returns the first step of the next input pass, which also serves as the pass's ID.
 
-        Who is cut off may be the only one that has done the last run of the pass before, and the
-        others end that without it. So this waits until most members have left that pass.
+        Waits until a majority has left the previous pass. A partitioned worker may be the only one
+        to have executed that pass's last step, in which case the other workers end the pass
+        earlier.
 
         Args:
-            before: The pass before, if there was one.
-            run: The run that this worker is in. Others may have begun the pass some runs ago, if
-                they did not wait for this worker.
+            before: The previous pass, if there was one.
+            run: This worker's current step. The other workers may have started the pass some steps
+                earlier if they did not wait for this worker.
         """
         with self._changed:
             state = self._link.job_state
             if before is None:
-                # Others may be in the middle of a pass, if this process is a new one.
+                # If this process was restarted, the other workers may be in the middle of a pass.
                 return state.pass_at(run)
             if state.run_of(pb.PASS_ENDS, before) is not None:
                 self._link.wait(
                     lambda: state.message.entered_pass > before or state.job_over is not None,
-                    "most workers to end their pass over the input",
+                    "a majority of the workers to finish their pass over the input",
                     gives_state=lambda: run <= self._link.exchanges.finished,
                 )
             input_pass, last = run, before
@@ -190,18 +199,18 @@ class EndsClient(SessionPart):
             return input_pass
 
     def enter_run(self, input_pass: int, run: int) -> bool:
-        """Returns whether a run is part of an input pass, which this worker enters by that."""
+        """Enters `input_pass`, and returns whether step `run` comes before the end of that pass."""
         with self._changed:
             self._link.check()
             self.enter_pass(input_pass)
             return not self._has_ended(input_pass, run)
 
     def enter_pass(self, input_pass: int, **end: Any) -> None:
-        """Takes no more input in the passes before one, and ends this worker's waits for it.
+        """Notifies the shards that this worker is in `input_pass`; ends waits in earlier passes.
 
         Args:
-            **end: Where this worker's input ends in it, as an `EnterPass` of the contract says.
-                That may be said as soon as it is known, on any thread.
+            **end: Fields of `EnterPass` that state where this worker's input ends. Any thread may
+                report them as soon as they are known.
         """
         said = pb.EnterPass(input_pass=input_pass, **end)
         with self._changed:
@@ -211,10 +220,10 @@ class EndsClient(SessionPart):
                 self._changed.notify_all()
 
     def wait_without_input(self, input_pass: int, run: int) -> bool:
-        """Waits until a run is over for which this worker has no input, or does not take place.
+        """Blocks a worker without input until peers complete step `run` or the input pass ends.
 
         Returns:
-            Whether the pass has ended before it. If not, this worker is to replay the run.
+            Whether the pass ended before that step. If not, this worker must replay the step.
         """
         exchanges = self._link.exchanges
 
@@ -224,8 +233,11 @@ class EndsClient(SessionPart):
             return is_over or self._has_ended(input_pass, run)
 
         with self._changed:
-            what = f"the end of round {run}, for which it has no input, or of the others' input"
-            # Not while a run is in progress: its thread answers for itself.
+            what = (
+                f"the other workers to complete round {run} or run out of input (this worker has "
+                "no input left)"
+            )
+            # Serve state requests only between steps; during a step, its own thread serves them.
             self._link.wait(is_settled, what, lambda: run <= exchanges.finished)
             return self._has_ended(input_pass, run) or not exchanges.is_over(run)
 
@@ -235,5 +247,5 @@ class EndsClient(SessionPart):
 
 
 def _order(said: pb.EnterPass) -> tuple[int, float]:
-    """Returns what tells which of two messages of a worker is news after the other."""
+    """Returns a sort key by which a newer `EnterPass` message supersedes an older one."""
     return said.input_pass, -said.end if said.HasField("end") else -math.inf

@@ -94,7 +94,7 @@ class CenterClient(SessionPart):
             self._send_open(0)
             self._link.wait(
                 lambda: bool(self._error) or len(self._there) == len(self._link.shards),
-                "a worker that has the center, worker 0 at the start",
+                "a worker to upload the central model (worker 0 in a new job)",
             )
             if self._error:
                 raise ModelMismatchError(self._error)
@@ -133,12 +133,14 @@ class CenterClient(SessionPart):
                 ask(shard)
             for _ in plan.slices:
                 with self._changed:
-                    self._link.wait(lambda: bool(self._answers), "an answer about the center")
+                    self._link.wait(
+                        lambda: bool(self._answers), "the reply to a request for the central model"
+                    )
                     part, answer, payload = self._answers.pop()
                 if len(payload) != part.nbytes:
                     raise ServiceError(
-                        f"Expected {part.nbytes} bytes for slice {part.index} of the center. "
-                        f"Received: {len(payload)}. Every task must run the same version of "
+                        f"Expected {part.nbytes} bytes for slice {part.index} of the central "
+                        f"model. Received: {len(payload)}. Every task must run the same version of "
                         "tf_syncdist."
                     )
                 copy_out(part, payload, found)

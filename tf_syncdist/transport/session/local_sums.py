@@ -1,6 +1,6 @@
-"""A worker's side of the sums that the workers of a machine make among themselves.
+"""The worker's side of host-local aggregation: workers on one machine send a single sum.
 
-See "Several workers on a machine" in docs/architecture.md.
+See `aggregation/reduce/local_sums.py` for the protocol.
 """
 
 import functools
@@ -18,21 +18,23 @@ from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.packing import copy_in
 from tf_syncdist.transport.wire.shared_segment import Segment, SegmentError
 
-# A smaller slice takes less time than asking for it.
+# Sending a smaller slice directly is faster than the extra round trip.
 _LEAST_BYTES = 2**18
 
-# Sums of narrower values would have to be rounded once more.
+# Partial sums in narrower dtypes would add a rounding error.
 _DTYPES = ("float32", "float64", "int32", "int64")
 
-# The other workers of the machine take as much, and all need memory for more than this.
+# Free memory must be this multiple of a new segment's size: the machine's other workers allocate
+# the same amount, and training needs memory too.
 _SPARE = 16
 
-# Workers use few segments at a time, and go on to others only where models change.
+# Number of peer segments kept open. Workers use few at a time, and new ones only if the model
+# changes.
 _MOST_OPENED = 64
 
 
 class _Use(NamedTuple):
-    """What a segment is used for: the values of an exchange that belong to a shard."""
+    """Identifies a segment's contents: one shard's part of one all-reduce."""
 
     run: int
     exchange: int
@@ -40,10 +42,10 @@ class _Use(NamedTuple):
 
 
 class _Offered(NamedTuple):
-    """A slice that this worker has offered.
+    """A slice that this worker has offered for a host-local sum.
 
     Args:
-        readers: For whom this worker gets the result, too.
+        readers: The local peers to which this worker must forward the result.
     """
 
     header: pb.Contribution
@@ -53,39 +55,39 @@ class _Offered(NamedTuple):
 
 
 class LocalSumsClient(SessionPart):
-    """The part of a session that is about the other workers of this machine."""
+    """Sums gradients and shares results with the other workers on this machine."""
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
         link.route(neighbours=self._on_neighbours, local_sum=self._on_local_sum)
         self._at_hand: dict[tuple[_Use, int], _Offered] = {}
-        # This worker's segments: those that are used, with who may still read results there.
+        # This worker's segments in use, each with the peers that may still read results from it.
         self._used: dict[_Use, tuple[Segment, set[int]]] = {}
         self._free: list[Segment] = []
-        # Returns those of other workers by their offers; any thread may read them.
+        # Opens a peer's segment from its serialized offer. Any thread may read these segments.
         self._opened = functools.lru_cache(_MOST_OPENED)(_open)
 
     def forget_before(self, run: int) -> None:
-        """Takes note that this worker has done the runs before one."""
+        """Drops the offers of steps before `run`, and recycles their shared-memory segments."""
         self._at_hand = {key: one for key, one in self._at_hand.items() if key[0].run >= run}
         for use, (segment, readers) in list(self._used.items()):
             if use.run < run and not readers:
                 self._free.append(segment)
                 del self._used[use]
             elif use.run < run - 2:
-                # Somebody is gone, or far behind.
+                # A reader has disconnected or is far behind, so the segment cannot be reused.
                 segment.close()
                 del self._used[use]
 
     def abandon(self) -> None:
-        """Forgets what was offered, and uses its memory for nothing else: others may be reading."""
+        """Drops all offers, and closes their segments without reuse: peers may still read them."""
         self._at_hand.clear()
         for segment, _ in self._used.values():
             segment.close()
         self._used.clear()
 
     def close(self) -> None:
-        """Gives the memory back. May be called twice."""
+        """Releases all shared-memory segments. Idempotent."""
         with self._changed:
             self.abandon()
             self._close_free()
@@ -96,7 +98,7 @@ class LocalSumsClient(SessionPart):
         self._free.clear()
 
     def _take(self, use: _Use, nbytes: int) -> Segment:
-        """Returns the segment for a use, or raises a `SegmentError` if there is no memory."""
+        """Returns a reused or new shared-memory segment; raises `SegmentError` if out of memory."""
         if use not in self._used:
             fitting = [s for s in self._free if s.data.nbytes >= nbytes]
             if fitting:
@@ -106,7 +108,10 @@ class LocalSumsClient(SessionPart):
                 self._close_free()
                 available = available_bytes()
                 if available is not None and available < _SPARE * nbytes:
-                    raise SegmentError(f"no more than {available} bytes of memory are available")
+                    raise SegmentError(
+                        f"too little memory for host-local aggregation ({available} bytes are "
+                        "available)"
+                    )
                 segment = Segment.create(nbytes)
             self._used[use] = (segment, set())
         return self._used[use][0]
@@ -122,7 +127,10 @@ class LocalSumsClient(SessionPart):
         plan: ExchangePlan,
         flat: Mapping[int, np.ndarray],
     ) -> bytes | None:
-        """Returns what is said in place of values that others of this machine are to read."""
+        """Copies a slice to shared memory for a host-local sum, and returns the offer message.
+
+        Returns `None` if the caller must send the slice directly.
+        """
         # With many shards, slices are smaller although the links carry as much.
         min_bytes = min(_LEAST_BYTES, min_even_slice_bytes(len(self._link.shards)))
         is_worth_it = part.nbytes >= min_bytes and part.dtype in _DTYPES
@@ -142,7 +150,7 @@ class LocalSumsClient(SessionPart):
         return messages.encode(message)
 
     def _on_local_sum(self, shard: ShardLink, message: pb.LocalSum, *_: object) -> bool:
-        """Sends a slice that was offered, with the values of others."""
+        """Sends an offered slice at the shard's request, summed with local peers' gradients."""
         key = (_Use(message.run, message.exchange, shard.index), message.slice)
         offered = self._at_hand.get(key)
         if offered is None or self._link.is_leaving:
@@ -157,7 +165,7 @@ class LocalSumsClient(SessionPart):
         return False
 
     def _sum(self, offered: _Offered, others: Sequence[pb.LocalValues]) -> messages.Parts:
-        """Returns the sum of this worker's values of a slice and of those that can be read."""
+        """Returns a message with the sum of a slice over this worker and its readable peers."""
         _, part, flat, _ = offered
         message = pb.ToAggregator(contribution=offered.header)
         total = np.empty(part.elements, part.dtype)
@@ -166,7 +174,7 @@ class LocalSumsClient(SessionPart):
             try:
                 values = self._read(other.memory, other.offset, part.nbytes)
             except SegmentError:
-                # The shard asks that worker itself.
+                # The shard will request that worker's gradients directly.
                 continue
             with np.errstate(over="ignore", invalid="ignore"):
                 total += values.view(part.dtype)
@@ -177,17 +185,20 @@ class LocalSumsClient(SessionPart):
         """Returns bytes of another worker's segment without copying them."""
         values = self._opened(memory.SerializeToString()).data[offset : offset + nbytes]
         if values.nbytes != nbytes:
-            raise SegmentError(f"{nbytes} bytes at {offset} of {memory.size} cannot be read")
+            raise SegmentError(
+                f"cannot read {nbytes} bytes at offset {offset} of a shared-memory segment of "
+                f"{memory.size} bytes"
+            )
         return values
 
     def fetch(self, shard: ShardLink, result: pb.Result, payload: Payload) -> Payload | None:
-        """Returns the values of a result, wherever they are; `None` if they cannot be read."""
+        """Returns a result's data from `payload` or a peer's memory; `None` if it is unreadable."""
         if not (self._used or result.HasField("memory")):
             return payload
         with self._changed:
             for use, (_, readers) in self._used.items():
                 if use.run < result.run:
-                    # Who is in a result has done the runs before.
+                    # The contributors to this result have finished reading earlier results.
                     readers.difference_update(result.contributors)
         if result.HasField("memory"):
             found = self._fetch(shard, result)
@@ -198,7 +209,7 @@ class LocalSumsClient(SessionPart):
         return payload
 
     def _fetch(self, shard: ShardLink, result: pb.Result) -> Payload | None:
-        """Returns a copy of a result that is in another worker's memory, `None` if it is not."""
+        """Copies a result out of a local peer's shared memory; returns `None` on failure."""
         try:
             values = self._read(result.memory, result.location.offset, result.bytes)
         except SegmentError:
@@ -215,7 +226,7 @@ class LocalSumsClient(SessionPart):
         return buffers
 
     def _hand_on(self, shard: ShardLink, result: pb.Result, payload: Payload) -> None:
-        """Puts a result where others read it, if this worker gets it for them, too."""
+        """Copies a result to shared memory if this worker must forward it to local peers."""
         use = _Use(result.run, result.exchange, shard.index)
         with self._changed:
             offered = self._at_hand.get((use, result.slice))

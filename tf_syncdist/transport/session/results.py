@@ -1,27 +1,32 @@
-"""Results that have come to a worker: where they stay, and for how long it keeps them."""
+"""Stores the all-reduce results that a worker receives, and writes them into tensors."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from tf_syncdist.errors import ServiceError
+from tf_syncdist.propagation import rows
 from tf_syncdist.propagation.slices import ITEM_BYTES, ExchangePlan, Slice, whole_tensors
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Buffers, SliceMessage
 from tf_syncdist.transport.wire import messages, packing
 from tf_syncdist.transport.wire.shared_segment import Segment
 
-# To copy less takes hardly longer than to find out whether that memory was changed.
+# Minimum size for zero-copy results. Copying less is about as fast as checking whether the memory
+# was modified.
 _LEAST_BYTES = 2**22
+
+# Receives the result for one tensor: a contiguous array, or a collector if the tensor is sparse.
+Output = np.ndarray | rows.RowCollector
 
 
 class Received(NamedTuple):
-    """The result of a slice, as it has come.
+    """The received result of one slice.
 
     Args:
-        payload: Its values; a list if they were written where they belong.
-        segment: The shard's memory in which they lie, if they do.
+        payload: The values; a list of buffers if they were received directly into the tensors.
+        segment: The shard's shared-memory segment that holds the values, if any.
     """
 
     message: pb.Result
@@ -30,11 +35,11 @@ class Received(NamedTuple):
 
 
 class Exchange:
-    """An exchange of a run that this worker has not finished.
+    """An all-reduce in a step that this worker has not finished.
 
     Attributes:
-        come: By shard and slice, the results that have come and are not taken yet.
-        awaited: Those without which nobody is to wake up.
+        come: Received results that have not been consumed, by shard and slice.
+        awaited: The results that must arrive before the waiting thread is woken.
     """
 
     def __init__(self) -> None:
@@ -42,26 +47,28 @@ class Exchange:
         self.awaited: set[tuple[int, int]] = set()
         self._expected: tuple[Sequence[Slice], list[np.ndarray]] = ((), [])
 
-    def expect(self, plan: ExchangePlan, arrays: Sequence[np.ndarray]) -> None:
-        """Takes note of the contiguous tensors that results are to fill as soon as they come."""
-        self._expected = (plan.slices, [array.reshape(-1) for array in arrays])
+    def expect(self, plan: ExchangePlan, arrays: Sequence[Output]) -> None:
+        """Registers the contiguous output tensors into which results are received directly."""
+        self._expected = (plan.slices, flattened(arrays))
 
     def destination(self, shard: int, result: pb.Result, nbytes: int) -> Buffers | None:
-        """Returns where so many bytes of a result belong, piece by piece, if that is known."""
+        """Returns the output buffers to receive a result into, or `None` if none match it."""
         parts, flat = self._expected
-        for part in () if result.row_elements else parts:
+        for part in parts:
+            if part.row_elements:
+                continue
             if (part.shard, part.index) == (shard, result.slice) and part.nbytes == nbytes:
                 return [piece.data for piece in packing.buffers_of(part, flat)]
         return None
 
 
 class LastRuns:
-    """The last runs as far as one shard is concerned, for a service that is started again.
+    """A worker's record of one shard's latest steps, from which a restarted service recovers.
 
     Attributes:
-        over: What the shard has said of runs that are over.
-        results: By run, and then by exchange and slice, those of the run in progress and the last.
-        offered: What was sent to it in the run in progress.
+        over: The shard's `RunOver` message for each completed step.
+        results: Results of the current and the previous step, by step, then all-reduce and slice.
+        offered: The slices sent to the shard in the current step.
     """
 
     def __init__(self) -> None:
@@ -70,17 +77,17 @@ class LastRuns:
         self.offered: list[SliceMessage] = []
 
     def forget(self, run: int) -> None:
-        """Forgets the runs before one, but for the results of the last."""
+        """Drops the records of steps before `run`, except for the previous step's results."""
         self.offered.clear()
         self.over = {r: over for r, over in self.over.items() if r >= run}
         self.results = {r: found for r, found in self.results.items() if r >= run - 1}
 
     def keep(self, received: Received, members: frozenset[int]) -> None:
-        """Keeps a result that has come from the shard."""
+        """Stores a received result, in case the shard needs it for recovery."""
         message = received.message
         self.results.setdefault(message.run, {})[message.exchange, message.slice] = received
         if members.issubset(message.contributors):
-            # All have done the last run, so nobody can miss its results any more.
+            # All members have completed the previous step, so none can need its results.
             self.results = {r: found for r, found in self.results.items() if r >= message.run}
 
     def has_all(self, over: pb.RunOver) -> bool:
@@ -94,7 +101,11 @@ class LastRuns:
         done: Mapping[int, pb.RunFinished],
         has_part: Callable[[int], bool],
     ) -> None:
-        """Adds the runs of which all is here: nothing, unless the shard `has_part` in one."""
+        """Lists in a recovery snapshot the steps and results that this worker holds.
+
+        Completed steps that the worker missed, or whose results it has dropped, are omitted.
+        `has_part` returns whether the shard aggregated any gradients in a step.
+        """
         for run in sorted({*self.results, *done}):
             end = done.get(run, pb.RunFinished(outcome=pb.MISSED))
             results = self.results.get(run, {})
@@ -107,7 +118,7 @@ class LastRuns:
                 held.slices.add(exchange=exchange, slice=part)
 
     def find(self, wanted: pb.WantResult) -> bytes | None:
-        """Returns the message with a result that others miss, if it is here."""
+        """Returns the encoded result that a recovering service requests; `None` if not stored."""
         found = self.results.get(wanted.run, {}).get((wanted.exchange, wanted.slice))
         if found is None:
             return None
@@ -118,40 +129,59 @@ class LastRuns:
         return messages.encode(pb.ToAggregator(stored_result=result), *buffers)
 
 
+def flattened(outputs: Sequence[Output]) -> list[Any]:
+    """Returns one-dimensional views of the dense outputs, and the sparse ones unchanged."""
+    return [output.reshape(-1) if isinstance(output, np.ndarray) else output for output in outputs]
+
+
 def copy_result(
-    part: Slice, received: Received, flat: Sequence[np.ndarray], but: Collection[int] = ()
+    part: Slice, received: Received, flat: Sequence[Any], but: Collection[int] = ()
 ) -> None:
-    """Writes a slice into flat tensors, but for some of them."""
+    """Copies a slice's result into the flat output tensors, except those indexed in `but`."""
     message, payload, _ = received
     if not isinstance(payload, memoryview):
-        return  # It was written there when it came.
-    if not payload:
-        for tensor, start, stop in part.spans:
-            flat[tensor][start:stop] = 0
-    elif message.row_elements:
-        packing.scatter(part, payload, flat)
-    elif len(payload) == part.nbytes:
-        packing.copy_out(part, payload, flat, but)
-    else:
+        return  # The result was received directly into the tensors.
+    if not message.row_elements and len(payload) not in (0, part.nbytes):
         raise ServiceError(
-            f"Expected {part.nbytes} bytes for slice {part.index} of an exchange. Received: "
+            f"Expected {part.nbytes} bytes for slice {part.index} of an all-reduce. Received: "
             f"{len(payload)}. Every worker must run the same program with the same versions."
         )
+    if part.row_elements:
+        _collect_rows(part, message, payload, flat[part.spans[0].tensor])
+    elif payload:
+        packing.copy_out(part, payload, flat, but)
+    else:
+        for tensor, start, stop in part.spans:
+            flat[tensor][start:stop] = 0
+
+
+def _collect_rows(
+    part: Slice, message: pb.Result, payload: memoryview, table: rows.RowCollector
+) -> None:
+    data = np.frombuffer(payload, np.uint8)
+    if message.row_elements:
+        num_rows = part.elements // part.row_elements
+        found = rows.unpack(data, table.dtype, part.row_elements, num_rows)
+    else:
+        # The service sends the whole slice if that is smaller, and nothing if all of it is zero.
+        values = data.view(table.dtype).reshape(-1, part.row_elements)
+        found = rows.Rows(np.arange(len(values)), values)
+    table.put(part.spans[0].start // part.row_elements, found)
 
 
 def results_in_place(
     plan: ExchangePlan, lying: Sequence[tuple[Slice, Received]]
 ) -> dict[int, np.ndarray]:
-    """Returns the tensors that can be used where the service has written them, by their numbers.
+    """Returns zero-copy views of result tensors in the service's shared memory, by tensor index.
 
-    To copy a large one out of shared memory would take a third of the time of the exchange. So
-    tensors that lie there in one piece are handed to TensorFlow as they are. For how long they stay
-    is in docs/architecture.md ("Connections and copies"). Whatever uses one refers to its `base`.
+    Copying a large tensor out of shared memory would take a third of the all-reduce time, so
+    contiguous tensors are passed to TensorFlow in place. docs/architecture.md describes how long
+    they stay valid. Every user of such a tensor holds a reference to its `base`.
     """
     tensors: dict[int, np.ndarray] = {}
     whole = whole_tensors(plan) if sum(plan.nbytes) >= _LEAST_BYTES else {}
     for shard in {owner for owner, _ in whole.values()}:
-        # Where the shard's part of the result begins, if all of it lies together.
+        # The start of the shard's result according to each slice; all agree if it is contiguous.
         starts = [
             (received.segment, received.message.location.offset - part.offset)
             for part, received in lying
@@ -165,7 +195,7 @@ def results_in_place(
             continue
         nbytes = plan.nbytes[shard]
         segment.own.renew(start, nbytes)
-        # NumPy lets views refer to what is no view itself.
+        # NumPy sets a view's `base` to the first array that is not itself a view.
         buffer = np.frombuffer(segment.own.data[start : start + nbytes].data, np.uint8)
         for tensor, (owner, offset) in whole.items():
             if owner == shard:

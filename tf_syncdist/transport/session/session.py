@@ -120,13 +120,13 @@ class Session(Reconnecting):
             never = self.started is None and failed_tasks.who_will_never_join(needed)
             if never:
                 raise WaitTimeoutError(
-                    f"Expected all workers to come. Received: {never} before it joined the job. "
-                    "Look at its output first."
+                    f"The job cannot start: {never} before it joined the job. Check that task's "
+                    "log."
                 )
             return self.started is not None
 
         with self.changed:
-            self.wait(has_started, "all workers to come")
+            self.wait(has_started, "all workers to join")
             return self.started
 
     def spread(self) -> int:
@@ -259,8 +259,8 @@ class Session(Reconnecting):
             before, self.chief = self.chief, min(members) if inherits else 0
             if self.config.worker == self.chief != before:
                 self.on_notice(
-                    f"worker {self.chief} acts for all workers, in place of worker {before}: it "
-                    "prints, saves backups and writes files"
+                    f"worker {self.chief} is now the chief (previously worker {before}); it prints "
+                    "logs, saves backups and writes files"
                 )
 
     def _on_round_choice(self, shard: ShardLink, message: pb.RoundChoice, *_: object) -> bool:

@@ -1,4 +1,4 @@
-"""Which shards have a part of the gradients, for one worker."""
+"""Tracks, on one worker, which shards are excluded from aggregation because of slow links."""
 
 import functools
 import math
@@ -14,55 +14,55 @@ from tf_syncdist.transport.session.link import Link, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire.message_socket import SMALL_BYTES
 
-# Of fewer, none is slower than most.
+# With fewer shards, a comparison with the median cannot identify a slow link.
 _LEAST_SHARDS = 3
 
-# After so long it is found out whether a link is still thin. Twice as long after each time that one
-# has become so, since such a trial may cost some slow rounds.
+# Delay before a slow link is measured again. It doubles each time a link becomes slow, because
+# readmitting a link by mistake costs some slow rounds.
 _FIRST_PAUSE_SECONDS, _MOST_PAUSE_SECONDS = 30.0, 1800.0
 
-# How often it is looked whether values have left for other machines, and for how long.
+# Polling interval and timeout while waiting for sends to other machines to finish.
 _LEAVING_SECONDS, _MOST_LEAVING_SECONDS = 0.002, 10.0
 
 
 class SharesClient(SessionPart):
-    """The part of a session that is about shards without a part of the gradients.
+    """Reports slow links to the coordinator, and routes gradients around excluded shards.
 
-    See "Shards behind thin links" in docs/architecture.md.
+    See "Lifetimes" in docs/architecture.md.
     """
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
         self._speeds = LinkSpeeds(time.monotonic())
-        # The places behind thin links, as this worker finds.
+        # The standbys whose links this worker has measured as slow.
         self._thin: frozenset[int] = frozenset()
-        # Those without a part of which the user was told last.
+        # The excluded standbys as last reported to the user.
         self._said_thin: frozenset[int] = frozenset()
         config = self.config
-        # Whether values for this machine leave last.
+        # Whether slices for this machine's shard are sent last.
         self._yields = config.waits_for_all and not (config.deterministic or config.credit_bytes)
         self._pause, self._look_at = _FIRST_PAUSE_SECONDS / 2, math.inf
-        # As all workers have found before the first run.
+        # The shards that all workers agreed to exclude before the first step.
         self._idle_at_first = pb.IdleShards()
         self._plans: dict[tuple[int, frozenset[int]], tuple[ExchangePlan, ExchangePlan]] = {}
 
     def idle_in(self, run: int) -> frozenset[int]:
-        """Returns the shards that have no part of the gradients in a run."""
+        """Returns the shards that are excluded from gradient aggregation in step `run`."""
         return frozenset((self._link.job_state.idle_shards(run) or self._idle_at_first).shards)
 
     def shared_out(self, run: int, plan: ExchangePlan) -> ExchangePlan:
-        """Returns how an exchange is cut in a run, in which some shards may have no part of it."""
+        """Returns `plan` with its slices reassigned away from shards excluded in step `run`."""
         idle = self.idle_in(run)
         if not idle:
             return plan
         key = (id(plan), idle)
         if key not in self._plans:
-            # Results are written to where one and the same plan says, whichever thread asks first.
+            # All threads must get the same plan object, which determines where results are written.
             self._plans.setdefault(key, (plan, without(plan, idle)))
         return self._plans[key][1]
 
     def look(self) -> None:
-        """Compares how fast results come, now and then; to be called after each run."""
+        """Periodically checks for slow and recovered links. Call it after each step."""
         if len(self._link.shards) < _LEAST_SHARDS:
             return
         with self._changed:
@@ -78,7 +78,7 @@ class SharesClient(SessionPart):
         return self._link.job_state.idle_shards() or self._idle_at_first
 
     def begin(self, shards: Iterable[int], thin: Iterable[int]) -> None:
-        """Lets some shards have no part from the first run on, and names their places."""
+        """Sets the initially excluded `shards`, and the standbys (`thin`) with slow links."""
         with self._changed:
             self._idle_at_first = pb.IdleShards(shards=shards, thin=thin)
             self.take_state()
@@ -86,7 +86,7 @@ class SharesClient(SessionPart):
             self.tell_places()
 
     def find_thin(self, places: frozenset[int]) -> None:
-        """Takes note of the places behind thin links, and says so if that has changed."""
+        """Records which standbys have slow links, and reports any change to the coordinator."""
         if places == self._thin:
             return
         if places - self._thin:
@@ -96,13 +96,13 @@ class SharesClient(SessionPart):
         self.tell_places()
 
     def tell_places(self) -> None:
-        """Tells the first shard where this worker finds the others, and which links thin."""
+        """Sends the coordinator this worker's term for each shard and its list of slow links."""
         terms = [shard.terms.accepted for shard in self._link.shards]
         places = pb.Places(terms=terms, thin=sorted(self._thin))
         self._link.first.tell(pb.ToAggregator(places=places))
 
     def _look(self) -> None:
-        """Finds out which links are not thin any more, though no results come by them."""
+        """Probes whether slow links have recovered, since they carry no results to measure."""
         places = {shard.terms.standby for shard in self._link.shards} | self._thin
         standbys = self.config.standbys
         measure = self._link.scout.measure_alone
@@ -112,21 +112,21 @@ class SharesClient(SessionPart):
             self.find_thin(self._thin - recovered(seconds, self._thin))
 
     def in_turn(self, shard: ShardLink, message: SliceMessage) -> SliceMessage:
-        """Returns a slice that leaves after those for other machines, if it is for this one."""
+        """Wraps a large slice for this machine's shard so that it is sent after remote slices."""
         if message.nbytes > SMALL_BYTES and self._yields and self._is_own(shard):
             return message._replace(data=functools.partial(self._make_last, message))
         return message
 
     def _make_last(self, message: SliceMessage) -> Sent | None:
-        """Makes a message for this machine when what is for others has left.
+        """Waits until sends to other machines finish, then builds the local shard's message.
 
-        The sum here is complete only then, so results do not take bandwidth from contributions. See
-        `Outbox.wait_for` for the other direction.
+        The local sum cannot complete earlier, so its results do not compete with contributions for
+        bandwidth. See `Outbox.wait_for` for the other direction.
         """
         deadline = time.monotonic() + _MOST_LEAVING_SECONDS
         leaving = True
         while leaving and time.monotonic() < deadline and not self._link.has_failed:
-            # The others may not be queued yet.
+            # Sleep first: the remote slices may not be queued yet.
             time.sleep(_LEAVING_SECONDS)
             leaving = any(
                 shard.is_ready and not self._is_own(shard) and shard.connection.is_sending
@@ -138,27 +138,29 @@ class SharesClient(SessionPart):
         return self.config.worker in self.config.standbys[shard.terms.standby].workers
 
     def received(self, shard: ShardLink) -> None:
-        """Takes note that a result has come. Small ones are there at once."""
+        """Records the transfer time of a result that has just arrived, unless it was small."""
         if shard.coming is not None:
             (began, nbytes), shard.coming = shard.coming, None
             self._speeds.add(shard.terms.standby, nbytes, time.monotonic() - began)
 
     def take_state(self) -> None:
-        """Says for which places it has changed whether they have a part."""
+        """Logs each host that was newly excluded from, or readmitted to, gradient aggregation."""
         now, run = frozenset(self.last_idle.thin), self.last_idle.run
         before, self._said_thin = self._said_thin, now
         for standby in sorted(before ^ now):
-            what = "no gradients" if standby in now else "gradients again"
-            why = ", because they come much more slowly from there" if standby in now else ""
-            self._link.on_notice(f"{self.host(standby)} adds up {what} from round {run} on{why}")
+            what = "is excluded from" if standby in now else "resumes"
+            why = ": its network link is slow" if standby in now else ""
+            self._link.on_notice(
+                f"{self.host(standby)} {what} gradient aggregation starting at round {run}{why}"
+            )
 
     def host(self, standby: int) -> str:
-        """Returns what people call a place, such as "ps 2" or "the machine of worker 3"."""
+        """Returns a standby's display name, such as "ps 2" or "the machine of worker 3"."""
         there = self.config.standbys[standby]
         if there.is_ps:
             return self._link.task(standby)
         return f"the machine of worker {', '.join(map(str, there.workers))}"
 
     def resend(self, shard: ShardLink, welcome: pb.Welcome, is_new: bool) -> None:
-        # This one may have moved, or the first one may not know yet where it is.
+        # This shard may have failed over, or the coordinator may not know its location yet.
         self.tell_places()

@@ -69,8 +69,8 @@ class _Incoming:
         buffer = self.buffers.setdefault(chunk.variable, bytearray())
         if chunk.offset != len(buffer):
             raise ServiceError(
-                f"Expected byte {len(buffer)} of variable {chunk.variable} from the worker that "
-                f"gives its state. Received: byte {chunk.offset}."
+                f"The training state from a peer arrived out of order. Expected byte {len(buffer)} "
+                f"of variable {chunk.variable}. Received: byte {chunk.offset}."
             )
         # It grows with what has come: a size that another worker claims may be any number.
         buffer += payload
@@ -89,9 +89,9 @@ class _Incoming:
             found = places.get((name, dtype, shape))
             if not found:
                 raise ModelMismatchError(
-                    f"Expected the variable {name} ({dtype}, shape {list(shape)}) in the state of "
-                    "another worker. Received: a state without it. Build the same model and use "
-                    "the same optimizer on every worker."
+                    f"Cannot restore from a peer: its training state lacks the variable {name} "
+                    f"({dtype}, shape {list(shape)}). Build the same model and use the same "
+                    "optimizer on every worker."
                 )
             value = np.frombuffer(self.buffers.get(found.pop(0), b""), dtype)
             if value.size != int(np.prod(shape)):
@@ -272,7 +272,7 @@ class StateTransfer(SessionPart):
         with self._changed:
             self._start = ()
             if giver is not None or level_will_do or may_keep:
-                what = "the state that was asked for before"
+                what = "the previous state transfer to complete"
                 self._link.wait(lambda: "state" not in self._link.said, what)
             else:
                 self._pause(run)
@@ -319,6 +319,9 @@ class StateTransfer(SessionPart):
             snapshot.variables.extend(self._common)
 
     def resend(self, shard: ShardLink, welcome: pb.Welcome, is_new: bool) -> None:
+        if is_new:
+            # A recovery keeps few results, so even a fast worker may now need a state transfer.
+            self._asked_at = -_STATE_PAUSE_SECONDS
         if shard.is_first:
             self._link.state_requests.clear()
             self._incoming.clear()

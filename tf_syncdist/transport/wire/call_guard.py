@@ -14,8 +14,8 @@ NO_TOKEN = "call without the job's token"
 UNKNOWN_METHOD = "call of an unknown method"
 
 _NO_TOKEN_DETAILS = (
-    "Expected the job's token with every call. Received: another one, or none. Give every task of "
-    "the job the same token (`token`, TF_SYNCDIST_TOKEN or --token_file)."
+    "Authentication failed: the job's token is missing or wrong. Give every task of the job the "
+    "same token (`token`, TF_SYNCDIST_TOKEN or --token_file)."
 )
 
 
@@ -69,8 +69,9 @@ class CallGuard(grpc.ServerInterceptor):
             return self._refuse(
                 grpc.StatusCode.UNIMPLEMENTED,
                 UNKNOWN_METHOD,
-                f"Expected one of {', '.join(sorted(self._methods))}. Received: "
-                f"{handler_call_details.method[:200]!r}. Install the same tf_syncdist everywhere.",
+                f"Unknown RPC method. Expected one of {', '.join(sorted(self._methods))}. "
+                f"Received: {handler_call_details.method[:200]!r}. Install the same tf_syncdist "
+                "version on all machines.",
             )
         return continuation(handler_call_details)
 

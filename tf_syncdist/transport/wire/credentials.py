@@ -129,10 +129,10 @@ class Credentials:
         """Raises a CredentialsError if the token would travel to an address in plain text."""
         if self.token and not (self.uses_tls or self.insecure or is_loopback(host_of(address))):
             raise CredentialsError(
-                "Expected TLS where the job's token travels beyond this machine, because in "
-                "plain text everybody on the way can read it. Received: a token for "
-                f"{address!r} without `tls_ca`. Give `tls_ca` (TF_SYNCDIST_TLS_CA), or "
-                "`insecure=True` on a network that you trust."
+                "Sending the job's token to another machine requires TLS, because a token in plain "
+                f"text can be intercepted. Received: a token for {address!r} without `tls_ca`. Set "
+                "`tls_ca` (TF_SYNCDIST_TLS_CA), or pass `insecure=True` on a network that you "
+                "trust."
             )
 
     def partner_key(self) -> bytes:
@@ -143,11 +143,11 @@ class Credentials:
         """Raises a CredentialsError if a port at an address would let strangers in."""
         self._token()
         if not (self.uses_tls or self.insecure or is_loopback(host)):
-            exposed = ", and everybody on the way could read its token" if self.token else ""
+            exposed = ", and the job's token could be intercepted" if self.token else ""
             raise CredentialsError(
-                "Expected a loopback address, because without TLS anybody who reaches the port "
-                f"could take part in the job{exposed}. Received: host={host!r}. Use 127.0.0.1, "
-                "give a certificate and its key (--tls_cert and --tls_key), or give --insecure "
+                "Expected a loopback address, because without TLS any client that reaches the port "
+                f"could join the job{exposed}. Received: host={host!r}. Use 127.0.0.1, pass a "
+                "certificate and its key (--tls_cert and --tls_key), or pass --insecure "
                 "(insecure=True) on a network that you trust."
             )
 
@@ -183,8 +183,8 @@ class Credentials:
         token = self.token.encode(errors="surrogateescape")
         if len(token) > _MOST_TOKEN_BYTES:
             raise CredentialsError(
-                f"Expected a token of at most {_MOST_TOKEN_BYTES} bytes. Received: "
-                f"{len(token)} bytes. Is `token` the path or the content of another file?"
+                f"Expected a token of at most {_MOST_TOKEN_BYTES} bytes. Received: {len(token)} "
+                "bytes. Check that the token was not read from the wrong file."
             )
         return token
 
@@ -194,16 +194,15 @@ class Credentials:
         """Returns the CA, the key and the certificate, which gRPC can use for these purposes."""
         if bool(self.tls_cert) != bool(self.tls_key) or (serves and not self.tls_cert):
             raise CredentialsError(
-                "Expected a certificate and its private key, to serve with TLS or to show to "
-                f"others. Received: tls_cert={self.tls_cert!r}, tls_key={self.tls_key!r}. Give "
-                "both (TF_SYNCDIST_TLS_CERT and TF_SYNCDIST_TLS_KEY); docs/security.md says how "
-                "to make them."
+                "Expected a certificate and its private key, to serve with TLS or to authenticate "
+                f"as a client. Received: tls_cert={self.tls_cert!r}, tls_key={self.tls_key!r}. Set "
+                "both (TF_SYNCDIST_TLS_CERT and TF_SYNCDIST_TLS_KEY); docs/security.md shows how "
+                "to create them."
             )
         if connects and not self.tls_ca:
             raise CredentialsError(
-                "Expected the CA that has signed the service's certificate, to verify it. "
-                f"Received: tls_cert={self.tls_cert!r} without `tls_ca`. Give `tls_ca` "
-                "(TF_SYNCDIST_TLS_CA)."
+                "Verifying the service's certificate requires the CA that signed it. Received: "
+                f"tls_cert={self.tls_cert!r} without `tls_ca`. Set `tls_ca` (TF_SYNCDIST_TLS_CA)."
             )
         ca, key, cert = map(self._read, ("tls_ca", "tls_key", "tls_cert"))
         self._context(ssl.PROTOCOL_TLS_CLIENT)
@@ -211,9 +210,9 @@ class Credentials:
         if found:
             expected, received = found
             raise CredentialsError(
-                f"Expected {expected}, because gRPC ends every connection otherwise. Received: "
-                f"tls_cert={self.tls_cert!r}, {received}. Make another one; docs/security.md has "
-                "the commands."
+                f"gRPC cannot use this TLS certificate. Expected {expected}. Received: "
+                f"tls_cert={self.tls_cert!r}, {received}. Create a new certificate; "
+                "docs/security.md has the commands."
             )
         return ca, key, cert
 
@@ -262,7 +261,7 @@ def _read(path: str, expected: str, name: str = "", hint: str = "", most_bytes: 
     except OSError as e:
         raise CredentialsError(
             f"Expected {expected}. Received: {name}{path!r} ({e.strerror}). Check the path{hint} "
-            "and who may read it."
+            "and the file's permissions."
         ) from e
 
 
@@ -281,8 +280,8 @@ def objection(pem: bytes, *, serves: bool, connects: bool) -> tuple[str, str] | 
     if _EXTENDED_KEY_USAGE in data:
         if serves and _SERVER_AUTH not in data:
             what = "one for other purposes (`extendedKeyUsage` without serverAuth)"
-            return "a certificate that a server may show", what
+            return "a certificate for server authentication", what
         if connects and _CLIENT_AUTH not in data:
             what = "one for servers only (`extendedKeyUsage` without clientAuth)"
-            return "a certificate that a worker may show to the service", what
+            return "a certificate for client authentication", what
     return None

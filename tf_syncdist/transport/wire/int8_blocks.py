@@ -13,13 +13,13 @@ _NOT_FINITE = -128
 
 
 def encode(values: np.ndarray) -> np.ndarray:
-    """Returns blocks of float32 values, the last one filled up with zeros."""
+    """Quantizes float32 values into int8 blocks, padding the last block with zeros."""
     blocks = np.zeros((-(-values.size // VALUES), VALUES), np.float32)
     blocks.reshape(-1)[: values.size] = values
     largest = np.abs(blocks).max(axis=1)
     finite = np.isfinite(largest)
     blocks[~finite] = 0
-    # The largest value comes to between 64 and 128 times the scale.
+    # Choose the scale so that the largest magnitude is between 64 and 128 times the scale.
     exponents = np.clip(np.frexp(largest)[1] - 7, 1 + _NOT_FINITE, 127)
     np.rint(np.ldexp(blocks, -exponents[:, None], out=blocks), out=blocks)
     found = np.empty((len(blocks), VALUES + 1), np.int8)
@@ -29,7 +29,7 @@ def encode(values: np.ndarray) -> np.ndarray:
 
 
 def decode(blocks: np.ndarray) -> np.ndarray:
-    """Returns the values of blocks, as float32; all of a block are NaN if one was not finite."""
+    """Dequantizes int8 blocks to float32. A block that had a non-finite value becomes all NaN."""
     parts = np.ascontiguousarray(blocks).view(np.int8).reshape(-1, VALUES + 1)
     exponents = parts[:, VALUES:].astype(np.int32)
     numbers = parts[:, :VALUES].astype(np.float32)

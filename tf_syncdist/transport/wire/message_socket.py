@@ -162,8 +162,8 @@ class MessageSocket:
             return memoryview(small)
         if size > most_bytes:
             raise messages.WireError(
-                f"Expected a message of at most {most_bytes} bytes. Received: the announcement of "
-                f"{size}."
+                f"Expected a message of at most {most_bytes} bytes. Received: a length prefix of "
+                f"{size} bytes."
             )
         if destination is not None and payload_bytes > _COPIED_BYTES and front <= _STAGE_BYTES:
             self._fill(front)
@@ -229,10 +229,10 @@ class MessageSocket:
                 if is_between:
                     continue
                 raise TimeoutError(
-                    f"the rest of a message did not come within {_STALL_SECONDS} s"
+                    f"the rest of a message did not arrive within {_STALL_SECONDS} s"
                 ) from None
             if not count and not is_between:
-                raise ConnectionResetError("the connection ended inside of a message")
+                raise ConnectionResetError("the connection closed in the middle of a message")
             return count
 
 

@@ -122,8 +122,9 @@ def decode(cls: type[Message], frame: bytes | memoryview) -> tuple[Message, memo
     start = payload_start(header_bytes)
     if start + payload_bytes != len(view):
         raise WireError(
-            f"Expected a frame of {start} and {payload_bytes} bytes, as it begins. Received: "
-            f"{len(view)} bytes. Install the same tf_syncdist everywhere."
+            f"Expected a frame of {start} header bytes and {payload_bytes} payload bytes, as its "
+            f"prefix declares. Received: {len(view)} bytes. Install the same tf_syncdist version "
+            "on all machines."
         )
     if cls is pb.ToAggregator and payload_bytes > MAX_PAYLOAD_BYTES:
         raise WireError(

@@ -56,13 +56,3 @@ def copy_out(
         if tensor not in but:
             buffer[...] = data[start : start + buffer.nbytes]
         start += buffer.nbytes
-
-
-def scatter(part: Slice, payload: memoryview, flat: Sequence[np.ndarray]) -> None:
-    """Writes rows into the table that has no others."""
-    ((tensor, start, stop),) = part.spans
-    table = flat[tensor][start:stop].reshape(-1, part.row_elements)
-    table.fill(0)
-    data = np.frombuffer(payload, np.uint8)
-    found = rows.unpack(data, table.dtype, part.row_elements, len(table))
-    table[found.indices] = found.values

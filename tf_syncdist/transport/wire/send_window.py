@@ -1,9 +1,10 @@
-"""How much of a connection may be on its way, where many connections share a link.
+"""Limits the bytes in flight per connection when many connections share a link.
 
-TCP lets every one of them look for more bandwidth than its part, so together they overflow the
-link's queue, and all wait for the packets that are sent again. So each has a part of what a queue
-can take, and more as long as packets do not wait in it, which is so on a fast link. If the way is
-long, too, no fixed part fills that, and the system decides until packets have to wait.
+Each TCP connection probes for more than its share of the bandwidth, so together they overflow the
+link's queue and stall on retransmissions. Each connection therefore starts with a share of the
+queue's capacity, and its window grows while the queueing delay stays low, as on a fast link. No
+fixed window fills a fast link with high latency, so there the kernel sizes the window until packets
+start to queue.
 """
 
 import contextlib
@@ -11,21 +12,21 @@ import socket
 import struct
 from typing import NamedTuple
 
-# What a link's queue can take from all connections, and the few packets that each needs.
+# Assumed capacity of a link's queue, and the minimum window of one connection.
 _LINK_BYTES = 128 * 1024
 _LEAST_BYTES = 16 * 1024
-# Systems allow no more by default, unless they choose it themselves.
+# By default, Linux allows larger send buffers only through autotuning.
 _MOST_BYTES = 200 * 1024
 
-# Packets wait for others if they take so much longer than on an idle link.
+# Packets are queueing if the round-trip time exceeds its minimum by this much.
 _QUICK_MICROSECONDS = 1000
-# If they take so long there, far more has to be on its way.
+# Above this minimum round-trip time, a link needs far more than a fixed window.
 _FAR_MICROSECONDS = 1000
 
-# Within this time, even the fastest link takes no more than `_MOST_BYTES`.
+# Below this round-trip time, `_MOST_BYTES` fills even the fastest link.
 _NEAR_MICROSECONDS = 100
 
-# Linux' SO_BUF_LOCK, which Python does not name. Older systems than 5.15 do not have it.
+# SO_BUF_LOCK, which Python does not define. It requires Linux 5.15.
 _BUFFER_LOCK = 72
 
 # In Linux' `struct tcp_info`: the typical and the shortest round trip, in microseconds.
@@ -33,27 +34,27 @@ _INFO = struct.Struct("=68xI76xI")
 
 
 class RoundTrip(NamedTuple):
-    """How long a packet and its confirmation take now, and at least so far, in microseconds."""
+    """The current and the minimum round-trip time of a connection, in microseconds."""
 
     now: int
     least: int
 
 
 class SendWindow:
-    """Decides how much of a new connection may be on its way: `nbytes`. Pure.
+    """Chooses `nbytes`, a connection's limit on bytes in flight. No I/O, clocks or locks.
 
-    `None` leaves it to the system, as on a link that no others share.
+    `None` leaves the limit to the kernel, as on a link that is not shared.
     """
 
     def __init__(self, connections: int, seen: RoundTrip) -> None:
         self._least = max(_LEAST_BYTES, _LINK_BYTES // max(1, connections))
         is_free = connections < 2 or seen.least > _FAR_MICROSECONDS
         self.nbytes = None if is_free else self._least
-        # Whether the system may decide as long as packets do not wait. It is tried once.
+        # Whether to try kernel autotuning while packets do not queue. It is tried only once.
         self._may_free = not is_free and seen.least > _NEAR_MICROSECONDS
 
     def look(self, seen: RoundTrip) -> bool:
-        """Takes note of what packets do now; returns whether `nbytes` has changed."""
+        """Adapts the send window to the measured round-trip time; returns whether it changed."""
         before, waits = self.nbytes, seen.now - seen.least
         if before is None:
             if self._may_free and waits > 2 * _QUICK_MICROSECONDS:
@@ -67,9 +68,9 @@ class SendWindow:
 
 
 class LinkShare:
-    """Keeps a new connection to its part of a link, which so many connections share.
+    """Limits a socket's send buffer to its share of a link that `connections` sockets use.
 
-    It is a `struct.error` if the system does not tell what packets do, as Linux before 4.6.
+    Raises `struct.error` if the kernel does not report round-trip times (Linux before 4.6).
     """
 
     def __init__(self, connected: socket.socket, connections: int) -> None:
@@ -80,7 +81,7 @@ class LinkShare:
         self._apply()
 
     def adapt(self) -> None:
-        """Takes note of what packets do; to be called after something large was sent."""
+        """Resizes the send buffer from the current round-trip time. Call it after a large send."""
         if self._window.look(self._round_trip()):
             self._apply()
 

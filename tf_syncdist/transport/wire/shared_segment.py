@@ -65,8 +65,8 @@ class Segment:
         available = available_bytes()
         if available is not None and size > available // 2:
             raise SegmentError(
-                f"{size} bytes of shared memory cannot be had (more than half of the {available} "
-                "that are available)"
+                f"{size} bytes of shared memory cannot be allocated (more than half of the "
+                f"{available} bytes that are available)"
             )
         fd = -1
         try:
@@ -81,7 +81,7 @@ class Segment:
         except OSError as e:
             if fd >= 0:
                 os.close(fd)
-            raise SegmentError(f"{size} bytes of shared memory cannot be had ({e})") from e
+            raise SegmentError(f"{size} bytes of shared memory cannot be allocated ({e})") from e
         offer = pb.Segment(id=number, pid=os.getpid(), fd=fd, size=size, token=token)
         return cls(fd, mapping, offer)
 
@@ -99,15 +99,19 @@ class Segment:
             flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
             fd = os.open(f"/proc/{offer.pid}/fd/{offer.fd}", flags)
         except OSError as e:
-            raise SegmentError(f"process {offer.pid}'s memory cannot be opened ({e})") from e
+            raise SegmentError(f"process {offer.pid}'s shared memory cannot be opened ({e})") from e
         try:
             seals = fcntl.fcntl(fd, fcntl.F_GET_SEALS)
             if seals & _KEEP_SEALS != _KEEP_SEALS:
-                raise SegmentError(f"process {offer.pid}'s memory could be shrunk")
+                raise SegmentError(
+                    f"process {offer.pid}'s shared memory is not sealed, so it could be shrunk"
+                )
             # Where there are holes, reading takes memory, and ends the reader if there is none.
             status = os.fstat(fd)
             if min(status.st_size, status.st_blocks * 512) < _HEAD_BYTES + offer.size:
-                raise SegmentError(f"process {offer.pid}'s memory is smaller than it says")
+                raise SegmentError(
+                    f"process {offer.pid}'s shared memory is smaller than its declared size"
+                )
             mapping = mmap.mmap(fd, _HEAD_BYTES + offer.size, prot=mmap.PROT_READ)
             found = cls(-1, mapping, offer)
             # With larger pages, blocks would share some.
@@ -116,11 +120,13 @@ class Segment:
                     private = mmap.mmap(fd, _HEAD_BYTES + offer.size, flags=mmap.MAP_PRIVATE)
                     found.own = cls(-1, private, offer)
         except (OSError, ValueError, OverflowError) as e:
-            raise SegmentError(f"process {offer.pid}'s memory cannot be read ({e})") from e
+            raise SegmentError(f"process {offer.pid}'s shared memory cannot be read ({e})") from e
         finally:
             os.close(fd)
         if not secrets.compare_digest(mapping[:_TOKEN_BYTES], offer.token):
-            raise SegmentError(f"process {offer.pid} is another one than expected")
+            raise SegmentError(
+                f"process {offer.pid}'s shared memory is not the offered segment (token mismatch)"
+            )
         return found
 
     def close(self) -> None:

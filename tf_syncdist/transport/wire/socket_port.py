@@ -100,7 +100,9 @@ class SocketPort:
                 time.sleep(_PAUSE_SECONDS)
                 continue
             if not self._greetings.acquire(blocking=False):
-                self._refuse(connected, f"too many of them at once, the last one from {address[0]}")
+                self._refuse(
+                    connected, f"too many concurrent handshakes, the last one from {address[0]}"
+                )
                 continue
             greet = functools.partial(self._greet, connected, address[0])
             try:
@@ -128,7 +130,7 @@ class SocketPort:
             elif not self._let_in(connected, bytes(greeting)):
                 self._refuse(plain, f"a wrong or used key from {peer}")
         except OSError as e:
-            self._refuse(plain, f"{type(e).__name__} of {peer}")
+            self._refuse(plain, f"{type(e).__name__} from {peer}")
         finally:
             self._greetings.release()
         if served is not None:
@@ -154,5 +156,7 @@ class SocketPort:
     def _refuse(self, connected: socket.socket, why: str) -> None:
         connected.close()
         self._refusals.add(
-            STRANGER, f"Expected the key that gRPC has told a worker. Received: {why}."
+            STRANGER,
+            "A data connection must present the key that the worker obtained over gRPC. "
+            f"Received: {why}.",
         )

@@ -1,7 +1,7 @@
-"""TLS on a plain socket, in batches.
+"""TLS over a plain socket, with batched system calls.
 
-`ssl.SSLSocket` asks the system twice for each 16 KiB that it receives, and once for each that it
-sends. A large message takes half as long again by that.
+`ssl.SSLSocket` makes two system calls for each 16 KiB received and one for each 16 KiB sent, so a
+large message takes 50 % longer.
 """
 
 import contextlib
@@ -15,15 +15,14 @@ _BATCH_BYTES = 2**18
 
 
 class TlsSocket:
-    """An encrypted connection, which one thread at a time may use, by methods of a plain socket.
+    """A TLS connection with the interface of a plain socket. Not thread-safe.
 
     Args:
-        connected: The plain socket. Its timeout, which it must have, is that of the handshake.
-        server_name: The name for which the other side's certificate must be; `None` on the side of
-            the server.
+        connected: The plain socket. It must have a timeout, which limits the handshake.
+        server_name: The name that the server's certificate must match; `None` on the server side.
 
     Raises:
-        OSError: If no encrypted connection comes about.
+        OSError: If the TLS handshake fails.
     """
 
     def __init__(
@@ -40,7 +39,7 @@ class TlsSocket:
     def sendmsg(
         self, buffers: Sequence[bytes | memoryview], ancillary: tuple = (), flags: int = 0
     ) -> int:
-        """Sends all of some pieces, small ones together, which may have to wait."""
+        """Encrypts and sends all `buffers`, batching small ones. Supports only blocking sends."""
         if flags & socket.MSG_DONTWAIT:
             raise BlockingIOError
         for buffer in buffers:
@@ -52,7 +51,7 @@ class TlsSocket:
         return sum(map(len, buffers))
 
     def recvmsg_into(self, views: Sequence[memoryview], *_: int) -> tuple[int]:
-        """Receives some bytes into the first view, at least one; 0 if no more come."""
+        """Decrypts into `views[0]`; returns `(byte_count,)`, which is 0 at the end of stream."""
         view, count = views[0], 0
         while count < len(view):
             try:
@@ -67,7 +66,7 @@ class TlsSocket:
         return (count,)
 
     def pending(self) -> int:
-        """Returns how many bytes have been taken from the system and not been read."""
+        """Returns the number of received bytes that are buffered but not yet read."""
         return self._tls.pending() + self._incoming.pending
 
     def _shake_hands(self) -> None:
@@ -79,16 +78,16 @@ class TlsSocket:
             except ssl.SSLWantReadError:
                 self._flush()
             except ssl.SSLError:
-                # The other side is told why.
+                # Send the TLS alert, so that the peer learns the reason.
                 with contextlib.suppress(OSError):
                     self._flush()
                 raise
             else:
                 break
-            # However often it says something.
+            # The deadline covers the whole handshake, even if the peer keeps sending.
             self.plain.settimeout(max(0.001, give_up_at - time.monotonic()))
             if not self._fill():
-                raise ConnectionResetError("the connection ended before it was encrypted")
+                raise ConnectionResetError("the connection closed during the TLS handshake")
         self.plain.settimeout(timeout)
         self._flush()
 

@@ -111,7 +111,10 @@ def describe(value: np.ndarray) -> pb.BatchTensor:
 
 
 def _holds_positions(value: np.ndarray) -> bool:
-    """Labels such as those of a contrastive loss number the rows, whichever examples these are."""
+    """Returns whether values are row indices, which do not identify the examples.
+
+    The labels of a contrastive loss are an example.
+    """
     count = len(value)
     if value.dtype == object or value.size not in (count, count**2):
         return False

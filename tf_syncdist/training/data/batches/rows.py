@@ -12,10 +12,10 @@ from tf_syncdist.training.data.batches.elements import map_elements
 from tf_syncdist.training.tf_internals import adapter
 
 _UNEQUAL_ROWS = (
-    "Expected batches whose tensors have one row for each example, so that each worker can take "
-    "some of them. Received: tensors of different lengths in one batch. If they come from datasets "
-    "that were batched separately, make `tf.data.Dataset.zip` the last step. Otherwise, let each "
-    "worker make its own batches with `strategy.distribute_datasets_from_function`."
+    "All tensors of a batch must have one row for each example, so that the batch can be split "
+    "among workers. Received: tensors of different lengths in one batch. If they come from "
+    "datasets that were batched separately, make `tf.data.Dataset.zip` the last step. Otherwise, "
+    "create per-worker batches with `strategy.distribute_datasets_from_function`."
 )
 
 

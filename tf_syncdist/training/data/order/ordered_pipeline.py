@@ -88,7 +88,7 @@ class OrderedPipeline:
         return shuffle is not None and shuffle.has_racing_readers
 
     def _key(self, node: tf.data.Dataset) -> int:
-        """Copies of one node share their changes, so they share a generator as in one process."""
+        """Returns a key that all copies of a node share, so that they also share a generator."""
         return id(node if self._has_racing_readers(node) else nodes.origin(node))
 
     def _changes(

@@ -112,7 +112,7 @@ class GlobalGenerators:
         self._reseed("end", key, includes_seeded=self._has_diverged)
 
     def _reseed(self, *key: object, includes_seeded: bool) -> None:
-        """A sequence that the program has seeded is interrupted only if it has to be."""
+        """Reseeds the generators, but preserves a user-seeded sequence where possible."""
         for place, (generator, state) in enumerate(self._entries):
             if not state:
                 generator.seed(derive_seed(self._seed, place, *key))

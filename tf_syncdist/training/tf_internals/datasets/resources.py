@@ -158,7 +158,10 @@ class ShuffleGenerator:
             self._draw(count)
 
     def take_position(self) -> int | None:
-        """Returns the position, and advances it by one; `None` if it is too far to be found."""
+        """Returns how many draws this generator has made, at the cost of one more draw.
+
+        The count is found by replaying a copy from its seeds. It is `None` above `_MAX_POSITION`.
+        """
         (drawn,) = self._draw(1)
         twin, searched, count = ShuffleGenerator(self.seeds), 0, 64
         while searched < _MAX_POSITION:

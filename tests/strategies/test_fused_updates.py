@@ -1,5 +1,6 @@
-"""Adam's update in one pass is the one that Keras makes."""
+"""Fused updates equal those of Keras, and are used only for Keras' own formulas."""
 
+import functools
 import subprocess
 import sys
 from typing import Any
@@ -27,33 +28,46 @@ def trained(make: Any, strategy: Any, **options: Any) -> list[np.ndarray]:
     return [*model.get_weights(), *state]
 
 
-@pytest.mark.parametrize(
-    ("make", "options", "is_fused"),
-    [
-        (keras.optimizers.Adam, {}, True),
-        (keras.optimizers.Adam, {"gradient_accumulation_steps": 2, "clipnorm": 0.5}, True),
-        (keras.optimizers.AdamW, {"weight_decay": 0.1, "use_ema": True}, True),
-        (keras.optimizers.Adam, {"amsgrad": True}, False),
-        (keras.optimizers.Nadam, {}, False),
-    ],
-)
-def test_weights_and_moments_end_as_in_plain_keras(
-    monkeypatch: pytest.MonkeyPatch, make: Any, options: dict, is_fused: bool
-) -> None:
-    expected = trained(make, tf.distribute.get_strategy(), **options)
-    emit, emitted = tf.raw_ops.ResourceApplyAdam, []
+class HalvedSGD(keras.optimizers.SGD):
+    def update_step(self, gradient, variable, learning_rate):
+        super().update_step(gradient / 2, variable, learning_rate)
 
-    def count(**inputs: Any) -> Any:
-        emitted.append(inputs["var"])
+
+CASES = [
+    (keras.optimizers.Adam, {}, "Adam"),
+    (keras.optimizers.Adam, {"gradient_accumulation_steps": 2, "clipnorm": 0.5}, "Adam"),
+    (keras.optimizers.AdamW, {"weight_decay": 0.1, "use_ema": True}, "Adam"),
+    (keras.optimizers.Adam, {"amsgrad": True}, None),
+    (keras.optimizers.Nadam, {}, None),
+    (keras.optimizers.SGD, {}, "GradientDescent"),
+    (keras.optimizers.SGD, {"momentum": 0.9}, "KerasMomentum"),
+    (keras.optimizers.SGD, {"momentum": 0.9, "nesterov": True}, "KerasMomentum"),
+    (HalvedSGD, {}, None),
+    (keras.optimizers.RMSprop, {}, "RMSProp"),
+    (keras.optimizers.RMSprop, {"momentum": 0.5, "centered": True}, "CenteredRMSProp"),
+    (keras.optimizers.Adagrad, {}, "AdagradV2"),
+    (keras.optimizers.Adagrad, {"initial_accumulator_value": 0.0}, None),
+]
+
+
+@pytest.mark.parametrize(("make", "options", "kernel"), CASES)
+def test_weights_and_slots_end_as_in_plain_keras(monkeypatch, make, options, kernel):
+    expected = trained(make, tf.distribute.get_strategy(), **options)
+    emitted = []
+
+    def record(name, emit, **inputs):
+        emitted.append(name)
         return emit(**inputs)
 
-    monkeypatch.setattr(tf.raw_ops, "ResourceApplyAdam", count)
+    for name in {name for _, _, name in CASES if name}:
+        recording = functools.partial(record, name, getattr(tf.raw_ops, f"ResourceApply{name}"))
+        monkeypatch.setattr(tf.raw_ops, f"ResourceApply{name}", recording)
     monkeypatch.setattr(StepTracer, "exchanges_gradients", True)
     found = trained(make, tf_syncdist.SyncReplicasStrategy(), **options)
     for value, wanted in zip(found, expected, strict=True):
         np.testing.assert_allclose(value, wanted, rtol=2e-4, atol=2e-6)
     # The other variables are small.
-    assert len(emitted) == is_fused
+    assert emitted == ([kernel] if kernel else [])
 
 
 def test_a_step_is_known_to_use_the_moments(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,8 +93,9 @@ test = runpy.run_path(sys.argv[1])
 test["StepTracer"].exchanges_gradients = True
 strategies = tf_syncdist.SyncReplicasStrategy(), tf.distribute.get_strategy()
 assert strategies[0].num_replicas_in_sync == 2
-for found, wanted in zip(*(test["trained"](keras.optimizers.Adam, s) for s in strategies)):
-    np.testing.assert_allclose(found, wanted, rtol=2e-4, atol=2e-6)
+for make in (keras.optimizers.Adam, keras.optimizers.RMSprop):
+    for found, wanted in zip(*(test["trained"](make, s) for s in strategies)):
+        np.testing.assert_allclose(found, wanted, rtol=2e-4, atol=2e-6)
 """
 
 

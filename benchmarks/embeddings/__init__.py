@@ -1,0 +1,1 @@
+"""Step time by the size of an embedding table."""

@@ -1,0 +1,80 @@
+site_name: tf-syncdist
+site_description: Fault-tolerant data-parallel training for Keras 3 on TensorFlow
+
+theme:
+  name: material
+  font: false  # No requests to Google Fonts.
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+
+# --strict turns these warnings into errors.
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            allow_inspection: false  # Reads the source without importing TensorFlow.
+            docstring_section_style: list
+            filters: ["!^_"]
+            heading_level: 3
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_source: false
+
+nav:
+  - Overview: index.md
+  - "Get started":
+      - Installation: versions.md
+      - Concepts: concepts.md
+      - Migration: migration.md
+  - "Tutorials":
+      - From one process to three hosts: tutorial.md
+      - Fine-tuning: pretrained.md
+  - "How-to: train":
+      - Input pipelines: input.md
+      - Checkpoints: checkpoints.md
+      - Evaluation and prediction: evaluation.md
+      - Embeddings: embeddings.md
+      - Scaling: scaling.md
+      - Stragglers: cutoffs.md
+      - Elastic training: elastic.md
+      - Slow networks: propagation.md
+      - Model averaging: mixing.md
+      - GPUs and XLA: gpus.md
+      - Hyperparameter search: search.md
+  - "How-to: deploy":
+      - Launching jobs: cluster.md
+      - Notebooks: notebooks.md
+      - Kubernetes: kubernetes.md
+      - Slurm: slurm.md
+      - Ray: ray.md
+      - Security: security.md
+      - Monitoring: monitoring.md
+      - Troubleshooting: troubleshooting.md
+  - "Reference":
+      - Python API: api.md
+      - Configuration: configuration.md
+      - Keras features: keras.md
+      - Exceptions: errors.md
+  - "Explanation":
+      - Training semantics: semantics.md
+      - Fault tolerance: guarantees.md
+      - Benchmarks: performance.md
+      - Papers: papers.md
+      - Architecture: architecture.md

@@ -1,0 +1,112 @@
+"""Scripted versions of failures in test_found.py, whose seeds depend on the order of messages."""
+
+import functools
+
+import pytest
+
+from . import faults, hosts
+from .job import Job
+from .program import Program
+from .test_guarantees import expect_training, isolate, play, wait_for
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_tie_between_histories_keeps_the_one_in_the_checkpoint(seed: int) -> None:
+    """Worker 0 is a quorum of two workers, so it may have saved a step that worker 1 lacks."""
+
+    def scenario(job: Job) -> None:
+        step, ran = max(host.run for host in job.hosts) + 2, job.ran
+
+        def diverge(host: hosts.Host, program: Program) -> None:
+            if host.run == step:
+                # As after results from two services. The seed swaps the checksums, whose values
+                # must not decide the tie.
+                program.weights = program.weights + host.index
+                host.session.exchanges.lineage = 1 + (host.index + seed) % 2
+                if host.index == 0:
+                    job.saved(host, program)
+            ran(host, program)
+
+        job.ran, job.checkpoint_runs = diverge, 1000
+        expect_training(job)
+
+    play(seed, scenario, workers=2)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_worker_that_two_recoveries_leave_behind_resyncs_without_a_pause(seed: int) -> None:
+    def scenario(job: Job) -> None:
+        straggler, peer = job.hosts[2], job.hosts[0]
+        for _ in range(2):
+            for shard in straggler.session.shards:
+                shard.connection.stall()
+            step = peer.run + 4
+            wait_for(job, lambda step=step: peer.run >= step, "the others to get ahead")
+            for host in job.hosts:
+                host.kill_service()
+            began = job.world.now
+            expect_training(job)
+            assert job.world.now - began < 10.0
+        assert sum("worker 2 was too far behind" in text for *_, text in job.world.log) >= 2
+
+    play(seed, scenario, workers=3, b=1, compute_seconds=0.1)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_another_worker_takes_over_the_state_transfer_of_an_isolated_source(seed: int) -> None:
+    def scenario(job: Job) -> None:
+        def sources() -> list[int]:
+            lines = [text for *_, text in job.world.log if "state to worker 3" in text]
+            return [int(line.split()[1]) for line in lines]
+
+        job.hosts[3].kill_worker()
+        wait_for(job, sources, "the state transfer")
+        source = sources()[0]
+        repair = isolate(job, [source])
+        expect_training(job, set(range(4)) - {source})
+        assert len(set(sources())) > 1
+        repair()
+
+    play(seed, scenario)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_restarted_workers_do_not_start_a_second_elastic_job(seed: int) -> None:
+    """They are enough to start one, and cannot reach the others when they first look for them."""
+
+    def scenario(job: Job) -> None:
+        job.world.at(3.0, isolate(job, [0, 1]))
+        for host in job.hosts[:2]:
+            host.kill_worker()
+        expect_training(job)
+        assert len({host.session.job_seed for host in job.hosts}) == 1
+
+    play(seed, scenario, workers=5, first=2)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_duplicate_script_reaches_a_restarted_service_before_the_worker(seed: int) -> None:
+    def scenario(job: Job) -> None:
+        host = job.hosts[1]
+        original = host.worker
+        original.suspended_until = job.world.now + 1.0
+        job.hosts[0].kill_service()
+        host.start_again()
+        expect_training(job)
+        assert original.is_alive
+
+    play(seed, scenario, workers=3)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_joining_worker_keeps_its_slot_across_a_failover(seed: int) -> None:
+    def scenario(job: Job) -> None:
+        staying, restarted = job.hosts[3:]
+        slot = staying.number
+        restarted.kill_worker()
+        job.world.at(0.3, functools.partial(faults.lose_host, job, job.hosts[0]))
+        job.network.break_connections(staying.worker)
+        expect_training(job, range(1, 5))
+        assert staying.number == slot != restarted.number
+
+    play(seed, scenario, workers=3, first=2, newcomers=2)

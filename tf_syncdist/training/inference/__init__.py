@@ -1,0 +1,1 @@
+"""Evaluation and prediction that are divided among the workers."""

@@ -1,0 +1,71 @@
+"""Checksums of batches and models, and the byte format in which workers exchange tensors."""
+
+import os
+import zlib
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.propagation.slices import layout_of
+from tf_syncdist.training.tf_internals import adapter
+
+_LENGTH_BYTES = 8
+# Above this size, TensorFlow's faster hash makes up for the cost of calling an operation.
+_SMALL_BYTES = 2**17
+
+
+def checksum(values: Any) -> tuple[int, int]:
+    """Returns a checksum over every value in a nest of tensors, and their size in bytes."""
+    hashes: list[Any] = []
+    size = 0
+    for leaf in tf.nest.flatten(values, expand_composites=True):
+        if leaf is None:
+            continue
+        if tf.is_tensor(leaf) and not leaf.dtype.is_numpy_compatible:
+            # Opaque values cannot be compared, so they count as different.
+            hashes.append(os.urandom(8))
+            continue
+        array = np.asarray(leaf)
+        if array.dtype.kind in "OS":
+            array = np.frombuffer(tf.io.serialize_tensor(leaf).numpy(), np.uint8)
+        data = np.ravel(array).view(np.uint8)
+        is_small = data.size <= _SMALL_BYTES
+        digest = zlib.crc32(data.data) if is_small else tf.fingerprint(data[None]).numpy().tobytes()
+        hashes.append((array.dtype.str, array.shape, digest))
+        size += data.size
+    return layout_of(hashes), size
+
+
+def model_checksum(model: keras.Model) -> int:
+    """Returns a checksum of a model's layer types, weights and vocabularies."""
+    layers = [*adapter.all_layers(model)]
+    lookups = (keras.layers.StringLookup, keras.layers.IntegerLookup)
+    return layout_of(
+        [
+            [type(layer).__name__ for layer in layers],
+            [checksum(adapter.components(v.value)[0].read_value()) for v in model.weights],
+            [layer.get_vocabulary() for layer in layers if isinstance(layer, lookups)],
+        ]
+    )
+
+
+def encode(arrays: Iterable[Any]) -> bytes:
+    """Serializes tensors or arrays, each preceded by its length."""
+    parts = []
+    for array in arrays:
+        data = tf.make_tensor_proto(array).SerializeToString()
+        parts += [len(data).to_bytes(_LENGTH_BYTES, "little"), data]
+    return b"".join(parts)
+
+
+def decode(data: bytes) -> Iterator[np.ndarray]:
+    """Yields the arrays that `encode` has serialized."""
+    proto, end = tf.make_tensor_proto(0), 0
+    while end < len(data):
+        start = end + _LENGTH_BYTES
+        end = start + int.from_bytes(data[end:start], "little")
+        proto.ParseFromString(data[start:end])
+        yield tf.make_ndarray(proto)

@@ -1,0 +1,89 @@
+"""Evaluates a model in shards, and merges the states of its metrics."""
+
+import itertools
+import weakref
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.propagation.variable_names import unnumbered
+from tf_syncdist.training.inference.divided_loop import DividedLoop
+from tf_syncdist.training.metrics.metric_states import MetricStates
+from tf_syncdist.training.tf_internals import adapter
+
+# By `test_function`, which `compile` replaces: the metrics, and why they cannot be merged, or "".
+_analyses: weakref.WeakKeyDictionary[Any, tuple[MetricStates, str]] = weakref.WeakKeyDictionary()
+
+
+class DividedEvaluation(DividedLoop):
+    """One call of `strategy.evaluate`."""
+
+    function_name = "test_function"
+
+    _states: MetricStates
+    # The values of the metric variables at the start of the call, and of the current shard.
+    _initial: list[np.ndarray]
+    _before: list[np.ndarray]
+    # The merged contributions of all completed windows.
+    _total: list[np.ndarray]
+
+    def run(self, arguments: dict[str, Any]) -> Any:
+        def begin(logs: Any = None) -> None:
+            self._replace(self._step, **{adapter.METRICS_OR_LOGS: self._final_logs})
+
+        last = keras.callbacks.LambdaCallback(on_test_begin=begin)
+        callbacks = [*tf.nest.flatten(arguments["callbacks"] or []), last]
+        with self._replacements:
+            return self._model.evaluate(**arguments | {"callbacks": callbacks})
+
+    def _step(self, iterator: Iterator) -> Any:
+        batches = [next(iterator), *itertools.islice(iterator, self._model.steps_per_execution - 1)]
+        # The progress bar must not show the metrics of a single shard.
+        return {} if self._offer(batches) else self._function(iter(batches))
+
+    def _final_logs(self, logs: Any) -> Any:
+        self._end()
+        if self._windows is None:
+            return getattr(self._model, adapter.METRICS_OR_LOGS)(logs)
+        values = self._states.final(self._total, self._initial)
+        self._hooks.worker.epochs.hold(self._states.variables, values)
+        return self._model.get_metrics_result()
+
+    def _inspect(self, batches: list[Any]) -> tuple[str, Any]:
+        if self._function not in _analyses:
+            _analyses[self._function] = self._analyze(batches[0])
+        self._states, why_not = _analyses[self._function]
+        if why_not:
+            return why_not, None
+        self._model.reset_metrics()
+        self._initial = self._before = self._states.values()
+        self._total = self._states.gained(self._initial)
+        return "", [(unnumbered(v.name), v.shape.as_list()) for v in self._states.variables]
+
+    def _analyze(self, batch: Any) -> tuple[MetricStates, str]:
+        model, states = self._model, MetricStates(self._hooks.tracer)
+        # Some metrics create their variables only when the step is traced.
+        why_not = states.inspect_step(model, batch)
+        why_not = states.inspect(model) or why_not
+        if not all(adapter.is_sync_on_read(v.value) for v in model.metrics_variables):
+            why_not = why_not or "a metric was created outside of `strategy.scope()`"
+        if states.is_random:
+            why_not = why_not or "the model draws random numbers during evaluation"
+        return states, why_not
+
+    def compute(self, batches: list[Any]) -> None:
+        self._function(iter(batches))
+
+    def end_shard(self) -> list[np.ndarray]:
+        gained = self._states.gained(self._before)
+        # From a reset state, a shard rounds in the same way on whichever worker computes it.
+        self._model.reset_metrics()
+        self._before = self._states.values()
+        return gained
+
+    def merge(self, shards: Sequence[list[np.ndarray]]) -> None:
+        for shard in shards:
+            self._total = self._states.merge(self._total, shard)

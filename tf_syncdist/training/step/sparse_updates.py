@@ -1,0 +1,98 @@
+"""Updates only the rows of an embedding table that have a gradient.
+
+This equals the dense update exactly if a zero gradient changes neither a row nor its slots. Among
+Keras' optimizers, that holds for SGD without momentum and for Adagrad. Keras applies weight decay,
+constraints and moving averages separately, so they still cover the whole table.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.training.step import table_rows
+from tf_syncdist.training.step.stock_optimizers import stock_class
+from tf_syncdist.training.tf_internals import adapter
+
+REPEATED_IDS = (
+    "the optimizer gets one summed gradient per embedding row. If an id occurs several times in a "
+    "batch, single-process Keras squares each occurrence separately, so its result can differ. See "
+    '"Repeated ids" in docs/embeddings.md'
+)
+
+# Updates an optimizer's slots for some rows, and returns what to subtract from these rows.
+_Rule = Callable[[Any, tf.Variable, tf.IndexedSlices, tf.Tensor], tf.Tensor]
+
+
+def update(
+    optimizer: Any, pairs: Iterable[tuple[Any, tf.Variable]], learning_rate: Any
+) -> list[tuple[Any, tf.Variable]]:
+    """Applies sparse gradients where that is exact; returns the remaining pairs, all dense.
+
+    Each sparse gradient must be the result of an all-reduce, in which no row occurs twice. Only
+    workers with one device receive such results.
+    """
+    rule = _rule_of(optimizer)
+    remaining = []
+    for gradient, variable in pairs:
+        if rule and isinstance(gradient, tf.IndexedSlices) and gradient.dtype == variable.dtype:
+            change = rule(optimizer, variable, gradient, tf.cast(learning_rate, variable.dtype))
+            _add_to_rows(variable, gradient.indices, -change)
+        else:
+            remaining.append((table_rows.to_dense(gradient, variable.shape), variable))
+    return remaining
+
+
+def supports(optimizer: Any) -> bool:
+    """Returns whether `update` applies an optimizer's sparse gradients as they are."""
+    return _rule_of(optimizer) is not None
+
+
+def depends_on_occurrences(optimizer: Any) -> bool:
+    """Returns whether, in one process, an update may change if repeated rows are summed first."""
+    optimizer = getattr(optimizer, "inner_optimizer", optimizer)
+    if optimizer.gradient_accumulation_steps:
+        return False  # Keras sums the rows itself.
+    takes_norm = bool(optimizer.clipnorm or optimizer.global_clipnorm)
+    return takes_norm or stock_class(optimizer) is not keras.optimizers.SGD
+
+
+def _rule_of(optimizer: Any) -> _Rule | None:
+    kind = stock_class(optimizer)
+    if kind is keras.optimizers.SGD and optimizer.momentum == 0:
+        return _sgd
+    # Otherwise the dense update of an unused row is 0 / 0.
+    if kind is keras.optimizers.Adagrad and optimizer.initial_accumulator_value + optimizer.epsilon:
+        return _adagrad
+    return None
+
+
+def _sgd(
+    optimizer: Any, variable: tf.Variable, gradient: tf.IndexedSlices, learning_rate: tf.Tensor
+) -> tf.Tensor:
+    return gradient.values * learning_rate
+
+
+def _adagrad(
+    optimizer: Any, variable: tf.Variable, gradient: tf.IndexedSlices, learning_rate: tf.Tensor
+) -> tf.Tensor:
+    accumulator = adapter.slot_of(optimizer, variable, "accumulator")
+    _add_to_rows(accumulator, gradient.indices, tf.square(gradient.values))
+    accumulated = tf.gather(accumulator.read_value(), gradient.indices)
+    return learning_rate * gradient.values / tf.sqrt(accumulated + optimizer.epsilon)
+
+
+def _add_to_rows(variable: tf.Variable, indices: tf.Tensor, values: tf.Tensor) -> None:
+    (table,) = adapter.components(variable)
+    adapter.mark_as_used(table)
+
+    # In one function, the two operations stay together when an elastic step is split into stages.
+    @tf.function(autograph=False)
+    def scatter() -> None:
+        tf.raw_ops.ResourceScatterAdd(resource=table.handle, indices=indices, updates=values)
+        # A scatter makes every later read copy the variable, and Keras reads a table before it
+        # gathers from it. With that undone, a scatter copies only if a reader holds the old value.
+        tf.raw_ops.DisableCopyOnRead(resource=table.handle)
+
+    scatter.get_concrete_function()()
