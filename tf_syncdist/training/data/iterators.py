@@ -98,7 +98,7 @@ class WorkerDataset(_KnownToKeras):
             if self._continued is None:
                 self._continued = self._begin(passes * self.steps_per_iteration + batches)
             begin = functools.partial(self._continue, self.steps_per_iteration - batches)
-        return _FitIterator(self, begin) if self.is_for_fit else begin()
+        return FitIterator(self, begin) if self.is_for_fit else begin()
 
     def _begin(self, skipped: int) -> tf.data.Iterator:
         """Returns a new iterator that starts after some batches."""
@@ -154,7 +154,7 @@ class WorkerDataset(_KnownToKeras):
         return state
 
 
-class _FitIterator(Iterator):
+class FitIterator(Iterator):
     """Reads the batches of one step at a time for `fit`, and starts reading only when asked.
 
     For a tf.data iterator, Keras unwraps an `Optional` in each step, which takes as long as reading

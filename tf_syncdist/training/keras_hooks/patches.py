@@ -16,7 +16,12 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.training.keras_hooks import compiled_steps, legacy_keras, method_hooks
+from tf_syncdist.training.keras_hooks import (
+    compiled_steps,
+    direct_steps,
+    legacy_keras,
+    method_hooks,
+)
 from tf_syncdist.training.keras_hooks.fit_callbacks import StopTraining
 from tf_syncdist.training.losses import loss_hooks
 from tf_syncdist.training.metrics import means
@@ -78,6 +83,12 @@ PATCHES = [
             "Several workers may save to one path, and none may read a half-written file.",
         )
         for name in ("save", "save_weights")
+    ),
+    Patch(
+        _definer(keras.Model, "make_train_function"),
+        "make_train_function",
+        method_hooks.for_our_models(direct_steps.make_train_function),
+        "Finding the trace for each batch takes every worker as long as it takes one process.",
     ),
     Patch(
         keras.Model,

@@ -5,6 +5,7 @@ Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.2
 """
 
 import contextlib
+import inspect
 import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -418,6 +419,35 @@ def set_components(variable: tf.Variable, components: tuple[tf.Variable, ...]) -
 def call_with(function: Any, tensors: Sequence[tf.Tensor], captured: Sequence[tf.Tensor]) -> Any:
     """Calls a concrete function with other captured tensors than those it was traced with."""
     return getattr(function, _CALL_FLAT)(list(tensors), list(captured))
+
+
+def step_function_of(train_function: Callable) -> Any:
+    """Returns the `tf.function` that Keras calls with each batch, or `None` if there is none.
+
+    Keras keeps it only in the closure of `train_function`.
+    """
+    if not inspect.isfunction(train_function):
+        return None
+    step: Any = inspect.getclosurevars(train_function).nonlocals.get("one_step_on_data")
+    # Newer versions wrap it to replace `Optional`s, which `direct_call` is never used for.
+    step = inspect.unwrap(step, stop=lambda wrapper: isinstance(wrapper, FUNCTION))
+    return step if isinstance(step, FUNCTION) else None
+
+
+def direct_call(function: Any, example: Any) -> Callable[[list], Any] | None:
+    """Returns a call of the trace of `function(example)` that skips all checks of its argument.
+
+    The call takes the `tf.nest.flatten` of a value with the same structure, dtypes and shapes.
+    Returns `None` if the inputs of the trace cannot be matched with the example's tensors.
+    """
+    traced = function.get_concrete_function(example)
+    # TensorFlow may order the entries of a dictionary differently from `tf.nest`.
+    inputs = traced.function_type.unpack_inputs(traced.function_type.bind(example))
+    positions = {id(leaf): index for index, leaf in enumerate(tf.nest.flatten(example))}
+    order = [positions[id(tensor)] for tensor in inputs if id(tensor) in positions]
+    if len(set(order)) != len(inputs):
+        return None
+    return lambda leaves: call_with(traced, [leaves[i] for i in order], traced.captured_inputs)
 
 
 def per_replica(values: Sequence[Any]) -> Any:
