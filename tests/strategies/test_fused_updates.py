@@ -33,6 +33,21 @@ class HalvedSGD(keras.optimizers.SGD):
         super().update_step(gradient / 2, variable, learning_rate)
 
 
+def zeroed_adagrad(learning_rate):
+    """Returns an Adagrad whose accumulators are smaller than it expects, as after a reset."""
+    optimizer = keras.optimizers.Adagrad(learning_rate)
+    build = optimizer.build
+
+    def build_and_reset(variables):
+        build(variables)
+        with tf.init_scope():
+            for variable in optimizer.variables[2:]:
+                variable.assign(np.zeros(variable.shape))
+
+    optimizer.build = build_and_reset
+    return optimizer
+
+
 CASES = [
     (keras.optimizers.Adam, {}, "Adam"),
     (keras.optimizers.Adam, {"gradient_accumulation_steps": 2, "clipnorm": 0.5}, "Adam"),
@@ -46,6 +61,7 @@ CASES = [
     (keras.optimizers.RMSprop, {}, "RMSProp"),
     (keras.optimizers.RMSprop, {"momentum": 0.5, "centered": True}, "CenteredRMSProp"),
     (keras.optimizers.Adagrad, {}, "AdagradV2"),
+    (zeroed_adagrad, {}, "AdagradV2"),
     (keras.optimizers.Adagrad, {"initial_accumulator_value": 0.0}, None),
 ]
 
@@ -93,7 +109,7 @@ test = runpy.run_path(sys.argv[1])
 test["StepTracer"].exchanges_gradients = True
 strategies = tf_syncdist.SyncReplicasStrategy(), tf.distribute.get_strategy()
 assert strategies[0].num_replicas_in_sync == 2
-for make in (keras.optimizers.Adam, keras.optimizers.RMSprop):
+for make in (keras.optimizers.Adam, keras.optimizers.RMSprop, keras.optimizers.Adagrad):
     for found, wanted in zip(*(test["trained"](make, s) for s in strategies)):
         np.testing.assert_allclose(found, wanted, rtol=2e-4, atol=2e-6)
 """

@@ -72,6 +72,8 @@ def train(case, strategy, pause):
         ids = keras.Input((3,), dtype="int32")
         table = keras.layers.Embedding(rows, WIDTH)
         hidden = keras.layers.Flatten()(table(ids) + table(ids[:, :1]))
+        if case == "adagrad":
+            hidden = keras.layers.Dense(176)(hidden)  # Large enough for the fused update.
         outputs = keras.layers.Dense(1)(task.FallsBehind(pause, strategy)(hidden))
         model = (keras.Model if strategy else DenseGradients)(ids, outputs)
         model.compile(CASES[case](), "mse")

@@ -116,15 +116,29 @@ def _sgd(optimizer: Any, slots: _Slots, var: tf.Tensor, lr: tf.Tensor, grad: tf.
     )
 
 
-def _adagrad(optimizer: Any, slots: _Slots, **inputs: tf.Tensor) -> Any:
+def _adagrad(optimizer: Any, slots: _Slots, var: tf.Tensor, lr: tf.Tensor, grad: tf.Tensor) -> Any:
     # Keras divides by sqrt(a + epsilon), and the kernel by sqrt(a) + offset. With this offset they
-    # agree at the initial accumulator. It only grows, and the relative difference stays below
+    # agree at the initial accumulator. Above it, the relative difference stays below
     # epsilon / (8 * initial), which `_MAX_EPSILON_RATIO` limits to float32's rounding error.
-    initial = optimizer.initial_accumulator_value
+    initial, accumulator = optimizer.initial_accumulator_value, slots("accumulator")
     offset = math.sqrt(initial + optimizer.epsilon) - math.sqrt(initial)
-    return tf.raw_ops.ResourceApplyAdagradV2(
-        accum=slots("accumulator"), epsilon=_float(offset), **inputs
-    )
+    read = functools.partial(tf.raw_ops.ReadVariableOp, resource=accumulator, dtype=tf.float32)
+
+    def fused() -> None:
+        tf.raw_ops.ResourceApplyAdagradV2(
+            var=var, accum=accumulator, lr=lr, epsilon=_float(offset), grad=grad
+        )
+
+    def unfused() -> None:
+        tf.raw_ops.AssignAddVariableOp(resource=accumulator, value=tf.square(grad))
+        change = lr * grad / tf.sqrt(read() + optimizer.epsilon)
+        tf.raw_ops.AssignSubVariableOp(resource=var, value=change)
+
+    def choose() -> None:
+        # Updates only increase the accumulator, but a program may reset it or load another one.
+        tf.cond(tf.reduce_min(read()) >= initial, fused, unfused)
+
+    return _as_one_operation(choose)
 
 
 def _rmsprop(optimizer: Any, slots: _Slots, **inputs: tf.Tensor) -> Any:
@@ -145,7 +159,11 @@ def _rmsprop(optimizer: Any, slots: _Slots, **inputs: tf.Tensor) -> Any:
         # The kernel needs a momentum slot, which Keras omits. It multiplies the content by zero.
         kernel(mom=adapter.temporary_slot(inputs["grad"]), **inputs)
 
+    return _as_one_operation(with_temporary_momentum)
+
+
+def _as_one_operation(emit: Callable[[], None]) -> Any:
+    """Emits an update as one function call, which the analyses of a step do not take apart."""
     if tf.executing_eagerly():
-        return with_temporary_momentum()
-    # A function hides the slot from the analyses of the step, which expect known variables.
-    return tf.function(with_temporary_momentum, autograph=False).get_concrete_function()()
+        return emit()
+    return tf.function(emit, autograph=False).get_concrete_function()()
