@@ -20,6 +20,7 @@ JOBS = {
     "backup": job(3, "arrays trained killed", options={"backup_workers": 1}, kill=["evaluate", 2]),
     "elastic": job(2, "arrays trained", options={"elastic": True, "pieces": 3, "min_workers": 2}),
     "averaging": job(2, "arrays", strategy="ModelAveragingStrategy"),
+    "devices": job(2, "arrays", devices=2),
     "alone": job(0, "arrays"),
 }
 

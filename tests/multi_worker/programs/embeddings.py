@@ -34,7 +34,7 @@ class DenseGradients(keras.Model):
             loss = self.optimizer.scale_loss(self.compute_loss(x, y, self(x, training=True)))
         gradients = tape.gradient(loss, self.trainable_weights)
         self.optimizer.apply(list(map(tf.convert_to_tensor, gradients)), self.trainable_weights)
-        return {}
+        return {"loss": loss}
 
 
 class MemoryGrowth(keras.callbacks.Callback):

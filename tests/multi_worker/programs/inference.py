@@ -19,6 +19,11 @@ from tf_syncdist.training.inference import window_exchange, windows
 # Small inputs then take several windows.
 windows._WINDOW_BATCHES = 2
 
+if devices := task.ARGUMENTS.get("devices"):
+    (cpu,) = tf.config.list_physical_devices("CPU")
+    logical = [tf.config.LogicalDeviceConfiguration()] * devices
+    tf.config.set_logical_device_configuration(cpu, logical)
+
 PATIENCE = {"connect_timeout_seconds": 100.0, "timeout_seconds": 150.0, "detection_seconds": 60.0}
 KIND = getattr(tf_syncdist, task.ARGUMENTS.get("strategy", "SyncReplicasStrategy"))
 strategy = KIND(**PATIENCE | task.ARGUMENTS.get("options", {}))
@@ -32,7 +37,9 @@ on_batch = mock.Mock()
 
 class Counted(keras.layers.Layer):
     def call(self, inputs: tf.Tensor) -> tf.Tensor:
-        return task.after(inputs, on_batch)
+        # Keras 3.10 reads the input in the graph, and starts one more step when it has ended.
+        with tf.control_dependencies(tf.nest.flatten(inputs, expand_composites=True)):
+            return task.after(inputs, on_batch)
 
 
 class Batches(keras.utils.PyDataset):
