@@ -13,8 +13,10 @@ from tf_syncdist.training.tf_internals import adapter
 
 pytestmark = pytest.mark.timeout(280)
 Pair = collections.namedtuple("Pair", "b a")
-SIZES = [4, 4, 4, 4, 3, 4, 4, 4, 5, 5, 5, 5, 1]
-# The third and later batches of each run of equal sizes.
+# The second batch causes the last trace, which is for any size. Ten ordinary calls follow.
+WARM_UP = [2, 3, *[4] * 10]
+SIZES = [*WARM_UP, 4, 4, 3, 4, 4, 5, 5, 5, 1]
+# The later batches that have the size of the previous one.
 DIRECT_CALLS = 5
 STRUCTURES = {
     "dict": lambda a, b: {"b": b, "a": a},
@@ -67,9 +69,10 @@ def test_every_tensor_reaches_its_input_while_shapes_change(model, structure, mo
 
 def test_it_adds_no_trace_and_obeys_a_switch_to_eager_execution(model):
     iterator = batches("dict")
-    model.train_function(iterator)
+    for _ in WARM_UP:
+        model.train_function(iterator)
     traces = model.traces
-    model.train_function(iterator), model.train_function(iterator)
+    model.train_function(iterator)
     assert model.traces == traces
     tf.config.run_functions_eagerly(True)
     try:

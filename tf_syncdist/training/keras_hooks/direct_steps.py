@@ -17,8 +17,9 @@ import tensorflow as tf
 from tf_syncdist.training.data.iterators import FitIterator
 from tf_syncdist.training.tf_internals import adapter
 
-# The first call of a `tf.function` may create variables, and the second may trace it again.
-_ORDINARY_CALLS = 2
+# TensorFlow warns if many of the last ten calls that it has seen were traced. So it must see this
+# many calls after each trace, or a program that compiles several models would get a false warning.
+_CALLS_AFTER_TRACE = 10
 
 
 @dataclasses.dataclass
@@ -26,7 +27,7 @@ class _Streak:
     """Consecutive batches with the same shapes, and the direct call for them once it is known."""
 
     shapes: list | None
-    length: int = 0
+    is_resolved: bool = False
     call: Callable[[list], Any] | None = None
 
 
@@ -46,6 +47,15 @@ def make_train_function(
 def _with_direct_calls(train_function: Callable, step: Any) -> Callable:
     """Wraps Keras' `train_function`, which reads a batch and passes it to the function `step`."""
     streaks: weakref.WeakKeyDictionary[FitIterator, _Streak] = weakref.WeakKeyDictionary()
+    calls_since_trace = 0
+
+    def call_through_keras(batch: Any) -> Any:
+        nonlocal calls_since_trace
+        traces = step.experimental_get_tracing_count()
+        logs = train_function(iter([batch]))
+        was_traced = step.experimental_get_tracing_count() != traces
+        calls_since_trace = 0 if was_traced else calls_since_trace + 1
+        return logs
 
     @adapter.own_code
     def train(iterator: Any) -> Any:
@@ -57,10 +67,9 @@ def _with_direct_calls(train_function: Callable, step: Any) -> Callable:
         streak = streaks.get(iterator)
         if streak is None or shapes is None or shapes != streak.shapes:
             streak = streaks[iterator] = _Streak(shapes)
-        if streak.length == _ORDINARY_CALLS:
-            streak.call = adapter.direct_call(step, batch)
-        streak.length += 1
-        return train_function(iter([batch])) if streak.call is None else streak.call(leaves)
+        elif not streak.is_resolved and calls_since_trace >= _CALLS_AFTER_TRACE:
+            streak.call, streak.is_resolved = adapter.direct_call(step, batch), True
+        return call_through_keras(batch) if streak.call is None else streak.call(leaves)
 
     return train
 
