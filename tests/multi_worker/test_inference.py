@@ -16,7 +16,9 @@ def job(workers: int, groups: str, **arguments: Any) -> dict[str, Any]:
 
 
 JOBS = {
-    "sync": job(2, "arrays inputs outputs undivided errors trained killed", kill=["predict", 1]),
+    "sync": job(
+        2, "arrays inputs outputs undivided errors one_sided trained killed", kill=["predict", 1]
+    ),
     "backup": job(3, "arrays trained killed", options={"backup_workers": 1}, kill=["evaluate", 2]),
     "elastic": job(2, "arrays trained", options={"elastic": True, "pieces": 3, "min_workers": 2}),
     "averaging": job(2, "arrays", strategy="ModelAveragingStrategy"),
@@ -63,6 +65,11 @@ def test_every_call_returns_the_result_of_plain_keras(jobs: Jobs, name: str) -> 
 )
 def test_each_batch_is_computed_once(jobs: Jobs, case: str) -> None:
     check_divided(jobs["sync"], case)
+
+
+@pytest.mark.parametrize("case", both("alone before fit", "alone in fit"))
+def test_a_call_that_the_others_skip_does_not_block_the_job(jobs: Jobs, case: str) -> None:
+    assert jobs["sync"].each(case, "computed") == jobs["sync"].each(case, "batches")
 
 
 @pytest.mark.parametrize("name", ["backup", "elastic"])

@@ -234,6 +234,20 @@ def trained() -> None:
     both("trained", X, Y, batch_size=8)
 
 
+def one_sided() -> None:
+    """Only one worker makes the call, while the other waits for it in `fit`."""
+    model = MODELS[0]
+    for caller in (0, 1):
+
+        def call(name: str, caller: int = caller) -> None:
+            if caller == WORKER:
+                both(f"alone {name}", X + caller, Y)
+
+        call("before fit")
+        callback = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: call("in fit"))
+        model.fit(X, Y, batch_size=24, epochs=2, verbose=0, callbacks=[callback])
+
+
 def killed() -> None:
     method, victim = task.ARGUMENTS["kill"]
     if victim == WORKER:

@@ -249,6 +249,10 @@ class Gathers(JobPart):
         if ended is not None:
             # A program may validate on some workers only. The others wait at the epoch's end.
             to_come -= {*ended.result.contributors}
+        for key, other in self.open.items():
+            if key.kind != pb.VALIDATION:
+                # These workers have skipped the evaluation, and may be waiting for those in it.
+                to_come -= {*other.result.contributors}
         if not to_come or self.shard.waits_for_all or not gather.values.is_filled:
             return not to_come
         taken = gather.opened_at - began.opened_at if began is not None else 0.0
