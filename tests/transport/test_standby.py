@@ -5,7 +5,7 @@ import math
 import pytest
 
 from tf_syncdist.cluster.roles import Standby
-from tf_syncdist.control.terms import Terms
+from tf_syncdist.control.link_state import Terms
 from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.connection.link_speeds import behind_thin_links
 

@@ -11,9 +11,8 @@ from typing import NamedTuple
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.actions import Disconnect, ForgetJobState, WorkerAction
 from tf_syncdist.control.job_state import JobState
-from tf_syncdist.control.link_state import LinkEvent, ShardRoute
+from tf_syncdist.control.link_state import LinkEvent, ShardRoute, Terms
 from tf_syncdist.control.quorum import may_go_on
-from tf_syncdist.control.terms import Terms
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # Heartbeats use a connection of their own, which may be established this much later than a stream.
