@@ -63,8 +63,9 @@ class WatchedJob(Job):
 
     def handle(self, worker: int, data: bytes, outbox: Outbox | None = None) -> None:
         quorum = self._quorum
-        members = quorum.members
+        members, held, order = quorum.members, quorum.state.message, quorum.state.order
         super().handle(worker, data, outbox)
+        self._expect((held.term, held.number) == order, "a job state with votes changed in place")
         if quorum.members is members:
             return
         state = quorum.state.message

@@ -114,9 +114,13 @@ class Recovery:
         """Records the job state that a worker holds now, which may confirm the proposal."""
         if worker not in self.snapshots:
             return
-        held = self.snapshots[worker].state
-        if held != state:
-            held.CopyFrom(state)
+        if self.snapshots[worker].state != state:
+            # The quorum may hold the previous state. If that changed in place, the votes for it
+            # would count for the new one.
+            snapshot = pb.WorkerSnapshot()
+            snapshot.CopyFrom(self.snapshots[worker])
+            snapshot.state.CopyFrom(state)
+            self.snapshots[worker] = snapshot
         if self._proposal is not None and id_of(state) == id_of(self._proposal.state):
             self._confirmed.add(worker)
         # The coordinator's membership overrides what single workers have reported.
