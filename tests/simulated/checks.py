@@ -59,6 +59,16 @@ class Checks:
                 f"{program.result}"
             )
 
+    def after_loss_of_sole_member(self, worker: int) -> None:
+        """Forgets the steps that only this worker completed, because no process holds them now."""
+        self._last.pop(worker, None)
+        self._shared.pop(worker, None)
+        kept = max((step for step, _ in self._last.values()), default=0)
+        self._before = {key: held for key, held in self._before.items() if key[0] <= kept}
+        for records in (self._weights, self._members):
+            for step in [step for step in records if step > kept and records[step][0] == worker]:
+                del records[step]
+
     def after_checkpoint(self, worker: int, program: Program) -> None:
         """Requires that the job continues with the variables that a worker has saved."""
         self._look(worker, program.controller.run, program.weights.tobytes())

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from tf_syncdist import cutoff
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.job_state import newest
+from tf_syncdist.control.quorum import may_take_over
 from tf_syncdist.transport.session.session import Session, SessionConfig
 
 from .checks import Checks
@@ -226,7 +227,15 @@ class Job:
         class Known(Session):
             def _connect(self) -> None:
                 network.sessions[self.incarnation] = network.world.process, self
+                network.world.process.on_end.append(self._on_process_end)
                 super()._connect()
+
+            def _on_process_end(self) -> None:
+                is_killed = host.session is self and host.runs_done is None
+                if is_killed and self.job_state.members == {host.number}:
+                    # An eviction that is only proposed does not let the worker train alone.
+                    if may_take_over([host.number], self.job_state.message):
+                        checks.after_loss_of_sole_member(host.index)
 
             def _receive(self, shard: Any, header: Any, payload: Any) -> None:
                 if shard.is_first and header.HasField("run_over"):
