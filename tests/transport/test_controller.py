@@ -84,7 +84,7 @@ def test_runs_after_the_end_of_the_job_do_nothing_and_say_so_once(serve: Serve) 
     assert workers[1].bytes == before
     assert workers[1].controller.run == 4 and workers[1].counts == (4, 0, 0, 0)
     (notice,) = workers[1].notices
-    assert "worker 0" in notice and "4 run" in notice
+    assert "worker 0" in notice and "4 step" in notice
     assert workers[1].begun == 8
 
 

@@ -37,7 +37,7 @@ def test_a_straggler_gets_the_state_of_workers_that_wait_for_its_next_model(serv
     assert slow.modes[:9] == [Mode.COMPUTE] + [Mode.REPLAY] * 3 + [Mode.SKIP] * 5
     assert slow.counts[2:] == (8, 5)
     (notice,) = slow.notices
-    assert "worker 1" in notice and "round 4" in notice and "round 9" in notice
+    assert "worker 1" in notice and "step 4" in notice and "step 9" in notice
 
 
 def test_a_worker_late_in_some_slices_still_takes_part_in_the_next_exchange(serve: Serve) -> None:
