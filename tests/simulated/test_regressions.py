@@ -1,6 +1,7 @@
 """Scripted versions of failures in test_found.py, whose seeds depend on the order of messages."""
 
 import functools
+import re
 
 import pytest
 
@@ -110,3 +111,56 @@ def test_a_joining_worker_keeps_its_slot_across_a_failover(seed: int) -> None:
         assert staying.number == slot != restarted.number
 
     play(seed, scenario, workers=3, first=2, newcomers=2)
+
+
+@pytest.mark.parametrize("workers", [3, 4])
+@pytest.mark.parametrize("seed", range(2))
+def test_a_recovering_shard_counts_votes_for_each_state_separately(seed: int, workers: int) -> None:
+    """The coordinator fails over and evicts worker 0 while shard 2 still waits for that worker."""
+
+    def scenario(job: Job) -> None:
+        job.hosts[2].kill_service()
+        repair = isolate(job, [0])
+        expect_training(job, range(1, workers))
+        repair()
+
+    play(seed, scenario, workers=workers)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_an_evicted_worker_recomputes_the_steps_of_a_killed_sole_member(seed: int) -> None:
+    def scenario(job: Job) -> None:
+        repair = isolate(job, [0])
+        expect_training(job, [0])
+        expect_training(job, [0])
+        job.hosts[0].kill_worker()
+        job.world.at(0.1, repair)
+        expect_training(job)
+
+    play(seed, scenario, workers=2)
+
+
+@pytest.mark.parametrize("diverged", [0, 3])
+@pytest.mark.parametrize("seed", range(2))
+def test_a_diverged_worker_is_outvoted_with_backup_workers(seed: int, diverged: int) -> None:
+    def scenario(job: Job) -> None:
+        ran = job.ran
+
+        def diverge(host: hosts.Host, program: Program) -> None:
+            if host.index == diverged:
+                program.weights = program.weights + 1
+                host.session.exchanges.lineage ^= 1
+                job.ran = ran
+            ran(host, program)
+
+        job.ran, job.checkpoint_runs = diverge, 1000
+        expect_training(job)
+        wait_for(job, lambda: receivers(job), "the state transfer")
+        expect_training(job)
+        assert receivers(job) == {diverged}
+
+    def receivers(job: Job) -> set[int]:
+        log = "\n".join(text for *_, text in job.world.log)
+        return set(map(int, re.findall(r"sends its training state to worker (\d)", log)))
+
+    play(seed, scenario, workers=4, b=1)
