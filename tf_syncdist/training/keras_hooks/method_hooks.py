@@ -21,6 +21,7 @@ from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks, hooks_of
 from tf_syncdist.training.keras_hooks.keras_call import TRAINING_METHODS, KerasCall
 from tf_syncdist.training.keras_hooks.shared_files import written_whole
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators
+from tf_syncdist.training.tf_internals.datasets import composite_inputs
 
 # The strategies of this process that have several workers.
 multi_worker_strategies: weakref.WeakSet = weakref.WeakSet()
@@ -165,6 +166,8 @@ def build(
         is_read = call.first_batch is not None
         data_batch = call.first_batch if is_read else epoch_iterators.replica_spec(iterator)
         call.batch_spec = data_batch
+    if composite_inputs.has_composites(data_batch):
+        original = composite_inputs.build_model
     # With `run_eagerly`, metrics and losses may use NumPy, which fails on Keras' symbolic tensors.
     # Keras builds each of the two before it calls it, and the next attempt skips what is built.
     # A real mistake is raised again by the last attempt or by the first step.

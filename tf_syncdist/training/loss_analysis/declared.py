@@ -81,7 +81,11 @@ class DeclarationRules:
     def _rows(self, layer: step_trace.LayerOutput) -> TensorValue:
         if layer.is_ragged:
             return TensorValue(Form.ROWS, layout=RowLayout(selection="ragged"))
-        inputs = (self.value_of(given) for given in layer.inputs)
+        inputs = [self.value_of(given) for given in layer.inputs]
+        are_flat_values = (v.layout.selection == "ragged" and not v.history.doubt for v in inputs)
+        if inputs and not layer.reads_ragged and all(are_flat_values):
+            # Without the row splits, the layer returns one row per value, not per example.
+            return TensorValue(Form.ROWS, layout=inputs[0].layout)
         ordered = sorted(
             (v for v in inputs if v.form is Form.ROWS and v.layout.selection != "ragged"),
             key=lambda value: value.is_uniform,

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import tensorflow as tf
 
+from tf_syncdist.training.loss_analysis import ragged
 from tf_syncdist.training.loss_analysis.plan import (
     SUMMED,
     UNSCALED,
@@ -123,7 +124,11 @@ class Operands:
             self._edit(index, treatment)
             return True
         self.state.missed_exchanges += not is_possible
-        if value.factor != UNSCALED:
+        is_guessed_integer = value.history.doubt and self.op.inputs[index].dtype.is_integer
+        if is_guessed_integer and False in ragged.uses_as_number(self.op):
+            # It may be a size, for which an estimate of the global value would be out of range.
+            self.values[index] = value.but(factor=UNSCALED)
+        elif value.factor != UNSCALED:
             self._edit(index, Treatment.RESCALE)
         doubt = History(value.doubted(Obstacle.NEEDS_EXCHANGE, self.op).history.doubt)
         if doubt.doubt is not None and doubt.doubt.op is self.op:

@@ -6,7 +6,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.training.graph_analysis import row_rules
-from tf_syncdist.training.loss_analysis import example_rules, linearity, size_rules
+from tf_syncdist.training.loss_analysis import example_rules, linearity, ragged, size_rules
 from tf_syncdist.training.loss_analysis.operands import Operands
 from tf_syncdist.training.loss_analysis.plan import UNSCALED
 from tf_syncdist.training.loss_analysis.values import (
@@ -44,7 +44,7 @@ def classify(operands: Operands, varying_axes: VaryingAxes) -> list[TensorValue]
 def guess(operands: Operands, obstacle: Obstacle, varying_axes: VaryingAxes) -> list[TensorValue]:
     """Assumes that an operation is row-wise where its result has rows, and exact elsewhere."""
     op, history = operands.op, operands.history
-    if history.doubt is not None:
+    if history.doubt is not None and not _has_ragged_features(operands):
         # The inputs were guessed, so this operation is not known to be at fault.
         obstacle = Obstacle.UNKNOWN_OPERATION
     rows = next((value for value in operands.values if value.form is Form.ROWS), None)
@@ -60,12 +60,25 @@ def guess(operands: Operands, obstacle: Obstacle, varying_axes: VaryingAxes) -> 
     return results
 
 
+def _has_ragged_features(operands: Operands) -> bool:
+    """Returns whether an operation computes with ragged values or with their pooled rows."""
+    op = operands.op
+    selections = {value.layout.selection for value in operands.values if value.form is Form.ROWS}
+    # TensorFlow itself rearranges ragged values with gathers and reshapes.
+    is_arithmetic = op.type not in ("GatherV2", "Reshape")
+    is_float = any(output.dtype.is_floating for output in op.outputs)
+    # Pooled rows keep the ragged layout, but match the rows of dense features.
+    joins_dense = len(selections) > 1 and (row_rules.is_elementwise(op) or op.type == "ConcatV2")
+    return "ragged" in selections and is_arithmetic and is_float and not joins_dense
+
+
 def _by_rules(operands: Operands) -> list[TensorValue]:
     op = operands.op
     if op.type == "Const":
         return [_of_constant(op)]
     if op.type == "IdentityN":
         return operands.values
+    require(not (ragged.sizes_row_ids(op) and operands.values[0].has_rows))
     if op.type in size_rules.SHAPE_READERS:
         pairs = zip(op.inputs, operands.values, strict=True)
         return [size_rules.of_shape_reader(op, *pair) for pair in pairs]

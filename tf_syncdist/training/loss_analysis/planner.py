@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import tensorflow as tf
 
-from tf_syncdist.training.loss_analysis import declared
+from tf_syncdist.training.loss_analysis import declared, ragged
 from tf_syncdist.training.loss_analysis.operands import AnalysisState
 from tf_syncdist.training.loss_analysis.plan import (
     SUMMED,
@@ -57,6 +57,7 @@ class PlannedStep(NamedTuple):
         gradient_doubt: The same for what the step does with its gradients.
         log_doubt: The same for a logged value.
         assumes_batch_size: See `AnalysisState`.
+        padding: An operation that pads ragged rows to a width that depends on the replica.
     """
 
     plan: LossPlan
@@ -64,6 +65,7 @@ class PlannedStep(NamedTuple):
     gradient_doubt: Doubt | None = None
     log_doubt: Doubt | None = None
     assumes_batch_size: bool = False
+    padding: tf.Operation | None = None
 
 
 def plan_step(
@@ -161,8 +163,9 @@ def _collect(
         },
         exchanges_in_step=bool(reduced) or not _can_exchange_ahead(trace, edits),
     )
+    padding = ragged.padding_to_longest(trace.graph)
     return PlannedStep(
-        plan, of_losses.doubt, of_gradients.doubt, of_logs.doubt, state.assumes_batch_size
+        plan, of_losses.doubt, of_gradients.doubt, of_logs.doubt, state.assumes_batch_size, padding
     )
 
 

@@ -11,12 +11,14 @@ from tf_syncdist.training.graph_analysis.tensor_kinds import (
     Sizes,
     TensorKind,
 )
+from tf_syncdist.training.loss_analysis import ragged
 from tf_syncdist.training.loss_analysis.operands import Operands, as_number
 from tf_syncdist.training.loss_analysis.plan import UNSCALED
 from tf_syncdist.training.loss_analysis.values import (
     REPLICATED,
     Form,
     History,
+    Obstacle,
     RowLayout,
     TensorValue,
     require,
@@ -30,6 +32,7 @@ _REARRANGING = ("ConcatV2", "GatherV2", "Pack", "SplitV", "StridedSlice", "Unpac
 _SIZE_INPUTS = {
     **dict.fromkeys("BroadcastTo Range Reshape Tile".split(), (1,)),
     **dict.fromkeys("Slice StridedSlice".split(), (1, 2)),
+    **{f"UnsortedSegment{name}": (2,) for name in ("Max", "Min", "Prod", "Sum")},
     "Fill": (0,),
 }
 
@@ -92,7 +95,19 @@ def convert_counts(operands: Operands, is_draw: bool) -> None:
             operands.values[index] = TensorValue(history=operands.values[index].history)
         else:
             require(np.all(operands.values[index].is_count))
+            if operands.values[index].layout.selection == "ragged":
+                _require_number(operands, index)
             operands.count_as_number(index)
+
+
+def _require_number(operands: Operands, index: int) -> None:
+    """Keeps the size of a ragged or sparse component local, unless it only counts values."""
+    size, uses = operands.values[index], ragged.uses_as_number(operands.op)
+    # Row splits and indices are in doubt: their lengths need not add up over the replicas.
+    is_number = uses == {True} and size.history.doubt is None
+    if True in uses and not is_number:
+        operands.values[index] = size.doubted(Obstacle.MIXES_EXAMPLES, operands.op)
+    require(is_number)
 
 
 def _count_masks(op: tf.Operation, values: list[TensorValue]) -> list[np.ndarray | bool] | None:

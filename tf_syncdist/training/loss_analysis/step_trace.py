@@ -23,11 +23,13 @@ class LayerOutput(NamedTuple):
         inputs: The tensors that the layer was called with.
         is_builtin: Whether Keras' own code computed it, which is not analyzed.
         is_ragged: Whether the tensor holds the values of a ragged or sparse output.
+        reads_ragged: Whether the layer was called with a ragged or sparse tensor.
     """
 
     inputs: Sequence[tf.Tensor]
     is_builtin: bool
     is_ragged: bool = False
+    reads_ragged: bool = False
 
 
 class UpdateGradient(NamedTuple):

@@ -48,6 +48,7 @@ class Obstacle(enum.Enum):
     UNKNOWN_OPERATION = enum.auto()
     MIXES_EXAMPLES = enum.auto()
     NEEDS_EXCHANGE = enum.auto()
+    PADS_TO_LONGEST = enum.auto()
 
 
 class Doubt(NamedTuple):

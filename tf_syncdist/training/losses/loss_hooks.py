@@ -14,6 +14,7 @@ from tf_syncdist.training.losses.loss_scale import LossScale, current_scale
 from tf_syncdist.training.losses.replica_count import counting
 from tf_syncdist.training.losses.whole_batch import gather_with_masks
 from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.datasets import composite_inputs
 from tf_syncdist.training.tf_internals.replacing import replaced_here
 from tf_syncdist.training.tf_internals.replicas import current_tracer
 
@@ -118,6 +119,8 @@ def _with_unknown_batch_size(value: Any) -> Any:
 
     With a static size, Keras would compute some of them in Python.
     """
+    if isinstance(value, tf.RaggedTensor | tf.SparseTensor):
+        return composite_inputs.with_unknown_rows(value)
     if not isinstance(value, tf.Tensor) or not value.shape.rank or value.shape[0] is None:
         return value
     return tf.compat.v1.placeholder_with_default(value, [None, *value.shape[1:]])

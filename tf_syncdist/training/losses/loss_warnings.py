@@ -52,6 +52,7 @@ _OBSTACLES = {
     Obstacle.UNKNOWN_OPERATION: "is not known to treat each example separately",
     Obstacle.MIXES_EXAMPLES: "combines different examples",
     Obstacle.NEEDS_EXCHANGE: "needs an all-reduce over the global batch",
+    Obstacle.PADS_TO_LONGEST: "pads to the longest example of each replica, not of the batch",
 }
 _FRAMEWORKS = tuple(
     os.path.dirname(package.__file__ or "") + os.sep for package in (tf, tf_syncdist)
@@ -65,6 +66,14 @@ def inexact_loss(doubt: Doubt, why_not_gathered: str) -> str:
     return (
         f"the loss may differ from that of one process: {_describe(doubt)}. Each worker computes "
         f"that operation on its own examples, because {why_not_gathered}. {_SEE}"
+    )
+
+
+def local_padding(op: tf.Operation) -> str:
+    return (
+        "the loss may differ from that of one process unless the model ignores padding: "
+        f"{_describe(Doubt(Obstacle.PADS_TO_LONGEST, op))}. Pad to a fixed length, with "
+        f"`to_tensor(shape=...)` or `output_sequence_length`. {_SEE}"
     )
 
 

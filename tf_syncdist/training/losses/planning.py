@@ -185,6 +185,8 @@ class _Planner:
             yield loss_warnings.inexact_log(planned.log_doubt)
         if planned.gradient_doubt is not None:
             yield loss_warnings.inexact_gradients(planned.gradient_doubt)
+        if planned.padding is not None:
+            yield loss_warnings.local_padding(planned.padding)
         if planned.assumes_batch_size:
             yield loss_warnings.ASSUMED_BATCH_SIZE
         name = f"{self.kind}_step"

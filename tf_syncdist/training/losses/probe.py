@@ -14,6 +14,7 @@ from tf_syncdist.training.loss_analysis.values import Form, Obstacle, RowLayout,
 from tf_syncdist.training.losses import builtin_layers, positions, stand_ins
 from tf_syncdist.training.losses.replica_count import counting
 from tf_syncdist.training.tf_internals import adapter, op_hooks
+from tf_syncdist.training.tf_internals.datasets import composite_inputs
 from tf_syncdist.training.tf_internals.replacing import replaced_here
 from tf_syncdist.training.tf_internals.replicas import current_tracer
 
@@ -67,6 +68,9 @@ class StepProbe:
     def record(self, step: Callable, batch: Any) -> None:
         """Traces `step(batch)`. The caller must have made `trace.graph` the default graph."""
         inputs = tf.nest.map_structure(self._input_like, batch)
+        # Built-in layers may pad ragged tensors or split text, which only their operations show.
+        has_text = any(tensor.dtype == tf.string for tensor in self.trace.batch)
+        self._skips_models &= not (has_text or composite_inputs.has_composites(inputs))
         with (
             self._counter.following(self._call_layer),
             op_hooks.in_graphs(self._create_operation),
@@ -174,9 +178,11 @@ class StepProbe:
         else:
             outputs = original(layer, *args, **kwargs)
         given = set(map(id, inputs))
+        reads_ragged = any(is_ragged for _, is_ragged in _tensors_in((args, kwargs)))
         for tensor, is_ragged in _with_attachments(outputs):
             if id(tensor) not in given:
-                self.trace.declare(tensor, step_trace.LayerOutput(inputs, is_builtin, is_ragged))
+                declaration = step_trace.LayerOutput(inputs, is_builtin, is_ragged, reads_ragged)
+                self.trace.declare(tensor, declaration)
         return outputs
 
     # Placeholders.
@@ -207,13 +213,7 @@ class StepProbe:
                 self._placeholder(shape, spec.dtype, step_trace.GivenValue(known))
             )
             return self.trace.batch[-1]
-        dense = self._placeholder([self._rows, *spec.shape[1:]], spec.dtype)
-        if isinstance(spec, tf.SparseTensorSpec):
-            made = tf.sparse.from_dense(dense)
-            made.set_shape(dense.shape)
-        else:
-            made = tf.RaggedTensor.from_tensor(dense, ragged_rank=spec.ragged_rank)
-            made = made.with_row_splits_dtype(spec.row_splits_dtype)
+        made = composite_inputs.placeholder_like(spec, self._rows)
         rows = TensorValue(Form.ROWS, layout=RowLayout(selection="ragged"))
         for tensor in tf.nest.flatten(made, expand_composites=True):
             guessed = rows.doubted(Obstacle.UNKNOWN_OPERATION, tensor.op)

@@ -1,0 +1,125 @@
+"""Trains on ragged and sparse tensors with an uneven last batch, and records the warnings."""
+
+import contextlib
+import logging.handlers
+import traceback
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import numpy as np
+import task
+import tensorflow as tf
+from keras import layers
+
+import tf_syncdist
+
+PLAIN = task.ARGUMENTS["plain"]
+strategy = None if PLAIN else tf_syncdist.SyncReplicasStrategy(**task.patience())
+
+random = np.random.default_rng(0)
+ROWS = [random.integers(1, 9, size).tolist() for size in (1, 2, 1, 2, 5, 3, 4, 1, 2, 1, 4)]
+IDS = tf.ragged.constant(ROWS)
+TEXT = tf.constant([" ".join(map(str, row)) for row in ROWS])
+LABELS = random.normal(size=(len(ROWS), 1)).astype("float32")
+
+
+class Pooled(keras.Model):
+    """Applies a dense layer to `pool(table, ids)`."""
+
+    def __init__(self, pool: Callable) -> None:
+        super().__init__()
+        self.table = self.add_weight(shape=(12, 4))
+        self.pool, self.dense = pool, layers.Dense(1)
+
+    def call(self, ids: Any) -> Any:
+        return self.dense(self.pool(self.table.value, ids))
+
+
+class Tagger(Pooled):
+    """Has a label for each token; its loss is `pool(labels, predictions)`."""
+
+    def call(self, ids: Any) -> Any:
+        return ids.with_values(self.dense(tf.gather(self.table.value, ids.values))[:, 0])
+
+    def compute_loss(self, x: Any, y: Any, y_pred: Any, *_: Any, **__: Any) -> tf.Tensor:
+        return self.pool(y, y_pred)
+
+
+def mean(table: Any, ids: Any) -> tf.Tensor:
+    return tf.reduce_mean(tf.gather(table, ids), 1)
+
+
+def segments(table: Any, ids: Any) -> tf.Tensor:
+    vectors = tf.gather(table, ids.values)
+    return tf.math.unsorted_segment_sum(vectors, ids.value_rowids(), ids.nrows())
+
+
+def root_mean_square(y: Any, y_pred: Any) -> tf.Tensor:
+    return tf.sqrt(tf.reduce_mean(tf.square(y - y_pred)))
+
+
+def vectorizer(**options: Any) -> keras.Layer:
+    return layers.TextVectorization(vocabulary=list("12345678"), **options)
+
+
+def ragged_text() -> keras.Model:
+    split = vectorizer(ragged=True)
+    return Pooled(lambda table, text: mean(table, split(text)))
+
+
+def padded_text() -> keras.Model:
+    head = [layers.Embedding(12, 4), layers.GlobalAveragePooling1D(), layers.Dense(1)]
+    return keras.Sequential([keras.Input((), dtype="string"), vectorizer(), *head])
+
+
+def fit(model: keras.Model, x: Any = IDS, y: Any = LABELS, loss: Any = "mse") -> list:
+    model.compile(keras.optimizers.SGD(0.1), loss)
+    model.fit(tf.data.Dataset.from_tensor_slices((x, y)).batch(8), shuffle=False, verbose=0)
+    return [weight.tolist() for weight in model.get_weights()]
+
+
+CASES = {
+    "mean": lambda: fit(Pooled(mean)),
+    "nonlinear_loss": lambda: fit(Pooled(mean), loss=root_mean_square),
+    "segments": lambda: fit(Pooled(segments)),
+    "sparse_lookup": lambda: fit(Pooled(tf.nn.safe_embedding_lookup_sparse), IDS.to_sparse()),
+    "sparse_features": lambda: fit(keras.Sequential([layers.Dense(1)]), (IDS / 9).to_sparse()),
+    "fixed_width": lambda: fit(Pooled(lambda t, x: mean(t, x.to_tensor(shape=[None, 5])))),
+    "ragged_text": lambda: fit(ragged_text(), TEXT),
+    "token_labels": lambda: fit(
+        Tagger(lambda y, y_pred: tf.reduce_mean(tf.square(y - y_pred))),
+        y=tf.cast(IDS, "float32"),
+        loss=None,
+    ),
+    "flat_token_labels": lambda: fit(
+        Tagger(lambda y, y_pred: tf.reduce_mean(tf.square(y.values - y_pred.values))),
+        y=tf.cast(IDS, "float32"),
+        loss=None,
+    ),
+    "batch_softmax": lambda: fit(Pooled(lambda t, x: tf.nn.softmax(mean(t, x), axis=0))),
+    "padded": lambda: fit(Pooled(lambda t, x: mean(t, x.to_tensor()))),
+    "padded_text": lambda: fit(padded_text(), TEXT),
+    "row_count": lambda: fit(Pooled(lambda t, x: mean(t, x) / tf.cast(x.nrows(), "float32"))),
+}
+
+
+def main() -> None:
+    log = logging.handlers.BufferingHandler(10_000)
+    log.setLevel(logging.WARNING)
+    logging.getLogger("tf_syncdist").addHandler(log)
+    results = {}
+    for name, case in CASES.items():
+        keras.utils.set_random_seed(1)
+        log.flush()
+        try:
+            with strategy.scope() if strategy else contextlib.nullcontext():
+                results[name] = {"weights": case(), "error": None}
+        except Exception:  # noqa: BLE001 - the test of this case reports it
+            results[name] = {"error": traceback.format_exc()}
+        messages = (record.getMessage() for record in log.buffer)
+        results[name]["warnings"] = [text for text in messages if "loss" in text]
+    task.write(strategy.worker_index if strategy else 0, results)
+
+
+main()

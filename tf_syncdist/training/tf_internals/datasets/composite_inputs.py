@@ -1,0 +1,73 @@
+"""Symbolic ragged and sparse batches, and the build of a model from them."""
+
+from typing import Any
+
+import keras
+import tensorflow as tf
+from keras.src import backend
+
+_COMPOSITE = (tf.RaggedTensor, tf.RaggedTensorSpec, tf.SparseTensor, tf.SparseTensorSpec)
+
+
+def has_composites(batch: Any) -> bool:
+    """Returns whether a structure contains ragged or sparse tensors, or their specs."""
+    return any(isinstance(value, _COMPOSITE) for value in tf.nest.flatten(batch))
+
+
+def placeholder_like(value: Any, rows: int | None = None) -> Any:
+    """Returns a placeholder of the same type as a tensor or spec, with another batch size."""
+    if value is None:
+        return None
+    spec = _spec_of(value, rows)
+    parts = tf.nest.flatten(spec, expand_composites=True)
+    return _packed(spec, [tf.compat.v1.placeholder(part.dtype, part.shape) for part in parts])
+
+
+def with_unknown_rows(value: tf.RaggedTensor | tf.SparseTensor) -> Any:
+    """Returns an equal tensor of which a trace knows no more than of `placeholder_like(value)`."""
+    spec = _spec_of(value, None)
+    tensors = tf.nest.flatten(value, expand_composites=True)
+    shapes = [part.shape for part in tf.nest.flatten(spec, expand_composites=True)]
+    return _packed(spec, list(map(tf.compat.v1.placeholder_with_default, tensors, shapes)))
+
+
+def _spec_of(value: Any, rows: int | None) -> tf.TypeSpec:
+    spec = value if isinstance(value, tf.TypeSpec) else tf.type_spec_from_value(value)
+    shape = [rows, *spec.shape[1:]] if spec.shape.rank else spec.shape
+    if isinstance(spec, tf.RaggedTensorSpec):
+        return tf.RaggedTensorSpec(shape, spec.dtype, spec.ragged_rank, spec.row_splits_dtype)
+    return type(spec)(shape, spec.dtype)
+
+
+def _packed(spec: tf.TypeSpec, components: list[tf.Tensor]) -> Any:
+    made = tf.nest.pack_sequence_as(spec, components, expand_composites=True)
+    if isinstance(made, tf.SparseTensor):
+        made.set_shape(spec.shape)
+    return made
+
+
+def build_model(model: keras.Model, data_batch: Any) -> None:
+    """Replaces `Model._symbolic_build`, which would pass dense tensors to the model and loss."""
+
+    def is_unbuilt(part: Any) -> bool:
+        return part is not None and not part.built
+
+    def like(value: Any) -> Any:
+        shape = tf.TensorShape(getattr(value, "shape", None))
+        return placeholder_like(value, shape[0] if shape.rank else None)
+
+    def trace() -> None:
+        batch = tf.nest.map_structure(like, data_batch)
+        x, y, sample_weight = keras.utils.unpack_x_y_sample_weight(batch)
+        y_pred = model(x, training=False)
+        if is_unbuilt(model._compile_metrics):
+            model.compute_metrics(x, y, y_pred, sample_weight=sample_weight)
+        if is_unbuilt(model._compile_loss):
+            model._compute_loss(x, y, y_pred, sample_weight=sample_weight, training=False)
+
+    parts = (*model._flatten_layers(), model._compile_metrics, model._compile_loss)
+    if any(map(is_unbuilt, parts)):
+        backend.compute_output_spec(trace)
+    if is_unbuilt(model.optimizer):
+        model.optimizer.build(model.trainable_variables)
+    model._post_build()
