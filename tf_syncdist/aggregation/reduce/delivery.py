@@ -121,8 +121,8 @@ class Delivery(JobPart):
             served = self._local_sums.publish(slot.closed.key, slot)
         elif isinstance(slot, SparseSlice):
             self._rounds.set_sparse_size(slot.closed.key, len(slot.result(())))
-        # Those on this machine are the last ones, so that they are behind the others' results.
-        for worker, outbox in sorted(self._streams.items(), key=lambda item: item[1].is_own):
+        for worker in sorted(self._streams, key=self._delivery_order):
+            outbox = self._streams[worker]
             if outbox.opened:
                 self._readers.setdefault(worker, frozenset())
             if self._is_near(worker, run) and worker not in served:
@@ -133,6 +133,16 @@ class Delivery(JobPart):
                     others = [self._streams[w] for w in awaited]
                     outbox.wait_for(other for other in others if not other.is_own)
                 outbox.put_result(slot.result(outbox.opened or ()), slot.urgency, slot.nbytes)
+
+    def _delivery_order(self, worker: int) -> tuple[bool, int]:
+        """Returns the sort key that decides in which order the workers are sent a result.
+
+        Remote workers are first, so that local ones take no bandwidth from them. The local worker
+        with the lowest index is last: it started the service, which inherited its cores. Once it
+        wakes, it can preempt the service and delay all remaining results by a time slice.
+        """
+        outbox = self._streams[worker]
+        return outbox.is_own, 0 if outbox.opened is None else -worker
 
     def clear(self) -> None:
         """Keeps no sums and results any more."""
