@@ -33,7 +33,7 @@ _DTYPES: dict[int, np.dtype] = {pb.FLOAT32: np.dtype("<f4"), pb.FLOAT64: np.dtyp
 
 
 class Center:
-    """One shard's part of one center, as the first worker has described it that wants it.
+    """One shard's part of a central model, as described by the first worker to open it.
 
     Attributes:
         workers: Those whose variables are its own, on the streams that they have now.
@@ -76,12 +76,12 @@ class Center:
         return found == (self.layout, self._num_slices, self._variables)
 
     def difference(self, worker: int, message: pb.CenterOpen) -> str:
-        """Returns an error if a worker has other variables."""
+        """Returns an error if a worker's variables do not match the central model's."""
         models = {self._reference: self._variables, worker: Variable.all_of(message)}
         return first_difference(models, self._reference)
 
     def leave(self, worker: int) -> None:
-        """Forgets what a worker has given of a center that is not whole."""
+        """Discards a departing worker's incomplete upload of the central model."""
         self.workers.discard(worker)
         if worker == self.giver and not self.is_there:
             self.giver, self._slices = None, {}
@@ -112,7 +112,7 @@ class Center:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Mixer:
-    """A worker that mixes its model with centers.
+    """The service's record of a worker that averages its model with a central model.
 
     Attributes:
         at: The center that it wants.
@@ -129,7 +129,7 @@ class _Mixer:
     counted: int | None = None
 
     def count(self, answer: pb.CenterValue) -> None:
-        """Counts what has become of its values; once, by the first slice."""
+        """Updates the worker's accepted and too-stale counters, once per update (on slice 0)."""
         if answer.slice or self.counted == answer.serial:
             return
         self.counted, counts = answer.serial, self.counts
@@ -142,9 +142,9 @@ class _Mixer:
 
 
 class Centers(JobPart):
-    """All centers on one shard; there are none if workers do not mix their models with any.
+    """The central models on one shard; empty if the strategy uses none.
 
-    Nobody is asked for a center before `go_on`: somebody may come who has a newer one.
+    No upload is requested before `go_on`, because a worker with a newer copy may still connect.
     """
 
     def __init__(self, shard: Shard) -> None:
@@ -161,7 +161,7 @@ class Centers(JobPart):
         self._has_begun = False
 
     def waits(self) -> Collection[int]:
-        """Returns the workers for whom others wait."""
+        """Returns the workers that block others from using a central model."""
         if self._lacking or not self.goes_on:
             return self._lacking
         return {
@@ -171,7 +171,7 @@ class Centers(JobPart):
         }
 
     def tick(self, are_enough: bool) -> None:
-        """Lets nobody mix while too few workers are there, as others may go on elsewhere."""
+        """Suspends model averaging without a quorum, because the job may have failed over."""
         if self.shard.center_policy is None:
             return
         if self._clock() - self._begun_at > GRACE_SECONDS:
@@ -185,7 +185,7 @@ class Centers(JobPart):
                 self._tell_there(key)
 
     def go_on(self, snapshots: Mapping[int, pb.WorkerSnapshot] | None = None) -> None:
-        """Asks for centers that are wanted; after a restart, those who know the newest ones."""
+        """Starts to request central model uploads; after a restart, from the newest copies."""
         if self.goes_on and snapshots is None:
             return
         for worker, snapshot in (snapshots or {}).items():
@@ -197,7 +197,7 @@ class Centers(JobPart):
         self._choose()
 
     def _on_center_open(self, worker: int, message: pb.CenterOpen, *_: object) -> None:
-        """Lets a worker come to the center that it wants, and tells it when that is there."""
+        """Attaches a worker to a central model, and notifies it once that model is available."""
         policy = self.shard.center_policy
         if policy is None:
             raise invalid(
@@ -228,7 +228,7 @@ class Centers(JobPart):
         self._choose()
 
     def reopen(self, worker: int, is_new: bool = False) -> None:
-        """Expects a worker on another stream, or a new process, to say which center it wants."""
+        """Requires a reconnected or restarted worker to open its central model again."""
         mixer = self._mixers[worker]
         if is_new:
             mixer.held = None
@@ -246,7 +246,7 @@ class Centers(JobPart):
     def _on_center_request(
         self, worker: int, request: pb.CenterRequest, payload: memoryview, outbox: Outbox
     ) -> None:
-        """Serves a request about the center. Takes the lock itself, but not to copy values."""
+        """Serves a request to read or update the central model. Copies outside the lock."""
         with self._lock:
             if self._streams.get(worker) is not outbox:
                 return
@@ -300,7 +300,7 @@ class Centers(JobPart):
         return {worker: mixer for worker, mixer in enumerate(self._mixers) if mixer.held == key}
 
     def _chosen(self, key: Key) -> int:
-        """Returns who is to give a center; it may not be there yet."""
+        """Returns the worker that must upload a central model; it may not be connected yet."""
         # Also those that are away: what they hold is worth waiting for until they are given up.
         holders = self._holders(key)
         if holders:
@@ -311,7 +311,7 @@ class Centers(JobPart):
         return 0 if is_first and 0 in self._roster.present else min(self._centers[key].workers)
 
     def _choose(self) -> None:
-        """Asks for each center that somebody waits for and nobody was asked for."""
+        """Requests an upload of each awaited central model that has no source worker yet."""
         for key, center in list(self._centers.items()) if self.goes_on else ():
             if center.giver is None and center.workers and not center.is_there:
                 chosen = self._chosen(key)
@@ -339,7 +339,7 @@ class Centers(JobPart):
 def values_of(
     request: pb.CenterRequest, payload: memoryview, memory: WorkerMemory | None, worker: int
 ) -> np.ndarray | None:
-    """Returns the values that come with a request, where they are; `None` for one that reads."""
+    """Returns a request's model values without copying them; `None` for a read request."""
     dtype = _DTYPES.get(request.dtype)
     nbytes = request.elements * (dtype.itemsize if dtype is not None else 8)
     data: np.ndarray | None = np.frombuffer(payload, np.uint8)

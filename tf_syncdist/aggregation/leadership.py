@@ -81,7 +81,7 @@ class Leadership(JobPart):
         self._gather_results: list[tuple[pb.GatherResult, memoryview]] = []
 
     def inherit(self, history: ShardHistory) -> None:
-        """Continues from the previous life cycle; call it before the first worker joins."""
+        """Restores the state kept across a shard reset; call it before any worker joins."""
         self._standby_since = history.standby_since
         self.lifecycle.inherit(history.awaited)
         self._arbiter = JobArbiter(history.newest_start)
@@ -182,7 +182,7 @@ class Leadership(JobPart):
         return self._admission.check_slot(hello, self.lifecycle.has_served, has_priority)
 
     def compare_snapshot(self, hello: pb.Hello) -> bool:
-        """Handles the term and the snapshot of a `Hello`; returns whether its steps are stale."""
+        """Checks a joining worker's term and snapshot; returns whether its steps are stale."""
         lifecycle = self.lifecycle
         if lifecycle.phase is not Phase.SERVING:
             self.apply(lifecycle.on_early_hello(hello, self._clock()))
@@ -213,7 +213,7 @@ class Leadership(JobPart):
                 self.membership.propose(self.placement.update_terms())
 
     def _on_state_ack(self, worker: int, ack: pb.StateId, *_: object) -> None:
-        """Counts a worker's vote for a job state, or requests that state first."""
+        """Counts a worker's acknowledgement of job metadata, fetching it first if unknown."""
         known = self.lifecycle.job_state or self._quorum.state.message
         is_outdated = (ack.term, ack.number) < (known.term, known.number)
         if ack == id_of(known):
@@ -236,7 +236,7 @@ class Leadership(JobPart):
             self._streams.tell(worker, pb.ToWorker(want_state=ack))
 
     def forget_stream(self, worker: int) -> None:
-        """Drops the vote of a stream that has ended, if it has not been counted yet."""
+        """Drops a disconnected worker's pending acknowledgement of the job metadata."""
         self._pending_acks.remove(worker)
 
     def _count_vote(self, worker: int, state: pb.JobState) -> None:
@@ -257,7 +257,7 @@ class Leadership(JobPart):
     # Placement.
 
     def rebalance(self, step: int) -> None:
-        """Moves gradients away from slow links, before any result of a step is sent.
+        """Reassigns gradient aggregation away from slow links, before a step's results are sent.
 
         The job state then precedes those results in every outbox, so all workers learn of the
         change before they can start the next step.

@@ -78,7 +78,7 @@ class FitEnds(JobPart):
         return None
 
     def _later_step(self, kind: pb.Change, step: int) -> int:
-        """Returns a step after which every worker will still notice the decision."""
+        """Returns a stop or checkpoint step late enough for all workers to learn of it."""
         # A worker checks only once after each step whether a checkpoint is due.
         return self._rounds.end(step + 1 if kind == pb.CHECKPOINT_DUE else step)
 

@@ -45,9 +45,9 @@ class ResultMemory(JobPart):
         self._free: dict[int, list[Block]] = {}
 
     def take(self, nbytes: int) -> Block | None:
-        """Returns a block; `None` if there is no memory for it, so that results travel in messages.
+        """Allocates a shared-memory block for results; returns `None` if memory is exhausted.
 
-        Later ones may find blocks that were given back.
+        The results are then sent in messages. A later call may reuse a freed block.
         """
         if self._free.get(nbytes):
             return self._free[nbytes].pop()
@@ -76,7 +76,7 @@ class ResultMemory(JobPart):
         self._free.setdefault(block.data.nbytes, []).append(block)
 
     def close(self) -> None:
-        """Lets go of all segments; workers have those that they have opened."""
+        """Releases all shared-memory segments; those that workers have opened stay valid."""
         for segment in self.segments:
             segment.close()
         self._free.clear()
