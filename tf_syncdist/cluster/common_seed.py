@@ -42,7 +42,7 @@ class PythonGenerator:
 
     @property
     def is_seeded(self) -> bool:
-        """Whether the program is known to have seeded it; Python's generator does not tell."""
+        """Whether the user's script is known to have seeded this random generator."""
         return False
 
     def seed(self, seed: int) -> None:
@@ -55,7 +55,7 @@ class PythonGenerator:
         self._random.seed(seed)
 
     def follows_last_seed(self) -> bool:
-        """Returns whether its state still derives from the last call of `seed`."""
+        """Returns whether the generator's state still derives from the last call of `seed`."""
         if self._last_seed is None:
             return False
         words, twin = tuple(self.get_state()[:_BLOCK]), self._twin(self._last_seed)
@@ -177,7 +177,7 @@ class CommonSeed:
         return spec
 
     def renew(self, seed: int) -> None:
-        """Continues with a seed that the service drew, unless this start has a seed of its own.
+        """Reseeds with the service's job seed, unless this launch has a seed of its own.
 
         Otherwise, every job on a cluster would start from the same initial weights.
         """

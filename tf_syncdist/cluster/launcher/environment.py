@@ -17,7 +17,7 @@ _GROWTH_VARIABLE = "TF_FORCE_GPU_ALLOW_GROWTH"
 
 
 def tf_config(task_type: str, index: int, workers: Sequence[str], ps: Sequence[str]) -> str:
-    """Returns a task's TF_CONFIG, given the addresses of all."""
+    """Returns a task's TF_CONFIG, given the addresses of all workers and `ps` tasks."""
     cluster = {"worker": workers, "ps": ps} if ps else {"worker": workers}
     return json.dumps({"cluster": cluster, "task": {"type": task_type, "index": index}})
 
@@ -25,12 +25,12 @@ def tf_config(task_type: str, index: int, workers: Sequence[str], ps: Sequence[s
 def shared_environment(
     base: Mapping[str, str], found: str | None = None
 ) -> tuple[dict[str, str], str | None]:
-    """Returns the environment variables that all tasks have in common, and perhaps a warning.
+    """Returns the environment variables common to all tasks, and an optional warning.
 
-    Where this package is not installed, as in a source checkout, the directory that holds it goes
-    to the end of `PYTHONPATH`. It does so only then, as it holds other things, too, which would
-    be found before installed packages of the same name. `found` is where a task would find this
-    package, empty for nowhere; by default that is looked up.
+    If this package is not installed, as in a source checkout, its parent directory is appended to
+    `PYTHONPATH`. Otherwise it is left out, because its other contents could shadow installed
+    packages. `found` is where a task would import this package from, or "" if it cannot; by default
+    it is looked up.
     """
     env = dict(base)
     env["PYTHONUNBUFFERED"] = "1"
@@ -49,9 +49,9 @@ def shared_environment(
 
 
 def with_threads(environment: Mapping[str, str], workers: int) -> dict[str, str]:
-    """Returns the variables of a task that starts while so many workers share this machine's cores.
+    """Returns a task's environment with thread limits for `workers` workers on this machine.
 
-    An operation that each of them divides among all cores takes longer for all.
+    If every worker used all cores, they would slow each other down.
     """
     if workers < 2:
         return dict(environment)
@@ -70,7 +70,7 @@ def _same_package(one: str, other: str) -> bool:
 
 
 def _find_package() -> str:
-    """Returns where tasks find this package: not in the folder in which the launcher began."""
+    """Returns where tasks would import this package from, ignoring the current directory."""
     first, sys.path[:1] = sys.path[:1], []
     try:
         specs = (finder.find_spec("tf_syncdist", None) for finder in sys.meta_path)
@@ -81,7 +81,7 @@ def _find_package() -> str:
 
 
 class WorkerGpus(NamedTuple):
-    """Environment variables for each worker, and what the user is told of them."""
+    """Each worker's GPU environment variables, and the log lines about the assignment."""
 
     variables: Sequence[dict[str, str]]
     lines: Sequence[str] = ()

@@ -72,7 +72,7 @@ def launch(command: Sequence[str], options: flags.FlagValues) -> int:
 
 
 def free_page_port(given: int | None) -> int:
-    """Returns the port for the job's page on this machine, 0 for none."""
+    """Returns the local port for the job's status page, or 0 for no page."""
     try:
         port = port_of_page(given)
         check_free(port)
@@ -109,7 +109,7 @@ def _make_tasks(
 
 @dataclasses.dataclass(eq=False)
 class LaunchedJob:
-    """The running tasks, and what is done when one ends or a signal arrives.
+    """Supervises the running tasks: handles their exits and the launcher's signals.
 
     If the job is elastic, `first_workers` are started at first; 0 stands for all.
     """
@@ -159,7 +159,7 @@ class LaunchedJob:
         return status
 
     def add(self, tasks: Sequence[Task]) -> None:
-        """Starts more workers than there were places for."""
+        """Starts additional workers that were not in the job's initial task list."""
         self.tasks = [*self.tasks, *tasks]
         self._workers += tasks
         self._start(*tasks)
@@ -232,7 +232,7 @@ class LaunchedJob:
         return any(task.goes_on for task in self._workers)
 
     def _restart_services(self, task: Task) -> None:
-        """Starts services again that have ended because all workers seemed to be gone."""
+        """Restarts aggregation services that exited because all workers had disconnected."""
         if task.task_type != "worker" or any(other.returncode == 0 for other in self._workers):
             return
         for service in self.tasks:
@@ -289,7 +289,7 @@ class LaunchedJob:
             self._say_workers(f"{verb} {task.name} on {signal_name(signum)}")
 
     def _say_workers(self, what: str) -> None:
-        """Says what has happened and, if the job is elastic, how many workers it has now."""
+        """Logs the event `what` and, for an elastic job, the current number of workers."""
         count = sum(task.running and not task.signalled for task in self._workers)
         self.relay.say(
             what + f"; {count} of {len(self._workers)} workers" * bool(self.first_workers)
@@ -335,7 +335,7 @@ class LaunchedJob:
         return code if code >= 0 else 128 - code
 
     def _drain(self) -> None:
-        """Waits for the output's reader as long as nobody wants to stop, as any program does."""
+        """Waits until the tasks' remaining output is written, or a stop signal arrives."""
         give_up_at = math.inf
         while not self.relay.close(_POLL_SECONDS) and self.clock() < give_up_at:
             if give_up_at == math.inf and (self._received or self._stopped_by is not None):
@@ -343,7 +343,7 @@ class LaunchedJob:
 
     @contextlib.contextmanager
     def _collect_signals(self) -> Iterator[None]:
-        """Notes signals instead of acting on them, which only the loop does."""
+        """Installs signal handlers that only record signals, for the main loop to handle."""
         changing = (_MORE, _FEWER) if self.first_workers else ()
         previous = {
             signum: signal.signal(signum, lambda number, _: self._received.append(number))

@@ -27,13 +27,12 @@ _LIVE = b"\x1b[?7l%s%s\x1b[0m\x1b[?7h"
 class Console:
     """Writes whole lines with a label, and keeps one live line at the bottom of a terminal.
 
-    That is the line that a task is still writing, most often a progress bar. It belongs to the task
-    that took it first, until that line ends or has not changed for a second; meanwhile the lines
-    that the others finish scroll by above it. Anywhere else only finished lines are written.
+    The live line is a task's unfinished line, usually a progress bar. The first task keeps it until
+    the line ends or has not changed for a second; other tasks' lines scroll above it. Without a
+    terminal, only complete lines are written.
 
-    A thread does the writing, so that nobody is held up by an output that is not read. It does
-    without Python's buffers: nothing waits in them, and no lock of theirs is held by a thread that
-    is stuck when the interpreter ends.
+    A background thread writes, so that an unread pipe does not block the launcher. It bypasses
+    Python's buffers, so that a blocked write holds none of their locks at interpreter shutdown.
     """
 
     def __init__(self) -> None:
@@ -56,7 +55,7 @@ class Console:
         return self._texts.qsize()
 
     def write(self, task: str, fd: int, lines: Sequence[bytes], partial: bytes = b"") -> None:
-        """Writes the lines that a task has finished, and shows the one that it has not."""
+        """Prints a task's complete lines, and shows its `partial` line on a terminal."""
         label = b"[%s] " % task.encode()
         text = b"".join(label + line + b"\n" for line in lines)
         if fd in self._terminals:
@@ -72,7 +71,7 @@ class Console:
             self._texts.put((fd, text))
 
     def close(self, seconds: float) -> bool:
-        """Returns whether all has been written in time."""
+        """Waits up to `seconds` for pending output; returns whether all of it was written."""
         self._texts.put(None)
         self._thread.join(seconds)
         return not self._thread.is_alive()
@@ -131,7 +130,7 @@ class Relay:
         self._interrupt_filters = {task: InterruptFilter() for task in self._errors}
 
     def pass_on(self, seconds: float) -> None:
-        """Passes on what tasks write within some time."""
+        """Waits up to `seconds` for task output, and forwards it to the console."""
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:
             if self.console.num_unwritten > _MOST_UNWRITTEN:
@@ -141,20 +140,20 @@ class Relay:
                 self._read(key)
 
     def end(self, task: str | None = None) -> None:
-        """Passes on what a task, or any, has left in its pipes; a daemon may hold them open."""
+        """Forwards the output left in the pipes of one task or all, without waiting for EOF."""
         for key in list(self._selector.get_map().values()):
             if task in (None, key.data[0]):
                 self._read(key, is_last=True)
 
     def say(self, message: str, quoted: str = "") -> None:
-        """Writes a line of the launcher's own, and the last words of a task that is `quoted`."""
+        """Prints a launcher message, with the last error output of the task `quoted`."""
         words = last_words(self._errors.get(quoted, b""))
         line = message + ". Its last output:" * bool(words)
         self.console.write("launcher", STDERR, [line.encode(errors="replace")])
         self.console.write(quoted, STDERR, words)
 
     def close(self, seconds: float = 1.0) -> bool:
-        """Ends all, and returns whether its reader has taken it in time."""
+        """Closes the tasks' pipes; returns whether all output was written within `seconds`."""
         self.end()
         return self.console.close(seconds)
 

@@ -17,7 +17,7 @@ def fatal_failures(failed: Sequence[Task], tasks: Sequence[Task]) -> list[Task]:
 
 
 def finishers(tasks: Sequence[Task]) -> list[Departure]:
-    """Returns the departures of the workers that trained and then exited with 0 on their own."""
+    """Returns the exit records of the workers that trained and then exited with 0 on their own."""
     return [
         task.departure
         for task in tasks

@@ -176,7 +176,7 @@ def _storage_fix(error_number: int | None) -> str:
 
 
 def firewall_fix(host: HostSpec, firewall: str, sources: Sequence[str]) -> str:
-    """Returns how to admit the `sources`, given the host's firewall program, if it has one."""
+    """Returns advice on how to open a host's firewall to the addresses in `sources`."""
     if not firewall:
         return f"allow connections from {abbreviate(sources)} in the host's firewall"
     commands = " && ".join(_FIREWALL_COMMANDS[firewall].format(source) for source in sources)

@@ -14,7 +14,7 @@ _MARGIN_SECONDS = 5.0
 
 
 def consequence(lost: Collection[int], remaining: Collection[int]) -> str:
-    """Says whether the `remaining` workers continue; docs/guarantees.md has the majority rule."""
+    """Returns log text on whether the `remaining` workers can continue after a host is lost."""
     if not remaining:
         return "no other worker is left"
     is_tie_won = len(remaining) == len(lost) and min(remaining) < min(lost)

@@ -70,7 +70,7 @@ class RemoteHost:
 
     @property
     def facts(self) -> boot.HostFacts:
-        """What `boot.py` reported. Available once the login has succeeded."""
+        """The host's interpreter, package versions and setup; available after the login."""
         return self.channel.facts.result(0)
 
     @property
@@ -104,7 +104,7 @@ class RemoteHost:
             ) from None
 
     def wait_for(self, reply: futures.Future[protocol.ReplyT], seconds: float) -> protocol.ReplyT:
-        """Returns the value of a reply from this host, or raises as `naming_errors` does."""
+        """Waits for a reply from this host; raises `HostLostError` on a timeout or disconnect."""
         with self.naming_errors():
             return reply.result(seconds)
 

@@ -157,7 +157,7 @@ class Channel:
 
     @contextlib.contextmanager
     def _handshake_slot(self) -> Iterator[Callable[[], None]]:
-        """Waits for a free slot, and yields a function that frees it before the block ends.
+        """Limits concurrent ssh handshakes; yields a function that frees the slot early.
 
         The wait is bounded, because every holder of a slot has a deadline.
         """
