@@ -71,7 +71,7 @@ def option_mismatch(hello: pb.Hello, first: pb.Hello) -> str:
 
 
 def rejection_for(match: JobMatch, worker: int, mismatch: str = "") -> Rejection | None:
-    """Returns the rejection that follows from comparing a worker's job with the hosted one."""
+    """Returns the rejection, if any, for a worker whose job differs from the hosted one."""
     leftover = (
         f"This process is worker {worker} of another job and cannot join the job on this service. "
         "Stop this process."

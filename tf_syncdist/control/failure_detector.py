@@ -114,7 +114,7 @@ class FailureDetector:
             self._rounds, self._rounds_seen_at = rounds, now
 
     def _discount_stall(self, now: float) -> None:
-        """Does not hold time against the workers in which this process could not hear them."""
+        """Excludes time in which this service was stalled from the heartbeat timeouts."""
         gap, self._checked_at = now - self._checked_at, now
         if gap > _STALL_SECONDS:
             for worker in self._roster.here:

@@ -85,7 +85,7 @@ class JobArbiter:
         return JobMatch.REPLACES
 
     def _claim(self, hello: pb.Hello) -> bool:
-        """Records a worker's claim; returns whether a majority of its job has made one."""
+        """Records a worker's bid to replace the hosted job; returns whether a majority agrees."""
         state = hello.snapshot.state
         self._claims[hello.worker] = state.job_seed
         count = sum(self._claims.get(member) == state.job_seed for member in state.members)

@@ -31,7 +31,7 @@ class JobState:
         return _order(self.message)
 
     def for_shard(self, shard: int) -> pb.JobState:
-        """Returns the state as a shard needs it. Only the coordinator uses the gathered choices."""
+        """Returns the job metadata to send to a shard; only shard 0 gets the gather results."""
         if shard == 0:
             return self.message
         trimmed = pb.JobState()

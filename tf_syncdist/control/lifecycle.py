@@ -134,7 +134,7 @@ class ShardLifecycle:
     # Start and recovery.
 
     def inherit(self, awaited: frozenset[int]) -> None:
-        """Takes over the workers that the previous life cycle wanted a recovery to wait for."""
+        """Keeps, across a shard reset, the workers that the next recovery must wait for."""
         self.awaited = awaited
 
     def on_workers_ready(self) -> None:
@@ -172,7 +172,7 @@ class ShardLifecycle:
         self.recovery, self.recovered_at = None, current_round
 
     def on_other_job(self) -> Actions:
-        """Makes room for the job of a connecting worker."""
+        """Steps down from the hosted job, so that a connecting worker's job can replace it."""
         return _rejecting(
             self._reset(ShardEvent.REPLACED_BY_JOB, "its workers belong to an older job")
         )
@@ -180,7 +180,7 @@ class ShardLifecycle:
     # While serving.
 
     def on_slice_closed(self) -> None:
-        """Records that this service has produced a result of its own."""
+        """Records that this service has finished aggregating a gradient slice."""
         self._has_closed_slice = True
 
     def on_job_state(self, state: pb.JobState) -> Actions:
@@ -302,7 +302,7 @@ class ShardLifecycle:
 
 
 def _rejecting(actions: Actions, reason: Reason | None = None) -> Actions:
-    """Extends a step-down to the worker whose message caused it, by default with its reason."""
+    """Adds to step-down `actions` a rejection of the worker whose message caused them."""
     step_down = actions[-1]
     assert isinstance(step_down, StepDown)
     rejection = step_down.rejection

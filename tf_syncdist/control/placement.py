@@ -36,7 +36,7 @@ class Placement:
         self._counted_at_version = None
 
     def restore(self) -> None:
-        """Continues with the slow links that the recovered job state names."""
+        """Restores the list of slow network links from the recovered job metadata."""
         self._slow = frozenset(self._idle_shards.thin)
 
     def update_terms(self) -> list[int]:
@@ -87,7 +87,7 @@ class Placement:
         return next((t for t in later if t % self._num_standbys in candidates), None)
 
     def misplaced_workers(self, now: float) -> list[int]:
-        """Returns the workers that need a reminder of where the shards are.
+        """Returns the workers that use a different service for a shard than the quorum does.
 
         Such a worker lost contact with a shard for a moment and moved on, while the others stayed.
         """

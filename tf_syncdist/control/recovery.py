@@ -104,14 +104,14 @@ class Recovery:
             self._last_new_worker_at = now
 
     def remove(self, worker: int) -> None:
-        """Forgets a worker's snapshot, its confirmation and the requests to it."""
+        """Drops a disconnected worker's snapshot, takeover vote and pending result requests."""
         self.snapshots.pop(worker, None)
         self._confirmed.discard(worker)
         self._disconnected.add(worker)
         self._requested = {key: w for key, w in self._requested.items() if w != worker}
 
     def on_job_state(self, worker: int, state: pb.JobState) -> None:
-        """Records the job state that a worker holds now, which may confirm the proposal."""
+        """Records a worker's current job metadata, which may be its vote for the takeover."""
         if worker not in self.snapshots:
             return
         held = self.snapshots[worker].state
@@ -168,7 +168,7 @@ class Recovery:
         return term + cycle * ((highest - term) // cycle + 1)
 
     def relies_on_all_workers(self) -> bool:
-        """Returns whether there is no quorum, but all workers that could know more are here."""
+        """Returns whether the takeover lacks a quorum and relies on all workers' presence."""
         state = self.state
         everyone = self._config.known_workers.union(state.members, state.before)
         return everyone.issubset(self._roster.connected) and not self._is_quorum(
@@ -207,7 +207,7 @@ class Recovery:
         )
 
     def _must_wait_for_members(self) -> bool:
-        """Returns whether half of all workers may have closed a slice at the previous service."""
+        """Returns whether missing members may hold a result from the previous service."""
         is_minority = 2 * len(self._roster.connected) <= self._config.num_workers
         return not self._config.is_coordinator and is_minority and bool(self._missing_members())
 

@@ -93,7 +93,7 @@ class ShardLocator:
         return bool(self._machine_lost_at)
 
     def may_fail_over(self, job: KnownJob) -> bool:
-        """Returns whether the worker may skip a standby; not a `ps` task before the start."""
+        """Returns whether the worker may try the next standby; a `ps` task must start first."""
         return self._can_fail_over and (job.has_started or not self._standbys[0].is_ps)
 
     def can_replace(self, route: ShardRoute, job: KnownJob, failed: Collection[int]) -> bool:
@@ -141,7 +141,7 @@ class ShardLocator:
     def on_welcome(
         self, route: ShardRoute, welcome: pb.Welcome, job: KnownJob, now: float
     ) -> Actions:
-        """Makes the link ready, unless the shard has left that service."""
+        """Handles a handshake reply: marks the link ready, unless the shard has failed over."""
         if not route.has_stream:
             return [Disconnect(route.index)]
         known_term = job.state.term_of(route.index)
@@ -159,7 +159,7 @@ class ShardLocator:
         route.terms.accepted = max(route.terms.accepted, term)
 
     def on_stream_end(self, route: ShardRoute, end: StreamEnd, address: str, job: KnownJob) -> None:
-        """Starts to search; at the next standby if this one did not admit the worker."""
+        """Starts to reconnect; tries the next standby if this one did not admit the worker."""
         was_turned_away = end is StreamEnd.UNAVAILABLE and not route.is_ready
         if was_turned_away and address == route.terms.address and self.may_fail_over(job):
             route.terms.meet(route.terms.term + 1)
@@ -235,7 +235,7 @@ class ShardLocator:
     # News from the coordinator and from probes.
 
     def on_job_state(self, terms: Sequence[int], is_repeated: bool, now: float) -> Actions:
-        """Follows the terms that a job state names.
+        """Redirects each shard's link to the leadership term in the new job metadata.
 
         Args:
             is_repeated: Whether the worker had this state already. The coordinator repeats it to a
@@ -255,7 +255,7 @@ class ShardLocator:
         return actions
 
     def on_shard_served(self, route: ShardRoute, term: int, job: KnownJob) -> Actions:
-        """Follows a probe that has found a service which serves a shard."""
+        """Redirects a link to the service that leader discovery found serving its shard."""
         terms = route.terms
         if not route.has_connected:
             # The first connection attempt may be waiting for a machine that is lost.
@@ -273,7 +273,7 @@ class ShardLocator:
         return [*actions, Disconnect(route.index)]
 
     def on_shard_expected(self, route: ShardRoute, term: int, job: KnownJob) -> Actions:
-        """Joins the workers that wait at another standby for a shard that no service serves.
+        """Redirects a leaderless shard's link to the standby where other workers are waiting.
 
         Otherwise workers that search for each other could always be at different standbys.
         """

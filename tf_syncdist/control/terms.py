@@ -80,12 +80,12 @@ class Terms:
         self._unreachable_terms.clear()
 
     def meet(self, term: int) -> None:
-        """Targets a term in which other workers may be gathering. No machine counts as lost."""
+        """Switches to a standby where peers may be waiting, without marking any host as lost."""
         self.term, self.is_announced = term, False
         self._unreachable_since = None
 
     def skip(self) -> None:
-        """Targets the next term, because the machine of this one is lost."""
+        """Advances to the next term and its standby, because the current host is lost."""
         self._unreachable_terms.add(self.term)
         self.meet(self.term + 1)
 
