@@ -146,7 +146,7 @@ def _reject_host_flags() -> None:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Runs the command behind the program's name as the flags say; returns the exit status."""
+    """Launches the training script in `argv[1:]`; returns the job's exit status."""
     try:
         if flags.FLAGS.hosts is None and flags.FLAGS.hostfile is None:
             _reject_host_flags()
