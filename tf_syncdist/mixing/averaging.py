@@ -53,25 +53,23 @@ class Rule(NamedTuple):
 
 
 def largest_stable_correction(learners: int) -> float:
-    """Returns 2 / (k + 1): from there on learners and central model overshoot one another.
+    """Returns 2 / (learners + 1), the averaging rate above which the models diverge.
 
-    That holds without momentum, for learners that do not restart, and for small learning rates; a
-    learning rate takes a little away. Where learners meet the central model one at a time, they may
-    do more.
+    The bound assumes no momentum, no restarts and a small learning rate; a larger learning rate
+    lowers it slightly. It is higher if learners update the central model one at a time.
     """
     return 2.0 / (learners + 1)
 
 
 def default_moving_rate(workers: int) -> float:
-    """Returns alpha of elastic averaging, as in arXiv 1611.04581: stable for any number."""
+    """Returns elastic averaging's default rate (arXiv 1611.04581), stable for any job size."""
     return 0.8 / workers
 
 
 def steps_to_make(period: int, planned: int, made: int, in_time: bool) -> int:
-    """Returns how many steps a worker makes before the next round, if that does not wait for it.
+    """Returns how many local steps a worker takes to reach the next averaging round in time.
 
-    Before the last round, it was to make as many as `planned`, and had `made` some when that was
-    over.
+    For the previous round, it had `planned` steps and had completed `made` when the round closed.
     """
     if in_time:
         return min(period, planned + max(1, planned // 50))
@@ -79,12 +77,12 @@ def steps_to_make(period: int, planned: int, made: int, in_time: bool) -> int:
 
 
 def correction_of(learner: Any, central_model: Any, correction: float) -> Any:
-    """Returns c_i = alpha (w_i - z), which a learner gives up and the central model gains."""
+    """Returns how far a local model is pulled towards the central one: alpha (w_i - z)."""
     return correction * (learner - central_model)
 
 
 def moved(central_model: Any, move: Any, corrections: Any, rule: Rule) -> tuple[Any, Any]:
-    """Returns z and v after a round; before the first one, v is zero."""
+    """Returns the central model and its velocity (initially 0) after an averaging round."""
     gained = corrections if rule.learning_rate == 1 else rule.learning_rate * corrections
     move = gained + rule.momentum * move
     step = gained + rule.momentum * move if rule.nesterov else move
@@ -92,10 +90,9 @@ def moved(central_model: Any, move: Any, corrections: Any, rule: Rule) -> tuple[
 
 
 def restarts(learning_rate: float, highest: float) -> bool:
-    """Returns whether the learning rate has dropped, so that learners start again from z.
+    """Returns whether the learning rate fell enough to reset local models to the central one.
 
-    What learners have explored at a higher rate is spread wider than the new one can mend. With
-    momentum, z itself is: it swings about the middle of the learners, which then stay where they
-    are.
+    A higher rate spreads the learners further apart than the new rate can undo. With momentum, the
+    central model itself oscillates around the learners' mean, so the learners keep their values.
     """
     return learning_rate < _DROP * highest
