@@ -167,7 +167,7 @@ class Report(NamedTuple):
 
 
 def epoch_numbers(before: Report, after: Report, seconds: float) -> dict[str, float]:
-    """Returns the numbers of the time between two reports; docs/monitoring.md says what they mean.
+    """Returns the `job_` log values (docs/monitoring.md) for the time between two reports.
 
     With a single worker, there is only `job_rounds_per_second`.
     """
