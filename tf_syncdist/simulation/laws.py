@@ -8,14 +8,14 @@ import numpy as np
 
 
 class Law(NamedTuple):
-    """A law with one value, for workers on some nodes: in order, and equally many on each."""
+    """A step time distribution with one parameter, for workers split evenly over nodes."""
 
     draw: Callable[[np.random.Generator, tuple[int, int], float, int], np.ndarray]
     value: float
     nodes: int = 4
 
     def sample(self, num_rounds: int, num_workers: int, rng: np.random.Generator) -> np.ndarray:
-        """Returns seconds above 0, [num_rounds, num_workers]."""
+        """Samples positive step times in seconds, with shape [num_rounds, num_workers]."""
         return self.draw(rng, (num_rounds, num_workers), self.value, self.nodes)
 
 
@@ -24,7 +24,7 @@ _LEAST_SECONDS = 0.01
 
 
 def _chen2016(rng: np.random.Generator, shape: tuple[int, int], alone: float, _: int) -> np.ndarray:
-    """Draws times of 100 machines with a GPU each: mostly 1.4 s to 1.6 s, now and then much longer.
+    """Samples step times like Chen et al.'s 100 GPUs: mostly 1.4 s to 1.6 s, with a long tail.
 
     Calibrated to the figures that are known of the paper. The smaller `alone`, the more machines
     are delayed in the same round; by default they do not depend on one another.
@@ -58,7 +58,7 @@ def regime_switching(
     enter: float = 0.01,
     leave: float = 0.03,
 ) -> np.ndarray:
-    """Draws times on nodes that become slower now and then, with all workers, and stay so a while.
+    """Samples step times for nodes that switch randomly between a normal and a slow state.
 
     All nodes are normal at first. A normal one is slow in the next round with probability `enter`,
     and a slow one normal again with `leave`.
@@ -100,7 +100,7 @@ def _drift(
 
 
 def _on_nodes(rng: np.random.Generator, shape: tuple[int, int], factors: np.ndarray) -> np.ndarray:
-    """Draws times that are usually 1 s, multiplied by the factors of nodes, [rounds, nodes]."""
+    """Samples step times of about 1 s, scaled by per-node `factors` of shape [rounds, nodes]."""
     node = np.arange(shape[1]) * factors.shape[1] // shape[1]
     return np.maximum(factors[:, node] * rng.normal(1, 0.05, shape), _LEAST_SECONDS)
 
@@ -120,7 +120,7 @@ NAMES = tuple(_LAWS)
 
 
 def law(text: str, nodes: int | None = None) -> Law:
-    """Returns the law of a name, which may have a value of what matters most about it.
+    """Parses "name" or "name:parameter" into a step time distribution.
 
     Example:
 
@@ -137,7 +137,7 @@ def law(text: str, nodes: int | None = None) -> Law:
 
 
 def positive_number(value: str, form: str, text: str) -> float:
-    """Returns the positive number that a part of a name of such a form is."""
+    """Parses `value`, a part of the option `text`, as a positive number."""
     try:
         number = float(value)
     except ValueError:
