@@ -108,7 +108,7 @@ class KerasStrategy(tf.distribute.Strategy):
     # Steps.
 
     def _on_traced(self, site: TracedStep) -> None:
-        """Registers the variables of a training step for the exchange after an epoch."""
+        """Registers a traced step's variables, to combine them across workers after an epoch."""
         worker, registry = self._worker, self._worker.registry
         for optimizer, _ in site.updates:
             for variable in optimizer.variables:
@@ -124,7 +124,7 @@ class KerasStrategy(tf.distribute.Strategy):
         worker.controller.input.times.pause()
 
     def _owned(self, site: TracedStep) -> list[tf.Variable]:
-        """Returns the variables that a step writes but that must not be combined as statistics."""
+        """Returns the variables that a step writes but that epoch-end averaging must skip."""
         return optimizer_variables(site)
 
     def _converted(self, fn: Callable, args: tuple) -> Callable:
