@@ -53,7 +53,7 @@ def restore_states(callbacks: Iterable[Any], states: Mapping[str, Any]) -> None:
 
 
 def share_states(worker: Worker, collectives: Collectives, callbacks: Sequence[Any]) -> None:
-    """Sends the states to the workers that have rejoined without them. All workers must call it."""
+    """Sends the callbacks' states to rejoined workers. All workers must call it."""
     lacks = worker.epochs.lacks_callback_state
     received = collectives.broadcast(None if lacks else state_tree.to_bytes(read_states(callbacks)))
     if lacks and received is not None:

@@ -41,10 +41,10 @@ class Trainee(Protocol):
     """The interface through which a `Checkpointer` accesses the model and its optimizers."""
 
     def variables(self, optimizers: Mapping[str, Sequence[int]]) -> list[Any]:
-        """Returns the Keras variables, after building the further `optimizers` if necessary."""
+        """Returns the variables to checkpoint, first building any additional `optimizers`."""
 
     def further_optimizers(self) -> dict[str, list[int]]:
-        """Returns the value of `Checkpoint.optimizers`."""
+        """Returns the indices of the variables that each additional optimizer trains."""
 
     def metric_variables(self) -> list[Any]: ...
 
@@ -241,7 +241,7 @@ class Checkpointer:
     # An epoch.
 
     def begin_epoch(self, epoch: int, step: int) -> None:
-        """Call this before the epoch's first step, after metrics have been reset."""
+        """Records the start of an epoch. Call it after the metrics have been reset."""
         self._epoch, self._step = epoch, step
         self._ignore_past_request()
         restored = self.restored
@@ -304,7 +304,7 @@ class Checkpointer:
         self.restored = None
 
     def after_last_step(self, logs: Mapping[str, Any] | None = None) -> None:
-        """Takes the snapshot that SIGTERM saves until the epoch ends."""
+        """Keeps an in-memory checkpoint, to be written if SIGTERM arrives before the epoch ends."""
         is_ahead = self._peer is not None and self._peer.controller.is_ahead
         if self._termination is not None and self._setting.is_data_parallel and not is_ahead:
             submit = self._fallback = self._take("last step", logs)

@@ -31,7 +31,7 @@ class Collectives:
     def combine(
         self, values: Sequence[Said], weight: float = 1.0
     ) -> tuple[list[np.ndarray], float, Gathered]:
-        """Combines values as `combining.gather` does."""
+        """Reduces values across workers, each by its own rule; see `combining.gather`."""
         self._count += 1
         serial, step = layout_of([*self._name, self._count]), self._worker.controller.run
         return combining.gather(

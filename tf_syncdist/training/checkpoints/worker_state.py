@@ -127,7 +127,7 @@ class WorkerState:
             snapshot.combined[_index(key)] = np.asarray(total / self._gradient_scale, total.dtype)
 
     def restore(self, checkpoint: Checkpoint, is_within_epoch: bool) -> list[tf.Variable]:
-        """Gives this worker its values; the chief must already hold `checkpoint.variables`.
+        """Restores this worker's local state; the chief must already hold the model's variables.
 
         Returns:
             The variables that must not be overwritten by the chief's.

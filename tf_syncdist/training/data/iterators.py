@@ -122,7 +122,7 @@ class WorkerDataset(_KnownToKeras):
 
     @functools.cached_property
     def _rest(self) -> tf.data.Dataset:
-        """Reads the continued iterator. It is cached because only few traces may capture that."""
+        """Reads from the iterator that persists across epochs; cached to limit graph captures."""
         iterator: Any = self._continued
         steps = tf.data.Dataset.range(self.steps_per_iteration)
         return map_elements(steps, lambda _: iterator.get_next())

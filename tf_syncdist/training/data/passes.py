@@ -61,7 +61,7 @@ class Passes:
         self._pipeline.order.end_python_pass()
 
     def mark_used(self) -> None:
-        """Counts the current pass even if no step is left in it, as after a resume."""
+        """Counts the current pass over the data as read, even if a resume left no step in it."""
         self._is_exhausted = True
 
     def iterate(

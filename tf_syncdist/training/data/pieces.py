@@ -101,7 +101,7 @@ class PiecesOfBatch:
         return [tf.raw_ops.Assert(condition=are_equal, data=[_UNEQUAL, tf.stack(sizes)])]
 
     def piece(self, number: tf.Tensor) -> BatchPiece:
-        """Emits the piece with this index."""
+        """Returns per-replica batch `number`, sliced from the global batch."""
         given = self._unprepared
         with tf.device(_HOST):
             count = tf.cast(self.count, tf.int64)

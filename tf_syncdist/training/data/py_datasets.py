@@ -129,7 +129,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
         return batch
 
     def record_end_of_pass(self) -> None:
-        """Records the generators for a checkpoint after the last batch, whose resume reads none."""
+        """Records the random state after the last batch, for a job that resumes at that point."""
         self._share_random_state(self._epoch)
 
     def on_epoch_begin(self) -> None:

@@ -48,7 +48,7 @@ def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:
 
 
 def pieces_of_batches(rules: Rules, request: DivisionRequest, whole_batches: bool) -> Divided:
-    """Returns one piece of a global batch for each step.
+    """Returns a dataset with this worker's part of a global batch for each step.
 
     The result has as many elements as `rules.dataset`, or no end if `request.repeats`.
 

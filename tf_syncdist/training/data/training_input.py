@@ -109,7 +109,7 @@ class JobInputs:
         steps_per_epoch: int | None = None,
         spare_iterators: int = 0,
     ) -> "OpenInput":
-        """Prepares the division of a dataset; see `OrderedPipeline` for `spare_iterators`."""
+        """Sets up the sharding of a dataset, and the order in which all workers read it."""
         dataset = sharding.in_order(dataset)
         pipeline = OrderedPipeline(order, dataset, spare_iterators)
         summary = summarize(dataset, sharding.is_per_worker(dataset))

@@ -75,7 +75,7 @@ class Pieces:
         self.begin_stage()
 
     def begin_stage(self) -> None:
-        """Marks all pieces of the batch as missing and assigns them to the workers."""
+        """Marks all parts of the global batch as not yet computed, and assigns them to workers."""
         self.missing = set(range(self._count))
         self._share_out()
         own = [piece for piece in self.mine if piece < self._usual]

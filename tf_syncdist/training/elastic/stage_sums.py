@@ -19,7 +19,7 @@ NO_TABLES: Tables = types.MappingProxyType({})
 def by_tensor(
     sums: Sequence[np.ndarray], tables: Tables
 ) -> tuple[list[TensorSpec], list[list[np.ndarray]]]:
-    """Returns the spec of each sum, and its one or two arrays."""
+    """Groups a flat list of sums by tensor: its spec, and one array (two if sparse)."""
     specs, parts = [], []
     for place, array in enumerate(sums):
         if place - 1 in tables:

@@ -62,7 +62,7 @@ class Summand(NamedTuple):
 def add_up(
     values: Sequence[Any], shapes: Sequence[tf.TensorShape], keeps_sparse: bool = False
 ) -> tuple[list[Summand], list]:
-    """Returns the summands of traced values, and placeholders for the sums over all pieces."""
+    """Marks traced values for summing over the batch; returns their records and placeholders."""
     summands: list[Summand] = []
     totals = []
     for value, shape in zip(values, shapes, strict=True):

@@ -57,7 +57,7 @@ class RowAnalysis:
         self.output_kinds = [self.kind_of(tensor) for tensor in graph.outputs]
 
     def kind_of(self, tensor: tf.Tensor) -> TensorKind:
-        """Returns the kind of a tensor of the graph."""
+        """Returns how a tensor depends on the batch, such as per-example or invariant."""
         return self._kinds.get(tensor.ref(), UNKNOWN)
 
     def _classify(self, op: tf.Operation, kinds: list[TensorKind]) -> list[TensorKind]:
@@ -79,7 +79,7 @@ class RowAnalysis:
         return found
 
     def _of_branches(self, op: tf.Operation, kinds: list[TensorKind]) -> list[TensorKind]:
-        """Returns the kinds on which all functions that an operation may call agree."""
+        """Classifies a call's or conditional's outputs by the batch dependence of all branches."""
         branches = [RowAnalysis(graph, kinds) for graph in subgraphs.called_by(op)]
         self.has_unproven_effects |= any(branch.has_unproven_effects for branch in branches)
         return [

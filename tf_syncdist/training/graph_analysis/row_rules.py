@@ -32,7 +32,7 @@ class _Unproven(Exception):
 
 
 def kinds_of_outputs(op: tf.Operation, kinds: Kinds) -> list[TensorKind]:
-    """Returns the kind of each output of an operation that reads the batch or its size."""
+    """Returns how each output of an operation depends on the batch, given how its inputs do."""
     is_about_sizes = (
         not any(isinstance(kind, PerExample) for kind in kinds) and op.type in _SIZE_RULES
     )

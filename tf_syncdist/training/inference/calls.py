@@ -26,7 +26,7 @@ class Inference:
         self._explained: set[tuple[str, str]] = set()
 
     def call(self, method: str, model: Any, **arguments: Any) -> Any:
-        """Returns the result of the model's method "evaluate" or "predict"."""
+        """Runs "evaluate" or "predict" on a model, sharded across workers where possible."""
         exchange = self._open_exchange(method)
         if exchange is None:
             self._check_model(method, model)
@@ -47,7 +47,7 @@ class Inference:
         return result
 
     def _open_exchange(self, method: str) -> WindowExchange | None:
-        """Returns the exchange for the next call, or `None` if no other worker expects this one."""
+        """Opens cross-worker communication for an inference call; `None` if it runs locally."""
         worker = self._worker
         if worker.member is None:
             return None
@@ -93,7 +93,7 @@ class Inference:
 
 
 def _why_not_divided(method: str, model: Any, callbacks: Any) -> str:
-    """Returns a reason against dividing a call that is known without a trace, or ""."""
+    """Returns why an inference call cannot be sharded, or "". Does not trace the model."""
     if not isinstance(model, keras.Model):
         return "the model is from `tf_keras`"
     phase = "test" if method == "evaluate" else "predict"

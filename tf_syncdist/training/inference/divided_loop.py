@@ -33,7 +33,7 @@ class DividedLoop(ShardResults):
 
     @abc.abstractmethod
     def run(self, arguments: dict[str, Any]) -> Any:
-        """Returns what the model's method returns for these arguments."""
+        """Runs Keras' `evaluate` or `predict` with sharded batches, and returns its result."""
 
     @abc.abstractmethod
     def _inspect(self, batches: list[Any]) -> tuple[str, Any]:
@@ -46,7 +46,7 @@ class DividedLoop(ShardResults):
         self._replacements.enter_context(adapter.changed(self._model, attributes))
 
     def _offer(self, batches: list[Any]) -> bool:
-        """Takes the batches of one execution; returns `False` if the call is not divided."""
+        """Hands Keras' next batches to sharded inference; returns `False` if it is not in use."""
         # A trace caches its loss analysis with the model's own function.
         with adapter.changed(self._model, {self.function_name: self._function}):
             if self._windows is None and self._exchange.is_open:
@@ -69,7 +69,7 @@ class DividedLoop(ShardResults):
             self._windows = Windows(self._exchange, self)
 
     def _end(self) -> None:
-        """Restores the model's attributes, and completes the last window."""
+        """Restores the patched model attributes, and exchanges the last batches' results."""
         self._replacements.close()
         if self._windows is not None:
             self._windows.end_window(is_last=True)

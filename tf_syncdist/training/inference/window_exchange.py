@@ -60,7 +60,7 @@ class WindowExchange:
         self.is_open = True
 
     def exchange(self, checksum: int, own: bytes = b"", is_last: bool = False) -> dict[int, bytes]:
-        """Returns the results that have arrived, by worker; none unless all checksums are equal.
+        """All-gathers inference results by worker; returns none if the checksums differ.
 
         Args:
             checksum: Of the model in the first exchange, and of the window's batches afterwards.

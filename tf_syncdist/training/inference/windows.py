@@ -61,7 +61,7 @@ class Windows:
             self.end_window(is_last=False)
 
     def end_window(self, is_last: bool) -> None:
-        """Exchanges the window's results, and computes every shard that has not arrived."""
+        """Exchanges the results of recent batches, and computes those that peers did not send."""
         own, received = self._results.end_shard(), {}
         if self._exchange.is_open:
             checksum = layout_of([self._members, self._checksums])

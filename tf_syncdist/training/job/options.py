@@ -31,7 +31,7 @@ _MOST_PIECES = 2**16
 
 
 def policy(backup_workers: int | None, cutoff: CutoffPolicy | None) -> CutoffPolicy:
-    """Returns the cutoff policy that one of two arguments stands for."""
+    """Returns the straggler policy that `backup_workers` or `cutoff` selects."""
     if cutoff is not None and backup_workers is not None:
         raise ValueError(
             "Pass either `backup_workers` or `cutoff`, because backup_workers=b is short for "
@@ -69,7 +69,7 @@ def propagation(given: Propagation | str | None) -> Propagation:
 
 
 def check_partial(cutoff: CutoffPolicy, propagation: Propagation) -> None:
-    """Raises a `ValueError` if rounds may close without some workers, or updates have to wait."""
+    """Raises a `ValueError` if `partial` is combined with backup workers or deferred updates."""
     if not waits_for_all(cutoff):
         raise ValueError(
             "`partial=True` cannot be combined with `backup_workers` or `cutoff`, because every "
@@ -92,9 +92,9 @@ def pieces(
     propagation: Propagation,
     others: Mapping[str, Any],
 ) -> int:
-    """Returns how many pieces a batch has that workers share out; 0 if each has its own.
+    """Returns the number of parts into which an elastic job splits a batch; 0 if not elastic.
 
-    Of the `others`, `elastic` goes with the defaults only.
+    An elastic job requires the options in `others` to have their default values.
     """
     if not elastic:
         if given is not None:
@@ -149,9 +149,9 @@ def check_devices(devices: Collection[str]) -> None:
 
 
 def timeline(path: str | None, role: ClusterRole) -> Timeline | None:
-    """Returns what a worker records its timeline with; `None` if it is given no file.
+    """Returns a worker's timeline recorder, or `None` without a path.
 
-    An empty path is none, so that programs can pass on a flag that was not set.
+    An empty path disables recording, so that a script can pass an unset flag.
     """
     if not path:
         return None
@@ -160,9 +160,9 @@ def timeline(path: str | None, role: ClusterRole) -> Timeline | None:
 
 
 def record_trace(path: str | None, role: ClusterRole) -> str:
-    """Returns where this task's service is to record how long workers take; empty for nowhere.
+    """Returns the file in which this task's service records step times, or "" for none.
 
-    Only the first shard knows of all exchanges.
+    Only the coordinator shard takes part in every all-reduce.
     """
     if not path or not _serves_first(role):
         return ""
@@ -176,18 +176,18 @@ def record_trace(path: str | None, role: ClusterRole) -> str:
 
 
 def check_planner(cutoff: CutoffPolicy, role: ClusterRole) -> None:
-    """Raises a `RunTimeModelError` if a policy cannot plan where its planner is going to be."""
+    """Raises a `RunTimeModelError` if this task hosts the straggler policy but cannot run it."""
     if role.num_workers > 1 and _serves_first(role):
         cutoff.planner(role.num_workers)
 
 
 def _serves_first(role: ClusterRole) -> bool:
-    """Returns whether the first process of the service is this one or its child."""
+    """Returns whether this process or its child hosts the coordinator shard (shard 0)."""
     return role.task_index == 0 and (role.is_aggregator or not role.aggregators)
 
 
 def check_order(deterministic: bool, cutoff: CutoffPolicy) -> None:
-    """Raises a `ValueError` if sums want the order of all workers, and some may be missing."""
+    """Raises a `ValueError` if `deterministic` is set but rounds may omit slow workers."""
     if deterministic and not waits_for_all(cutoff):
         raise ValueError(
             "`deterministic` needs the contributions of all workers, because timing would "
@@ -209,7 +209,7 @@ def check_period(period: Any) -> None:
 
 
 def runs_between(period: int) -> int:
-    """Returns how many runs there are between two rounds, unless a service would refuse them."""
+    """Validates `period`, and returns the number of steps between two averaging rounds."""
     if period > _MOST_PERIOD:
         raise ValueError(
             f"With several workers, `period` can be at most {_MOST_PERIOD} steps. Received: "
@@ -229,7 +229,7 @@ _CREDENTIALS = ("tls_cert", "tls_key", "tls_ca", "token", "insecure")
 
 
 class ConnectionOptions(NamedTuple):
-    """Arguments that all strategies have in common; 0 stands for no limit, and for no page."""
+    """Arguments common to all strategies; 0 disables the bandwidth limit or the status page."""
 
     credentials: Credentials
     transport: str
@@ -242,7 +242,7 @@ class ConnectionOptions(NamedTuple):
 
     @classmethod
     def among(cls, arguments: Mapping[str, Any]) -> "ConnectionOptions":
-        """Returns the options among a strategy's arguments, which `locals()` has at their begin."""
+        """Extracts the connection options from the `locals()` of a strategy's constructor."""
         # Gossip has neither: next to nothing passes through its service.
         transport, limit_gbps = arguments.get("transport", "grpc"), arguments.get("limit_gbps")
         check_choice("transport", transport, TRANSPORTS)
@@ -262,7 +262,7 @@ class ConnectionOptions(NamedTuple):
         )
 
     def session(self, role: ClusterRole) -> dict[str, Any]:
-        """Returns what all strategies tell the service alike; see `SessionConfig`."""
+        """Returns the session settings that are common to all strategies; see `SessionConfig`."""
         told = self._asdict()
         del told["print_report"], told["status_port"]
         return {
@@ -278,7 +278,7 @@ class ConnectionOptions(NamedTuple):
 
 
 def _least_connect_timeout() -> float:
-    """Returns how long the environment wants every worker to wait for the service."""
+    """Returns the minimum connection timeout that the environment sets for workers."""
     text = os.environ.get(CONNECT_TIMEOUT_VARIABLE) or "0"
     try:
         seconds = float(text)

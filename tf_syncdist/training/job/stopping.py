@@ -40,11 +40,11 @@ class Stopping:
         self._is_requested = bool(stops)
 
     def before_step(self) -> None:
-        """Sends a request that was made too late for `after_batch`."""
+        """Sends a `stop_training` request that was made after the previous batch's check."""
         self._send(waits=False)
 
     def after_batch(self) -> None:
-        """Sends a request and waits for the decision, so that a common one adds no update."""
+        """Sends any pending stop request, and waits for the service to choose the last step."""
         self._send(waits=True)
 
     def after_epoch(self, hashes: Sequence[int] = ()) -> Gathered | None:

@@ -20,7 +20,7 @@ class FitEvents(Protocol):
     """What `FitCallback` reports; see `FitHooks`."""
 
     def begin_fit(self, call: KerasCall, epochs: int, steps_per_epoch: int | None) -> int | None:
-        """Returns the first epoch, `ONE_BATCH`, or `None` to start where Keras would."""
+        """Starts a `fit`; returns its first epoch, `ONE_BATCH` to only resync, or `None`."""
 
     def begin_epoch(self, call: KerasCall, epoch: int) -> None: ...
 

@@ -134,7 +134,7 @@ class FitHooks:
 
     @contextlib.contextmanager
     def around(self, call: KerasCall) -> Iterator[None]:
-        """Returns the context in which Keras executes a method of a model."""
+        """Returns the context manager that wraps a Keras call such as `fit` or `evaluate`."""
         worker, member = self.worker, self.worker.member
         if call.trains:
             own_logs.take_in(call.model, worker.registry.knows)
@@ -312,7 +312,7 @@ class FitHooks:
     # The course of a `fit`.
 
     def order_of(self, inputs: Inputs, stored: StoredOrder | None = None) -> InputOrder:
-        """Returns the order of the current `fit`; `stored` is set if it has checkpoints."""
+        """Returns the workers' common data order for this `fit`; `stored` is a checkpoint's."""
         worker = self.worker
         if worker.member is None:
             order = InputOrder(inputs, self.tracer.counted_alone()[0], 0, slices_batches=True)
@@ -350,7 +350,7 @@ class FitHooks:
             arguments.update(x=ordered, shuffle=False)
 
     def input_start(self, call: KerasCall | None) -> InputStart:
-        """Returns where the training input starts, for an input that can start anywhere."""
+        """Returns the epoch and step at which a resumed or rejoining worker starts to read."""
         if call is None:
             return InputStart(lambda: 0)
         call.can_seek = call.order is not None and call.order.start is not None
@@ -361,7 +361,7 @@ class FitHooks:
         )
 
     def share_files(self, call: KerasCall) -> None:
-        """Keeps callbacks from writing worker 0's files; called before they are given the model."""
+        """Keeps other workers' callbacks from overwriting worker 0's output files."""
         if self.worker.member is not None:
             fit, callbacks = self.worker.stopping.fit, call.arguments.get("callbacks")
             call.cleanup.enter_context(guarding_checkpoints(callbacks, self.worker.may_save))

@@ -111,7 +111,7 @@ class KerasCall:
             )
 
     def inputs(self) -> Inputs:
-        """Returns what a `fit` is about to read."""
+        """Returns the training and validation data sources of this `fit` call."""
         given = [self.data, self.arguments.get("validation_data")]
         in_python = [x for x in given if isinstance(x, keras.utils.PyDataset | types.GeneratorType)]
         return Inputs(
@@ -146,7 +146,7 @@ class KerasCall:
         return True
 
     def complete(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """Returns the input with a known end, and reads a first batch if the model needs one."""
+        """Bounds the dataset to one epoch if necessary, and reads a batch to build the model."""
         if self.has_input or self.is_legacy:
             return dataset
         dataset = sharding.without_optionals(dataset)

@@ -18,7 +18,7 @@ from tf_syncdist.training.tf_internals import adapter
 
 
 def model_class() -> type | None:
-    """Returns the class of legacy Keras' models, if the program uses it."""
+    """Returns the `Model` class of `tf_keras`, if the user's script uses that package."""
     if os.environ.get("TF_USE_LEGACY_KERAS", "").lower() in ("1", "true"):
         with contextlib.suppress(ImportError):  # `tf.keras` says itself what is missing.
             importlib.import_module("tf_keras")
@@ -26,7 +26,7 @@ def model_class() -> type | None:
 
 
 def check(fn: Callable[..., Any]) -> None:
-    """Checks that a function given to `strategy.run` is not of a method that was not wrapped.
+    """Rejects a step function from a legacy Keras method that this package has not patched.
 
     Each worker would train such a model on its own, or evaluate it on a share of the data.
     """

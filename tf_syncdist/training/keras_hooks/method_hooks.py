@@ -31,7 +31,7 @@ _in_wrapper: contextvars.ContextVar[KerasCall | None] = contextvars.ContextVar(
 
 
 def for_our_models(replacement: Callable) -> Callable:
-    """Decorates a replacement that also takes the `FitHooks` of the model or the callback."""
+    """Decorates a Keras patch so that it applies only under this package's strategies."""
 
     @functools.wraps(replacement)
     def call(original: Callable, owner: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -45,7 +45,7 @@ def for_our_models(replacement: Callable) -> Callable:
 
 
 def call_method(method: str, original: Callable, model: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Replaces `fit`, `evaluate`, `predict` and their `_on_batch` forms."""
+    """Runs `fit`, `evaluate`, `predict` or an `_on_batch` method inside the strategy's hooks."""
     hooks = hooks_of(model.distribute_strategy)
     is_legacy = not isinstance(model, keras.Model)
     if hooks is None or (is_legacy and not hooks.supports_legacy_keras):
@@ -99,7 +99,7 @@ def _pass_on(original: Callable, bound: inspect.BoundArguments, positional: int)
 
 @for_our_models
 def read_model(hooks: FitHooks, original: Callable, /, *args: Any, **kwargs: Any) -> Any:
-    """Replaces the methods that read all weights."""
+    """Wraps Keras methods that read all weights, so that the strategy can update them first."""
     hooks.before_reading_model()
     return original(*args, **kwargs)
 

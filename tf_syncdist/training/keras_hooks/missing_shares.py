@@ -74,7 +74,7 @@ class MissingShares:
 
     @property
     def _can_rotate(self) -> bool:
-        """Whether each epoch is a new pass, whose rows any worker can take."""
+        """Whether workers can take a different part of each batch in every epoch."""
         call = self._call
         continues = call.arguments.get("steps_per_epoch") or call.epoch_iterator is None
         return not (continues or self._has_own_batches or variables.recurrent_states(call.model))

@@ -35,7 +35,7 @@ class DeclarationRules:
     def apply(
         self, declaration: step_trace.Declaration, tensor: tf.Tensor, found: TensorValue
     ) -> TensorValue:
-        """Returns the value of a tensor, given what the rules for operations have `found`."""
+        """Classifies a tensor from its trace-time annotation and the inferred result `found`."""
         match declaration:
             case step_trace.GivenValue():
                 return declaration.value
@@ -134,7 +134,7 @@ def summed(target: TensorValue) -> TensorValue:
 
 
 def _without_guesses(history: History) -> History:
-    """Drops a `Doubt` whose only cause is an operation that the analysis has no rule for."""
+    """Clears an "unproven" mark whose only cause is an operation unknown to the analysis."""
     if history.doubt is None or history.doubt.obstacle is not Obstacle.UNKNOWN_OPERATION:
         return history
     return dataclasses.replace(history, doubt=None)

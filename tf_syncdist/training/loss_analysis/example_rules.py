@@ -42,7 +42,7 @@ _CARRY_POSITIONS = "Cast ConcatV2 ExpandDims Identity Pack Reshape Squeeze Trans
 
 
 def of_rows(operands: Operands) -> list[TensorValue]:
-    """Returns the results of an operation of which some input has rows or counts them.
+    """Classifies the outputs of an operation that reads per-example data or the batch size.
 
     Raises:
         NoRuleApplies: If nothing is proven about the operation.
@@ -68,7 +68,7 @@ def _rule(*names: str) -> Callable[[_Rule], _Rule]:
 
 
 def _common_rows(operands: Operands) -> TensorValue:
-    """Returns rows like those of the inputs, which must belong to the same examples."""
+    """Returns the per-example layout of an op's inputs, which must cover the same examples."""
     given = [value for value in operands.values if value.has_rows]
     ordered = [value for value in given if value.form is Form.ROWS and not value.is_uniform]
     require(len({value.layout for value in ordered}) < 2, Obstacle.MIXES_EXAMPLES)
@@ -89,7 +89,7 @@ def _row_wise(operands: Operands) -> list[TensorValue]:
 
 
 def _obstacle(operands: Operands) -> Obstacle:
-    """Returns whether an operation without a proof visibly combines examples."""
+    """Returns why an operation is unproven: it visibly mixes examples, or it is unknown."""
     op, rows = operands.op, operands.indices(Form.ROWS)
     if any(op.inputs[index].shape.rank is None for index in rows):
         return Obstacle.UNKNOWN_OPERATION

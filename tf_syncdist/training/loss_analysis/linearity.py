@@ -29,7 +29,7 @@ _QUOTIENTS = ("DivNoNan", "RealDiv")
 
 
 def prepare(operands: Operands) -> ScaleFactor:
-    """Edits the inputs in which an operation is not linear, and returns the factor of its result.
+    """Plans global values for an op's nonlinear inputs; returns its output's scale factor.
 
     Afterwards, the result is linear in all inputs that are still partial, and none is partial if
     another one has rows.
@@ -66,7 +66,7 @@ def _keeps_fractions(cast: tf.Operation) -> bool:
 
 
 def _needs_global_values(operands: Operands, partial: list[int]) -> bool:
-    """Returns whether partial inputs meet rows, or gradients meet values of one worker."""
+    """Returns whether an op's per-replica partial inputs must be all-reduced before it runs."""
     if any(value.has_rows for value in operands.values):
         return True
     has_gradients = any(operands.values[index].history.gradients for index in partial)

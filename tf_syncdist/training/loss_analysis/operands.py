@@ -84,7 +84,7 @@ class Operands:
         return [index for index, value in enumerate(self.values) if value.form is form]
 
     def rescale(self, index: int) -> None:
-        """Removes the factor of an input."""
+        """Plans to rescale input `index` to the scale that it has in a single process."""
         value = self.values[index]
         if value.factor == UNSCALED:
             return
@@ -97,7 +97,7 @@ class Operands:
             self._edit(index, Treatment.RESCALE)
 
     def replicate(self, index: int) -> None:
-        """Makes an input the value of one process, or its rows of that value."""
+        """Plans the all-reduce or rescaling that gives an input its single-process value."""
         value = self.values[index]
         if value.form is not Form.PARTIAL:
             self.rescale(index)
@@ -111,7 +111,7 @@ class Operands:
             self.values[index] = self.values[index].but(form=Form.REPLICATED)
 
     def exchange(self, index: int, treatment: Treatment) -> bool:
-        """Applies a treatment that needs communication; returns whether that is possible."""
+        """Plans a collective, such as an all-reduce, on an input; returns whether it can run."""
         value = self.values[index]
         outer = self.state.outer_tensors
         is_possible = self.state.may_exchange and (
@@ -133,7 +133,7 @@ class Operands:
         return False
 
     def count_as_number(self, index: int) -> None:
-        """Lets an input that is a number of rows take part in arithmetic."""
+        """Reclassifies an input that holds the local batch size from a shape to a number."""
         self.values[index] = as_number(self.values[index])
 
     def note_draws(self) -> None:
@@ -176,6 +176,6 @@ class Operands:
 
 
 def as_number(count: TensorValue) -> TensorValue:
-    """Returns what is known of a number of rows as an arithmetic value."""
+    """Classifies a local example count that is used in arithmetic rather than as a shape."""
     form = Form.PARTIAL if count.layout.is_selected else Form.REPLICATED
     return TensorValue(form, SUMMED, count.history)

@@ -34,7 +34,7 @@ _VARIABLE_READS = ("LookupTableFindV2", "ReadVariableOp", "ResourceGather", "Res
 
 
 def classify(operands: Operands, varying_axes: VaryingAxes) -> list[TensorValue]:
-    """Returns what is known of the results of an operation, or a guess with a `Doubt`."""
+    """Classifies how an op's outputs relate to their single-process values, or guesses it."""
     try:
         return _by_rules(operands)
     except NoRuleApplies as error:
@@ -42,7 +42,7 @@ def classify(operands: Operands, varying_axes: VaryingAxes) -> list[TensorValue]
 
 
 def guess(operands: Operands, obstacle: Obstacle, varying_axes: VaryingAxes) -> list[TensorValue]:
-    """Assumes that an operation is row-wise where its result has rows, and exact elsewhere."""
+    """Classifies an unproven op's outputs: per-example if batched, otherwise replicated."""
     op, history = operands.op, operands.history
     if history.doubt is not None:
         # The inputs were guessed, so this operation is not known to be at fault.

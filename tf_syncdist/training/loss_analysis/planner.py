@@ -69,7 +69,7 @@ class PlannedStep(NamedTuple):
 def plan_step(
     trace: StepTrace, constants: VaryingConstants, conditions: StepConditions
 ) -> PlannedStep:
-    """Analyzes a trace, and again if gradients or state turn out to need an all-reduce."""
+    """Derives from a traced step the corrections that make it match single-process training."""
     captured = _captured_histories(trace.graph, conditions.common_variables)
     reduced: frozenset[StepPosition] = frozenset()
     states: frozenset[int] = frozenset()
@@ -193,7 +193,7 @@ def _by_position(edits: Collection[InputEdit]) -> Mapping[StepPosition, tuple[In
 
 
 def _can_exchange_ahead(trace: StepTrace, edits: Collection[InputEdit]) -> bool:
-    """Returns whether all exchanges are of counts that follow from the batch alone."""
+    """Returns whether the loss all-reduces only counts that can be computed before the step."""
     exchanges = [edit for edit in edits if edit.treatment is not Treatment.RESCALE]
     if not exchanges:
         return True

@@ -128,7 +128,7 @@ class ValuePropagation:
     def _call(
         self, graph: tf.Graph, arguments: Sequence[TensorValue], given: Sequence[tf.Tensor] = ()
     ) -> list[TensorValue]:
-        """Classifies a function; `given` are its arguments if they are the same in each call."""
+        """Classifies the tensors of a called function; `given` are its fixed arguments, if any."""
         self._values.update(zip(map(id, graph.inputs), arguments, strict=True))
         outer = self._state.outer_tensors
         pairs = list(zip(graph.inputs, given, strict=False))
@@ -170,7 +170,7 @@ class ValuePropagation:
         return result.doubted(Obstacle.UNKNOWN_OPERATION, tensors[0].op)
 
     def _rescaled(self, output: tf.Tensor, value: TensorValue) -> TensorValue:
-        """Removes the factor of a branch's result, at the operation that the probe has added."""
+        """Plans to rescale the output of a `tf.cond` branch to its single-process scale."""
         while output.op.type == "Identity":
             output = output.op.inputs[0]
         if value.factor == UNSCALED:

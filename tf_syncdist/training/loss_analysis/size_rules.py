@@ -35,14 +35,14 @@ _SIZE_INPUTS = {
 
 
 def kind_of(value: TensorValue) -> TensorKind:
-    """Translates a value for the rules in `graph_analysis`."""
+    """Converts a tensor's loss analysis class to its batch dependence in `graph_analysis`."""
     if value.form is Form.ROWS:
         return PerExample(value.axis)
     return INVARIANT if value.is_count is None else Sizes(value.is_count)
 
 
 def of_shape_reader(op: tf.Operation, tensor: tf.Tensor, value: TensorValue) -> TensorValue:
-    """Returns the result of one of the `SHAPE_READERS`, which does not depend on any entry."""
+    """Classifies the output of an op that reads only a tensor's shape, such as `tf.shape`."""
     if value.form is not Form.ROWS or op.type == "Rank":
         return TensorValue(history=History(value.history.doubt), is_zero=op.type == "ZerosLike")
     like = TensorValue(history=History(value.history.doubt), layout=value.layout)
@@ -54,7 +54,7 @@ def of_shape_reader(op: tf.Operation, tensor: tf.Tensor, value: TensorValue) -> 
 
 
 def of_size_arithmetic(operands: Operands) -> list[TensorValue] | None:
-    """Returns the results of an operation that makes sizes from sizes; `None` for any other."""
+    """Classifies the outputs of arithmetic on shapes; returns `None` for any other operation."""
     op, values = operands.op, operands.values
     sizes = [value for value in values if value.form is Form.SIZES]
     is_plain = (v.form is Form.REPLICATED and v.factor == UNSCALED for v in values)
@@ -80,7 +80,7 @@ def of_size_arithmetic(operands: Operands) -> list[TensorValue] | None:
 
 
 def convert_counts(operands: Operands, is_draw: bool) -> None:
-    """Converts the sizes that an operation uses as numbers."""
+    """Reclassifies batch-size inputs that an operation uses as numbers rather than as shapes."""
     op = operands.op
     size_inputs = (0,) if is_draw else _SIZE_INPUTS.get(op.type, ())
     has_positions = any(value.positions_in is not None for value in operands.values)

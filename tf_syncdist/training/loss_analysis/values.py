@@ -90,7 +90,7 @@ CLEAN = History()
 
 
 def merged(histories: Iterable[History]) -> History:
-    """Returns the history of a tensor that is computed from several others."""
+    """Merges the provenance of several inputs: planned corrections, doubts and dependencies."""
     given = list({id(history): history for history in histories if history is not CLEAN}.values())
     if len(given) < 2:
         return given[0] if given else CLEAN
@@ -141,7 +141,7 @@ class TensorValue:
         return dataclasses.replace(self, **changes)
 
     def inheriting(self, *histories: History) -> "TensorValue":
-        """Returns a copy whose `History` is merged with the given histories."""
+        """Returns a copy that also carries the provenance (`History`) of other tensors."""
         history = merged([self.history, *histories])
         return self if history is self.history else self.but(history=history)
 

@@ -35,7 +35,7 @@ class VaryingConstants:
         return self.axes.get(id(tensor)) or [axis for axis, size in sizes if size is None]
 
     def compare_batch_sizes(self, graph: tf.Graph, twin: tf.Graph, ratio: float) -> None:
-        """Adds the differences from a trace whose batch size is `ratio` times as large."""
+        """Finds batch-size-dependent constants, from a trace with `ratio` times the batch."""
         for tensor, other in _pairs(graph, twin):
             if tensor.shape.rank and tensor.shape.rank == other.shape.rank:
                 sizes = enumerate(zip(tensor.shape, other.shape, strict=True))
@@ -44,7 +44,7 @@ class VaryingConstants:
                 self.values[id(tensor)] = _by_batch_size(tensor, other, ratio, self.axes)
 
     def compare_replica_counts(self, graph: tf.Graph, twin: tf.Graph, ratio: float) -> None:
-        """Adds the differences from a trace with `ratio` times as many replicas."""
+        """Finds replica-count-dependent constants, from a trace with `ratio` times as many."""
         for tensor, other in _pairs(graph, twin):
             if not _differs(tensor, other):
                 continue

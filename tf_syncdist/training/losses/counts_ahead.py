@@ -23,7 +23,7 @@ class CountsAhead:
         self._nodes: dict[str, Any] = {}
 
     def total_of(self, count: tf.Tensor) -> tf.Tensor | None:
-        """Returns the sum of a count; `None` if it depends on variables or random numbers."""
+        """Returns a count summed over replicas; `None` if it depends on weights or randomness."""
         reached, pending = {}, [count]
         while pending:
             op = (tensor := pending.pop()).op
@@ -40,7 +40,7 @@ class CountsAhead:
         return self._totals[len(self._counts) - 1]
 
     def emit(self, batch: Any, all_sum: Callable[[tf.Tensor], tf.Tensor]) -> tf.Tensor:
-        """Emits the counts of a batch, and returns their sums over the replicas."""
+        """Computes a batch's counts, such as unmasked tokens, and sums them over the replicas."""
         if not self._counts:
             return tf.zeros([0], tf.float64)
         given = dict(zip(self._batch, _tensors(batch), strict=True))

@@ -32,7 +32,7 @@ class ReplicaGroup(Protocol):
     """The cross-replica operations that `InputEditor` needs; `LossScale` implements them."""
 
     def correction(self, factor: ScaleFactor) -> Any:
-        """Returns the multiplier that cancels a `ScaleFactor`."""
+        """Returns the multiplier that rescales a replica's value to single-process scale."""
 
     def all_sum(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
         """Returns the sums of float64 tensors over the replicas, with the right gradient."""
@@ -59,7 +59,7 @@ class InputEditor:
     def apply(
         self, op_type: str, inputs: Sequence[tf.Tensor], edits: Sequence[InputEdit]
     ) -> list[tf.Tensor]:
-        """Returns the inputs that an operation is given instead of `inputs`."""
+        """Returns an op's inputs, rescaled or all-reduced to match single-process training."""
         inputs = list(inputs)
         self._all_reduce([(inputs[e.operand], e) for e in edits if _is_all_reduce(e)])
         for edit in edits:

@@ -22,7 +22,7 @@ _step_specific: weakref.WeakSet = weakref.WeakSet()
 
 
 def call_compiled_losses(original: Callable, loss: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Replaces the call of the losses of `compile`; gives them the global batch if planned."""
+    """Wraps the losses of `compile`, and passes them the global batch if they need it."""
     scale = current_scale()
     if scale is None:
         return original(loss, *args, **kwargs)
@@ -88,7 +88,7 @@ def gradient(
 
 
 def with_plan(tracer: Any, step: Any) -> Callable:
-    """Returns a replica's step that follows the plan of the tracer's current `LossScale`."""
+    """Wraps a replica's step to apply the loss corrections that match single-process training."""
     if tracer.loss_scale is None:
         return step
     function = step.python_function if adapter.is_tf_function(step) else step
@@ -126,7 +126,7 @@ def _with_unknown_batch_size(value: Any) -> Any:
 def _call_function(
     scale: LossScale, original: Callable, function: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Calls a `tf.function` in a step, and retraces it if it has captured another step's share."""
+    """Calls a `tf.function`, retracing it if it has captured another step's batch fraction."""
     if function in _step_specific:
         function = adapter.with_python_function(function, function.python_function)
     uses = scale.uses

@@ -72,7 +72,7 @@ class LossScale:
 
     @contextlib.contextmanager
     def applying_plan(self) -> Iterator[None]:
-        """Returns the context in which the replica traces or executes its step."""
+        """Returns a context that applies the planned loss corrections to the replica's step."""
         planned, is_eager = self._plan.positions, tf.executing_eagerly()
         with contextlib.ExitStack() as stack:
             if planned:
@@ -90,7 +90,7 @@ class LossScale:
             self._report_change()
 
     def suspended(self) -> contextlib.AbstractContextManager:
-        """Returns a context for operations that the probe trace does not have."""
+        """Returns a context whose operations are exempt from loss corrections."""
         return self._counter.suspended()
 
     # Shares.
@@ -105,7 +105,7 @@ class LossScale:
         return self.shares[replica % len(self.shares)]
 
     def parts(self, values: Any, share: Any = None) -> Any:
-        """Multiplies values by the replica's share, so that their sum is the weighted mean."""
+        """Scales values by the replica's batch fraction, so that they sum to the global mean."""
         if self.replicas < 2:
             return values
         return times(values, self.share if share is None else share)
@@ -124,7 +124,7 @@ class LossScale:
         return times(tf.cast(given, tf.float32), self.share > 0)
 
     def correction(self, factor: ScaleFactor) -> Any:
-        """Returns the number by which a value is multiplied to remove a factor."""
+        """Returns the multiplier that rescales a replica's value to single-process scale."""
         by_replicas = float(self.replicas) ** -factor.replicas
         return self._num_parts() ** factor.rows * by_replicas if factor.rows else by_replicas
 
@@ -162,7 +162,7 @@ class LossScale:
         return gradients
 
     def logged(self, value: Any) -> Any:
-        """Rescales a value that the step logs, to cancel the `ScaleFactor` in the plan."""
+        """Rescales a value that the step logs, so that it matches single-process training."""
         factor = self._plan.factors.get(self._position(positions.LOG), UNSCALED)
         if factor == UNSCALED or not is_float_scalar(value):
             return value
@@ -170,7 +170,7 @@ class LossScale:
             return times(value, self.correction(factor))
 
     def returned(self, value: Any) -> Any:
-        """Like `logged`, for a value of which Keras takes the plain mean over the devices."""
+        """Rescales a step's output, which Keras then averages over devices without weights."""
         value = self.logged(value)
         if len(self.shares) < 2 or not is_float_scalar(value):
             return value
@@ -189,7 +189,7 @@ class LossScale:
             return reduce(self.parts(values, weight))
 
     def gathered(self, values: Sequence[Any], is_explicit: bool = False) -> list[tf.Tensor]:
-        """Returns the rows of all replicas."""
+        """All-gathers values from all replicas along the batch axis."""
         with self.suspended():
             tensors = [tf.convert_to_tensor(value) for value in values]
             return gather_rows(tensors, self.summed, self.share > 0 if self.shares else None)
@@ -197,7 +197,7 @@ class LossScale:
     # Communication.
 
     def summed(self, values: Any, reduce: Callable[[Any], Any]) -> Any:
-        """Sums values over the replicas within what they differentiate.
+        """Sums values over the replicas with a differentiable all-reduce.
 
         The objective is the mean of the replicas' losses, weighted by their shares. So each
         replica's gradient enters the backward all-reduce with that weight. The result is divided
@@ -319,7 +319,7 @@ class LossScale:
         return position
 
     def _checked_position(self, event: tuple) -> Any:
-        """Like `_position`, but verifies that the edits so far were at the planned operations."""
+        """Returns an event's position in the step, checking it against the analyzed trace."""
         position = self._position(event)
         expected = self._plan.counts.get(position, {})
         if any(self._counter.counts[signature] != count for signature, count in expected.items()):
@@ -342,7 +342,7 @@ class LossScale:
         current_tracer().say(loss_warnings.STEP_CHANGED)
 
     def sum_of_counts(self, counts: tf.Tensor) -> tf.Tensor:
-        """Emits the exchange ahead of a step that XLA compiles."""
+        """All-reduces counts, such as of unmasked tokens, before an XLA-compiled step runs."""
         with current_tracer().scaling(None):
             return self.summed(counts, _all_reduce)
 

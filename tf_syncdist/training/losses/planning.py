@@ -50,7 +50,7 @@ class StepPlan:
 def plan_of(
     tracer: Any, model: keras.Model, kind: str, step: Callable, batch: Any, replicas: int
 ) -> StepPlan:
-    """Returns the plan for a step, which is computed once for each signature of the batch.
+    """Returns the loss corrections that make a step match one process; cached by batch spec.
 
     Args:
         tracer: The strategy's `StepTracer`.
@@ -120,7 +120,7 @@ class _Planner:
         return planned.loss_doubt if self.kind == "train" else planned.log_doubt
 
     def _best(self, gathers: bool) -> tuple[PlannedStep, bool]:
-        """Returns the plan of the most suitable trace, and whether its batch size is unknown."""
+        """Returns the best loss correction plan, and whether it assumes a dynamic batch size."""
         try:
             dynamic = self._analyze(None, gathers)
         except TooLargeToGather:

@@ -47,7 +47,7 @@ class PositionCounter:
 
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
-        """Returns a context whose operations and events get no positions."""
+        """Returns a context whose operations are left out of the step's numbering."""
         self._suspensions += 1
         try:
             yield
@@ -55,14 +55,14 @@ class PositionCounter:
             self._suspensions -= 1
 
     def of_event(self, signature: tuple) -> StepPosition | None:
-        """Counts an event and returns its position; `None` while counting is suspended."""
+        """Numbers an event of the step, such as a gradient call; `None` while suspended."""
         if not self.is_counting:
             return None
         self.counts[signature] += 1
         return StepPosition(self._branches, signature, self.counts[signature] - 1)
 
     def of_operation(self, op_type: str, inputs: list[tf.Tensor]) -> StepPosition | None:
-        """Counts an operation and returns its position."""
+        """Numbers an operation, so that it can be identified in another trace of the step."""
         # Other graphs are loop bodies, and functions that TensorFlow traces for its own gradients.
         if not inputs or self._suspensions or _current_graph() is not self._graph:
             return None
@@ -70,7 +70,7 @@ class PositionCounter:
 
     @contextlib.contextmanager
     def following(self, call_layer: Callable[..., Any] | None = None) -> Iterator[None]:
-        """Follows a step into its layers, conditions and inner functions.
+        """Returns a context that numbers operations in layers, `tf.cond` and `tf.function`.
 
         Args:
             call_layer: Replaces `Layer.__call__`. By default, built-in layers suspend counting.
@@ -89,7 +89,7 @@ class PositionCounter:
             return original(layer, *args, **kwargs)
 
     def _call_function(self, original: Callable, /, *args: Any, **kwargs: Any) -> Any:
-        """Inlines a `tf.function`, whose cached trace would keep the edits of another step."""
+        """Inlines a `tf.function`, whose cached trace would keep another step's corrections."""
         if not self.is_counting:
             return original(*args, **kwargs)
         return adapter.call_in_place(original, *args, **kwargs)
@@ -129,7 +129,7 @@ def _current_graph() -> tf.Graph | None:
 
 
 def _marked_as_result(value: Any) -> Any:
-    """Passes a result of a branch through an operation at which its factor can be removed."""
+    """Adds an operation to a `tf.cond` branch's result, at which it can later be rescaled."""
     if not isinstance(value, tf.Tensor) or not value.dtype.is_floating:
         return value
     marked = tf.raw_ops.EnsureShape(input=value, shape=value.shape)

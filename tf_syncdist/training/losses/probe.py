@@ -60,7 +60,7 @@ class StepProbe:
 
     @property
     def replicas(self) -> int:
-        """The number of replicas; reading it makes the planner trace with a second one."""
+        """The replica count; if the step reads it, the analysis retraces with another count."""
         self.trace.counts_replicas |= self._counter.is_counting
         return self._replicas
 
@@ -222,7 +222,7 @@ class StepProbe:
         return made
 
     def _checked_position(self, signature: tuple) -> StepPosition:
-        """Returns the position of an event at which the real step verifies its counts."""
+        """Numbers an event, and records the op counts so far for the real step to verify."""
         position = self._counter.of_event(signature)
         if position is None:
             raise ValueError("it updates weights inside a Keras layer")

@@ -44,7 +44,7 @@ class _PerReplica(float):
 
 
 def counting(replicas: Callable[[], int], original_count: int) -> contextlib.AbstractContextManager:
-    """Returns a context that converts marked numbers as if there were `replicas()` replicas."""
+    """Returns a context that rescales `num_replicas_in_sync`-derived numbers to `replicas()`."""
 
     def convert(original: Callable, value: Any, *args: Any, **kwargs: Any) -> Any:
         if type(value) is ReplicaCount:

@@ -21,7 +21,7 @@ _SLOW_LAYERS = (
 
 
 def for_model(model: keras.Layer, inputs: list[tf.Tensor]) -> Any:
-    """Returns the outputs of a functional or sequential model.
+    """Returns placeholders for a functional or sequential model's outputs, without calling it.
 
     They have no logits attached, so a loss may use other operations than in the real step.
     """
@@ -43,7 +43,7 @@ def for_model(model: keras.Layer, inputs: list[tf.Tensor]) -> Any:
 
 
 def for_layer(layer: keras.Layer, inputs: list[tf.Tensor]) -> tf.Tensor | None:
-    """Returns the output of a convolution or a batch normalization."""
+    """Returns a placeholder for the output of a convolution or a batch normalization."""
     if type(layer) not in _SLOW_LAYERS or len(inputs) != 1 or not _can_skip(layer, inputs):
         return None
     if getattr(layer, "activation", None) in (keras.activations.sigmoid, keras.activations.softmax):

@@ -20,7 +20,7 @@ _WORD = 8
 
 
 class Combination(enum.Enum):
-    """What the common value is."""
+    """The reduction that turns the workers' values into one value."""
 
     SUM = "the sum over workers"
     MEAN = "the step-weighted mean over workers"
@@ -53,12 +53,12 @@ _OVER_REPLICAS: dict[Combination, Callable] = {
 
 
 def over_replicas(combination: Combination, copies: Iterable[np.ndarray]) -> np.ndarray:
-    """Returns what the copies of one worker's devices are together."""
+    """Reduces the per-device copies of a variable to one value for this worker."""
     return _OVER_REPLICAS[combination]([c.astype(np.float64) for c in copies], axis=0)
 
 
 def prepare_metric(variable: tf.Variable, rule: UpdateRule | None) -> None:
-    """Tells a metric variable that it is a minimum or a maximum, before a step first updates it."""
+    """Marks a metric variable as a minimum or a maximum, before a step first updates it."""
     extremes = {Combination.LARGEST: tf.reduce_max, Combination.SMALLEST: tf.reduce_min}
     if (reduce := extremes.get(of_parts(variable, rule))) is not None:
         variable.mark_as_extreme(reduce)
@@ -78,7 +78,7 @@ def of_parts(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
 
 
 def of_state(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
-    """Returns how other state that training writes is combined, as that of layers."""
+    """Returns the cross-worker reduction for non-metric state, such as layer statistics."""
     if variable.aggregation is tf.VariableAggregation.SUM:
         return Combination.INCREASES
     said = _SAID.get(variable.aggregation)
@@ -89,7 +89,7 @@ def of_state(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
 
 
 def doubt(variable: tf.Variable, rule: UpdateRule | None) -> str:
-    """Says how a metric's state is combined, if that may not be what the program means."""
+    """Returns a warning if the inferred cross-worker reduction of a metric may be wrong."""
     is_sum = variable.aggregation is tf.VariableAggregation.SUM
     is_exact = getattr(variable, "covers_whole_batches", False)
     if is_exact or not is_sum or rule not in (UpdateRule.AVERAGED, UpdateRule.OTHER):
@@ -104,7 +104,7 @@ def doubt(variable: tf.Variable, rule: UpdateRule | None) -> str:
 
 
 def check_rows_stay(variables: Iterable[tf.Variable], why_not: str) -> None:
-    """Raises a `ValueError` with `why_not`, if there is any, where a layer keeps states of rows."""
+    """Raises a `ValueError` if a layer keeps per-example state and `why_not` rules that out."""
     found = next((v for v in variables if vars_lib.is_recurrent_state(v)), None)
     if why_not and found is not None:
         raise ValueError(
@@ -131,11 +131,10 @@ def gather(
     weight: float = 1.0,
     **others: Any,
 ) -> tuple[list[np.ndarray], float, Gathered]:
-    """Returns what has become of the values of all workers, their weights, and what else they say.
+    """Reduces values across workers; returns the results, the weights and the gather's reply.
 
-    They travel as one vector of float64: first sums, then those of which the largest one counts,
-    element by element, and at its end those of one worker, bit for bit. It is one that has a
-    `weight`, if there is any.
+    The values are sent as one float64 vector: first sums, then element-wise maxima, then values
+    that are copied exactly from one worker. That worker has a nonzero `weight` if any has.
     """
     parts = [(Combination.SUM, np.array(weight))]
     for combination, value in values:

@@ -186,7 +186,7 @@ class EpochExchange:
         return is_known and not variables.is_recurrent_state(variable)
 
     def contributions(self, combined: Sequence[tf.Variable]) -> tuple[list[Said], float]:
-        """Returns what this worker would contribute to an exchange now, and with which weight."""
+        """Returns this worker's values and weight for the epoch-end cross-worker reduction."""
         weight = max(self._controller.runs_done[1] - self._computed, 1)
         return [self._said(variable, _values(variable)) for variable in combined], weight
 
@@ -196,7 +196,7 @@ class EpochExchange:
         return self._present
 
     def forget_steps(self) -> None:
-        """Treats all steps so far as exchanged, after a failed `fit`."""
+        """Excludes all steps so far from the next metric aggregation, after a failed `fit`."""
         self._done, self._computed = self._controller.runs_done
         self._logged = self._validated = self._done
         self._controller.take_trained()

@@ -13,7 +13,7 @@ from tf_syncdist.training.tf_internals import adapter
 def update_mean(
     original: Callable, metric: keras.metrics.Mean, /, values: Any, sample_weight: Any = None
 ) -> Any:
-    """Replaces `Mean.update_state`."""
+    """Replaces `Mean.update_state`, to weight a value by the replica's fraction of the batch."""
     scale = current_scale()
     if scale is None:
         return original(metric, values, sample_weight=sample_weight)

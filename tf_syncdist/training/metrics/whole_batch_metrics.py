@@ -130,7 +130,7 @@ def _as_one_replica(tracer: StepTracer) -> contextlib.AbstractContextManager:
 
 
 def _mark(tracer: StepTracer, metric: Any, covers_whole_batches: bool) -> None:
-    """Records how training updates a metric, for the exchange after the epoch."""
+    """Records whether a metric sees global batches, for its reduction after the epoch."""
     if not tracer.stays_local():
         for variable in metric.variables:
             variable.value.covers_whole_batches = covers_whole_batches

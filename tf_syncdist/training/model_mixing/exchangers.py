@@ -36,7 +36,7 @@ _BEGIN_SECONDS = 5.0
 
 @dataclasses.dataclass(eq=False)
 class Exchanger:
-    """Mixes a worker's model with a center that the service holds."""
+    """Averages a worker's model with the central model on the aggregation service."""
 
     session: Session
 
@@ -46,11 +46,10 @@ class Exchanger:
         self.ends: tuple[Callable[[], None], ...] = ()
 
     def start(self, variables: Sequence[Spec], values: Values, key: Key) -> tuple[Values, Key]:
-        """Returns the model with which a worker begins, and which training it is of.
+        """Returns the worker's initial weights, and the key of the training that it joins.
 
-        The `values` are what its program has made. The `key` is another one than before if what was
-        mixed before is void; a worker that comes late takes part in the training of the others,
-        whatever it says.
+        `values` are the weights that the user's script has created. A new `key` invalidates earlier
+        averaging. A late worker joins the other workers' training, whatever its `key`.
         """
         config = self.session.config
         tensors = [TensorSpec(value.dtype.name, value.shape) for value in values]
@@ -58,9 +57,10 @@ class Exchanger:
         return self.session.open_center(variables, cut, values, key)
 
     def exchange(self, step: int, values: Values) -> Values:
-        """Returns what others say to a worker's model, or to what has changed in it.
+        """Sends this worker's weights or their change for averaging, and returns the reply.
 
-        The worker has begun so many steps. The arrays are new, or the given ones.
+        `step` is the number of steps that the worker has started. The result consists of new arrays
+        or of the given ones.
         """
         center, mixed = self.session.mix(values)
         is_mixed = mixed.too_stale < mixed.slices
@@ -70,9 +70,9 @@ class Exchanger:
         return center
 
     def consensus(self, step: int, values: Values, in_run: bool) -> Values:
-        """Returns the model that all workers have come to, given this worker's own.
+        """Returns the job's consensus weights, given this worker's own `values`.
 
-        While it is `in_run`, a step is being taken, so that its model may be half of that.
+        `in_run` means that a step is in progress, so `values` may be partly updated.
         """
         return self.session.read_center()
 
@@ -87,11 +87,11 @@ class Exchanger:
 
 @dataclasses.dataclass(eq=False)
 class GossipExchanger(Exchanger):
-    """Mixes one worker's model with those of others.
+    """Averages one worker's model directly with those of its peers.
 
-    The service holds a center that is one number: that of the worker whose model a training has
-    begun with. So who begins is decided as where the center is the model itself. `GossipStrategy`
-    says what the `mode` is; partners are drawn among the `candidates`, with this one.
+    The service's central model is a single number, which identifies the worker that supplies the
+    initial weights. That worker is thus chosen as for a real central model. See `GossipStrategy`
+    for `mode`. Partners are drawn from `candidates`, which include this worker.
     """
 
     mode: str
@@ -110,9 +110,9 @@ class GossipExchanger(Exchanger):
         self._random: np.random.Generator
 
     def start(self, variables: Sequence[Spec], values: Values, key: Key) -> tuple[Values, Key]:
-        """Returns the model of the worker that is furthest, if any has one; see `Exchanger`.
+        """Returns initial weights from the worker with the most steps, if any; see `Exchanger`.
 
-        If the job is in progress and nobody has its model any more, the user is told.
+        Logs a message if the job is in progress but no worker has its model any more.
         """
         session, is_first = self.session, self.server.shown is None
         number = float(secrets.randbits(_NUMBER_BITS))
@@ -134,7 +134,7 @@ class GossipExchanger(Exchanger):
         return model.values, key
 
     def exchange(self, step: int, values: Values) -> Values:
-        """Returns the worker's model after it was mixed, if it was; see `Exchanger`."""
+        """Returns this worker's weights after averaging them with peers, if any responded."""
         live = {*self._look_around(), self._worker}
         shown = self.server.publish(Model(step, values))
         present = self._partners.present() & live
@@ -151,9 +151,9 @@ class GossipExchanger(Exchanger):
         return [gossip.pushed(v, t, count, is_self) for v, t in zip(values, totals, strict=True)]
 
     def consensus(self, step: int, values: Values, in_run: bool) -> Values:
-        """Returns the mean of all models of this training that workers show, this one's included.
+        """Returns the mean of the models that the workers have published, including this one.
 
-        During a run, this worker's counts as it was shown last.
+        During a step, this worker's last published model is used.
         """
         self._look_around()
         if not in_run:
@@ -176,10 +176,10 @@ class GossipExchanger(Exchanger):
     # How.
 
     def _wait_for_model(self, number: float, begun: float) -> Model | None:
-        """Returns the model of the worker that is furthest in this training.
+        """Waits for and returns the weights of the peer that has taken the most steps.
 
-        It is `None` if nobody has one, and the training begins with this worker's. That is so if
-        its `number` is the one with which it has `begun`.
+        Returns `None` if no peer has a model and training starts from this worker's, which is the
+        case if `number` equals `begun`.
         """
         give_up_at = time.monotonic() + _BEGIN_SECONDS
         while (model := self._furthest()) is None and begun != number:
@@ -203,7 +203,7 @@ class GossipExchanger(Exchanger):
         return None
 
     def _look_around(self) -> Collection[int]:
-        """Finds out where the workers are; returns those that have not ended."""
+        """Refreshes the peers' addresses; returns the workers that have not finished."""
         live, done = self.session.job_state.partners
         self._partners.update({**done, **live})
         return live

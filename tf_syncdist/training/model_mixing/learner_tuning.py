@@ -38,11 +38,10 @@ def tune(
     session: Session | None,
     lifted: Lifted,
 ) -> tf.data.Dataset:
-    """Gives this worker as many learners as it should have, and says what was tried.
+    """Chooses the number of local model replicas by measuring throughput, and logs the trials.
 
-    It trains with a batch of the training input, if there is one, over and over while learners are
-    added; then all variables are what they were. No value of a model travels meanwhile. Returns the
-    dataset to train with.
+    It trains repeatedly on one batch of the input, if there is one, while it adds learners. It then
+    restores all variables. No weights are sent meanwhile. Returns the dataset to train with.
     """
     strategy, learners, model = runs.strategy, runs.learners, call.model
     batch = call.first_batch
@@ -82,7 +81,7 @@ def tune(
 
 
 def _gathered(session: Session, mine: list[float]) -> list[list[float]]:
-    """Returns what workers have measured, without those that have not."""
+    """Returns the throughput measurements of all workers that have any."""
     rates = np.zeros((session.config.num_workers, _MOST))
     rates[session.config.worker, : len(mine)] = mine
     found = session.gather(pb.LEARNERS, 0, 0, values=rates.reshape(-1)).values
@@ -123,7 +122,7 @@ def _tried(runs: LearnerTracer, model: keras.Model, batch: Any) -> list[float]:
 
 
 def _same_again(batch: Any, learners: int, by_steps: bool) -> Iterator:
-    """Returns an iterator that gives one batch to all learners, over and over, read as in a fit."""
+    """Returns an iterator that repeats one batch for all local model replicas, as a benchmark."""
     mine = learner_batches(tf.data.Dataset.from_tensors(batch).repeat(), learners)
     return iter(
         iterators.WorkerDataset(

@@ -68,10 +68,10 @@ class LearnerStep:
 
 
 class MixedVariables:
-    """What is mixed of one training function: what it trains, and batch statistics.
+    """The variables of a step that are averaged: trained weights and batch statistics.
 
-    It may outlive the function, and does not keep its variables. On the wire they are float32, or
-    float64 if they are that wide.
+    It may outlive the step function, and does not keep the variables alive. Values are sent as
+    float32, or as float64 for variables of that dtype.
     """
 
     def __init__(self, step: LearnerStep) -> None:
@@ -89,7 +89,7 @@ class MixedVariables:
 
     @property
     def own(self) -> list[tf.Variable]:
-        """What this worker trains with."""
+        """This worker's training copies of the averaged variables."""
         return [v.copies[0] for v in self._common]
 
     @property
@@ -100,19 +100,19 @@ class MixedVariables:
         return [id(v) for v in self._common] == [id(v) for v in other._common]
 
     def has(self, variable: object) -> bool:
-        """Returns whether a variable of the program's is one of them."""
+        """Returns whether a model variable takes part in model averaging."""
         return any(variable is v for v in self._common)
 
     def read(self, own: bool) -> list[np.ndarray]:
-        """Returns the values with which this worker trains, or else those that are seen outside.
+        """Returns the values of the worker's training copies if `own`, else of the user's model.
 
-        They are flat arrays, as wide as on the wire.
+        They are flat arrays, in the dtypes in which they are sent.
         """
         variables = self.own if own else [adapter.components(v)[0] for v in self._common]
         return [tf.cast(v.read_value(), wire_dtype(v)).numpy().reshape(-1) for v in variables]
 
     def assign(self, values: Sequence[np.ndarray], own: bool) -> None:
-        """Writes what is seen outside of training, and, if `own`, what this worker trains with."""
+        """Assigns `values` to the user's model and, if `own`, to the worker's training copies."""
         for variable, copy, value in zip(self._common, self.own, values, strict=True):
             shaped = tf.cast(value.reshape(variable.shape), variable.dtype)
             # A component says nothing to those who watch what the program writes.
@@ -122,7 +122,7 @@ class MixedVariables:
 
 
 class Learners:
-    """How many learners a worker has; they are dealt out to devices in turn.
+    """A worker's learners (local model replicas), assigned to its devices round-robin.
 
     Each variable that training writes has its `copies`, one for every learner.
     """
@@ -137,7 +137,7 @@ class Learners:
         return self.per_device * len(self._devices)
 
     def forget(self) -> None:
-        """Gives all copies up; they are made anew where a function is traced anew."""
+        """Drops the local replicas' variable copies; the next trace recreates them."""
         for variable in self._worker.registry.alive():
             variable.copies = variable.copies[: adapter.is_sync_on_read(variable)]
 
@@ -145,7 +145,7 @@ class Learners:
         return self._devices[learner % len(self._devices)]
 
     def prepare(self, step: LearnerStep) -> None:
-        """Makes the copies that a step needs and that are not there."""
+        """Creates any missing per-replica copies of the variables that a step writes."""
 
         def copy(variable: tf.Variable, number: int) -> tf.Variable:
             value, name = self._first_value(variable, number), variable.name.split(":")[0]
@@ -164,16 +164,16 @@ class Learners:
         vars_lib.untraced(make)
 
     def captured(self, step: LearnerStep, learner: int) -> list[tf.Tensor]:
-        """Returns what a training function captures when it is a learner's."""
+        """Returns a step's captured inputs, with one local replica's variables substituted."""
         instead = {
             id(adapter.components(v)[0].handle): v.copies[learner].handle for v in step.written
         }
         return [instead.get(id(t), t) for t in step.function.captured_inputs]
 
     def distances(self) -> tuple[list[float], float | None]:
-        """Returns how far each learner is from the central model, in lengths of that.
+        """Returns each local replica's distance from the central model, relative to its norm.
 
-        And the root mean square of all their differences from it, if there are any.
+        Also returns the root mean square of all their differences from it, if there are any.
         """
         apart, length, size = [0.0] * self.count, 0.0, 0
         for variable in filter(lambda v: v.trainable, self._copied()):
@@ -186,13 +186,13 @@ class Learners:
         return each, math.sqrt(sum(apart) / (size * self.count)) if size else None
 
     def restart(self, variables: Iterable[tf.Variable] | None = None) -> None:
-        """Gives every learner the program's own values of these variables, or of all."""
+        """Resets all local replicas to the user's model, for `variables` or for all variables."""
         for variable in self._copied() if variables is None else variables:
             for number, copy in enumerate(variable.copies):
                 copy.assign(self._first_value(variable, number))
 
     def _copied(self) -> list[tf.Variable]:
-        """Returns what learners have copies of, but for metrics."""
+        """Returns the non-metric variables of which each local model replica has a copy."""
         there = self._worker.registry.alive()
         return [v for v in there if v.copies and not adapter.is_sync_on_read(v)]
 
@@ -230,7 +230,7 @@ class _LearnerUpdates(UpdateSequence):
 
 
 class LearnerTracer(StepTracer):
-    """Runs of learners, with mixing around their steps, which the strategy emits.
+    """Traces the steps of all learners, together with the strategy's model averaging.
 
     Attributes:
         tried: What was traced while this worker tries numbers of learners for itself, as if it were
@@ -249,7 +249,7 @@ class LearnerTracer(StepTracer):
         self.tried: dict[Any, LearnerStep] | None = None
 
     def emit(self, call: Callable, args: tuple, kwargs: dict) -> Any:
-        """Emits one run, and returns what `call` does, in PerReplica values of learners.
+        """Builds one step for all local model replicas; returns their outputs as `PerReplica`.
 
         `call` executes the user's function for one replica. Of a PerReplica value among the
         arguments, each learner takes its part.
@@ -298,7 +298,7 @@ class LearnerTracer(StepTracer):
     def _trace(
         self, call: Callable, given: tuple, tensors: Sequence[Sequence[tf.Tensor]]
     ) -> LearnerStep:
-        """Traces a function for what is `given` to a learner; others have `tensors` like these."""
+        """Traces the step function once, with one local replica's arguments, for all to reuse."""
         specs = []
         for same in zip(*tensors, strict=True):
             shapes = [tensor.shape for tensor in same]

@@ -47,7 +47,7 @@ class VariableStore(Protocol):
         """Gives the new variables the names that they have on worker 0."""
 
     def commit(self) -> None:
-        """Adds the new variables to the synchronized ones."""
+        """Marks the new variables as synchronized, after their initial broadcast."""
 
     def specs(self) -> list[VariableSpec]:
         """Describes the synchronized variables."""

@@ -119,7 +119,7 @@ class StepTracer:
     # Steps of a worker without a service.
 
     def count_alone(self) -> None:
-        """Emits the counting of a step."""
+        """Adds a graph op that increments the step counter of a single-worker job."""
         self.token.assign_add(1, read_value=False)
         if adapter.is_compiled():
             return
@@ -127,7 +127,7 @@ class StepTracer:
         self._ends.assign([tf.where(self._ends[0] > 0, self._ends[0], now), now])
 
     def count_if_alone(self) -> None:
-        """Counts a step if this worker has no service that does so."""
+        """Counts a step locally if there is no aggregation service to count it."""
         if self.controller is None:
             self.count_alone()
 
@@ -171,7 +171,7 @@ class StepTracer:
         return self.context.changed(loss_scale=loss_scale)
 
     def carried(self) -> Callable[[], contextlib.AbstractContextManager]:
-        """Returns what a replica's thread enters in order to share this thread's step."""
+        """Returns a context that carries this thread's step state over to a replica's thread."""
         return functools.partial(self.context.changed, site=self.site, loss_scale=self.loss_scale)
 
     @contextlib.contextmanager
@@ -195,7 +195,7 @@ class StepTracer:
 
     @contextlib.contextmanager
     def applying_reduced_gradients(self) -> Iterator[None]:
-        """Returns the context in which an optimizer does so."""
+        """Returns a context in which an optimizer applies gradients without an all-reduce."""
         if self.site is not None:
             self.site.changes_gradients = True
         with self.scaling(None), self.updates.of_reduced_gradients():
@@ -210,7 +210,7 @@ class StepTracer:
             tf.random.set_seed(int.from_bytes(digest, "little") >> 1)
 
     def replay(self, site: TracedStep) -> None:
-        """Applies the stored results of a round instead of computing a step, or emits that."""
+        """Applies a completed round's stored results instead of computing the step."""
         site.begin_replay()
         try:
             with self.at(site):
@@ -265,7 +265,7 @@ class StepTracer:
         return [tf.cast(r, v.dtype) for r, v in zip(results, values, strict=True)]
 
     def keep_in_lockstep(self) -> None:
-        """Emits an all-reduce of nothing, which makes a step without gradients one of the job."""
+        """Adds an empty all-reduce, so that a step without gradients still synchronizes."""
         self.all_reduce(_SUM, [tf.zeros([1])])
 
     def combine_assigned(self, variables: Sequence[tf.Variable]) -> None:
@@ -290,7 +290,7 @@ class StepTracer:
         return self.all_reduce(_SUM, weighted)
 
     def _maxima(self, variables: Sequence[tf.Variable]) -> list[tf.Tensor]:
-        """The service only adds, so each worker fills its own row of a table."""
+        """Computes cross-worker maxima with a sum all-reduce: each worker fills one table row."""
         mine = tf.one_hot(self.strategy.worker_index, self.strategy.num_workers, dtype=tf.float64)
         tables = []
         for variable in variables:

@@ -36,7 +36,7 @@ def part_specs(specs: Iterable[TensorSpec]) -> list[tf.TensorSpec]:
 
 
 def from_parts(specs: Iterable[TensorSpec], parts: Iterable[tf.Tensor]) -> list[Any]:
-    """The inverse of `to_parts`."""
+    """Rebuilds dense tensors and `IndexedSlices` from a flat list; inverts `to_parts`."""
     remaining, values = iter(parts), []
     for spec in specs:
         value = next(remaining)
@@ -60,7 +60,7 @@ def values_of(gradient: Any) -> tf.Tensor:
 
 
 def with_values(gradient: Any, values: tf.Tensor) -> Any:
-    """Returns a gradient in which `values` replace what `values_of` returns."""
+    """Returns a gradient with new `values`; a sparse gradient keeps its indices."""
     if not isinstance(gradient, tf.IndexedSlices):
         return values
     return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)

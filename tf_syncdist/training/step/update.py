@@ -96,7 +96,7 @@ class UpdateSequence:
         return self._progress.changed(is_reduced=True, has_unique_rows=unique_rows)
 
     def suspended(self) -> contextlib.AbstractContextManager:
-        """Returns a context in which no all-reduce counts as that of the current update."""
+        """Returns a context whose all-reduces are not treated as the optimizer's gradient sum."""
         return self._progress.changed(awaits_all_reduce=False)
 
     def is_overwritten(self, variable: tf.Variable) -> bool:
@@ -153,7 +153,7 @@ class UpdateSequence:
         return table_rows.in_rows(values, were_sparse)
 
     def applier(self, optimizer: keras.optimizers.Optimizer, keras_update: Callable) -> Callable:
-        """Returns the merge function that stands in for the one with which Keras writes variables.
+        """Returns the `merge_call` function that clips and applies the aggregated gradients.
 
         It must be called on the replica's thread; the result runs in cross-replica context.
         """

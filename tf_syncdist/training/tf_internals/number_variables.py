@@ -41,7 +41,7 @@ class _Number:
 class MirroredNumber(_Number, adapter.MirroredVariable):
     """A variable that is the same on all devices of a worker.
 
-    A graph that has captured the handle reads without a word.
+    Reads by a graph that has captured the handle do not trigger the callbacks.
 
     Attributes:
         assigned: How often Python has assigned a value, which a graph does without a word.

@@ -71,7 +71,7 @@ _SCATTERS_SUMS = {"ResourceScatterAdd", "ResourceScatterSub", "ResourceScatterNd
 def find(
     function: Any, variables: Iterable[tf.Variable], metrics: Iterable[tf.Variable] = ()
 ) -> dict[int, UpdateRule]:
-    """Returns how a function updates variables, by their identity; nothing for what it leaves."""
+    """Returns, by variable id, how a function updates each one, such as by sum or maximum."""
     writes = writes_of(function, variables, {id(v) for v in metrics}, follows=True)
     return {v: joint(set(rules)) for v, rules in writes.items() if set(rules) != {_SAME}}
 
@@ -79,9 +79,9 @@ def find(
 def come_apart(
     function: Any, registry: VariableRegistry, updated: Collection[int]
 ) -> list[tf.Variable]:
-    """Returns weights that a step changes by what only this worker has, and not by an exchange.
+    """Returns the weights that would diverge because a step assigns worker-local data to them.
 
-    Those that an optimizer has `updated` are none.
+    Variables that an optimizer has `updated` are excluded.
     """
     used = registry.containers(function.graph.variables)
     weights = [v for v in used if v.trainable and v.dtype.is_floating and id(v) not in updated]
@@ -126,9 +126,9 @@ def writes_of(
     metrics: Collection[int] = (),
     follows: bool = False,
 ) -> dict[int, list[UpdateRule]]:
-    """Returns the rule of each operation that writes a variable.
+    """Classifies each variable write in a function, for example as a sum or a moving average.
 
-    It is only right if values are followed, which takes longer.
+    The classification is valid only with `follows`, which tracks data flow and takes longer.
     """
     return _read(function, variables, metrics, follows).writes
 
@@ -158,7 +158,7 @@ def _read(
 def of_kept(
     function: Any, registry: VariableRegistry, owned: Iterable[tf.Variable]
 ) -> dict[int, UpdateRule]:
-    """Returns how training updates metrics and what is kept, by a variable's first copy."""
+    """Returns how a step updates metrics and layer state, keyed by each variable's first copy."""
     owned_ids, used = {id(v) for v in owned}, registry.containers(function.graph.variables)
     metrics = [adapter.components(v)[0] for v in used if adapter.is_sync_on_read(v)]
     kept = [adapter.components(v)[0] for v in used if is_kept(v) and id(v) not in owned_ids]
@@ -179,7 +179,7 @@ class Effects(NamedTuple):
 
 
 def effects_of(node: Any, library: dict[str, Any], handles: Collection[int]) -> Effects:
-    """Returns what a stateful node does, of which the inputs with these numbers are resources."""
+    """Returns a stateful node's side effects; `handles` are the indices of its resource inputs."""
     names = [name for name in node.input if not name.startswith("^")]
     reader = _Reader(library, set(), follows=False)
     if handles:
@@ -222,7 +222,7 @@ class _Reader:
         self._conditions: set[int] = set()
 
     def follow(self, nodes: Sequence[Any], values: dict[str, list[Dependence]]) -> None:
-        """Adds what is known of the outputs of nodes to `values`."""
+        """Records in `values` how each node's outputs depend on the variables' old values."""
         # What a node is given stands before it, but for what loops keep for their gradients.
         for node in nodes:
             inputs = [_output(values, i) for i in node.input if not i.startswith("^")]
@@ -286,7 +286,7 @@ class _Reader:
         return [_output(values, function.ret[o.name]) for o in function.signature.output_arg]
 
     def _loop(self, condition: str, body: str, inputs: list[Dependence]) -> list[Dependence]:
-        """Follows a loop's values until they depend on nothing new; they soon do."""
+        """Propagates variable dependencies through a while loop until they reach a fixed point."""
         before, joined = self._conditions, None
         while joined != inputs:
             inputs = joined or inputs
@@ -315,7 +315,7 @@ _QUOTIENTS = ("Div", "DivNoNan", "RealDiv")
 
 
 def _combined(kind: str, inputs: Sequence[Dependence]) -> Dependence:
-    """Returns how an operation's output depends on old values, given how its inputs do."""
+    """Derives how an op's output depends on the variables' old values, from its inputs."""
     return {v: _rule(kind, [i.get(v) for i in inputs]) for v in {v for i in inputs for v in i}}
 
 

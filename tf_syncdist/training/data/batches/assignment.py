@@ -34,7 +34,7 @@ class Assignment(NamedTuple):
         return not self.is_fixed and not self.overlaps
 
     def piece_of(self, batch: Any) -> Any:
-        """Returns the index of this worker's piece of a batch; `pieces` or more if it gets none.
+        """Returns the index of this worker's part of a global batch; at least `pieces` for none.
 
         Args:
             batch: The number of the batch, counted over all passes.

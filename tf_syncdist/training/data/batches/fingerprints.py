@@ -36,7 +36,7 @@ class Probe(Protocol):
     def __call__(
         self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None
     ) -> tf.Tensor:
-        """Emits the fingerprinting of a batch; returns a tensor that depends on it.
+        """Adds graph ops that fingerprint a batch; returns a tensor that depends on them.
 
         Args:
             number: The position of the batch in its iterator.
@@ -153,14 +153,14 @@ class InputCheck:
         self._starts: collections.Counter[int] = collections.Counter()
 
     def begin_pass(self, number: int) -> None:
-        """Must be called before each new iterator is created."""
+        """Starts fingerprinting a new pass over the data; call it before creating an iterator."""
         self._pass = number
         self._starts.clear()
 
     def __call__(
         self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None
     ) -> tf.Tensor:
-        """Emits the check, as a `Probe`. Every call adds a branch that is compared separately."""
+        """Adds graph ops that report batch fingerprints; each call is compared separately."""
         branch = self._branches % _MAX_BRANCHES
         self._branches += 1
 
@@ -180,7 +180,7 @@ class InputCheck:
         return tf.cond(is_power_of_two | tf.equal(number % self._interval, 0), choose, skip)
 
     def _choose(self, branch: int, number: np.int64) -> np.int64:
-        """Returns 0 to skip a batch, 1 to report its raw rows and 2 to report prepared ones."""
+        """Selects what to fingerprint: 0 for nothing, 1 for raw and 2 for preprocessed data."""
         self._starts[branch] += int(number == 0)
         # A `repeat` further down restarts the numbering, at a time that depends on prefetching.
         if self._starts[branch] != 1:

@@ -56,7 +56,7 @@ def piece(batch: Any, index: Any, pieces: Any, min_rows: int = 1) -> Any:
 
 
 def part(batch: Any, index: Any, pieces: int, number: Any) -> Part:
-    """Returns one piece of a batch together with its share."""
+    """Returns part `index` of a batch split into `pieces`, with its fraction of the examples."""
     size = batch_size(batch)
     start, stop = bounds(tf.cast(index, tf.int64), pieces, size)
     return Part(piece(batch, index, pieces), share_of(stop - start, size), number)
@@ -165,7 +165,7 @@ def check_static_rows(branches: list[tf.data.Dataset]) -> None:
 
 
 def assert_equal_rows(batch: Any, branches: list[tf.data.Dataset]) -> None:
-    """Emits the check of `check_static_rows` for lengths that are known only at run time."""
+    """Adds a run-time assertion that all tensors of a batch have the same number of examples."""
     leaves = iter(tf.nest.flatten(batch))
     for branch in branches:
         tensors = [next(leaves) for _ in tf.nest.flatten(branch.element_spec)]

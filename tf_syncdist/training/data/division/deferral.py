@@ -61,7 +61,7 @@ class Deferred:
 
     @property
     def spec(self) -> Any:
-        """The structure of a prepared element."""
+        """The spec of an element after all postponed `map` functions."""
         return self.stages[-1].spec if self.stages else self.source.element_spec
 
     @property
@@ -70,7 +70,7 @@ class Deferred:
 
     @property
     def parallel_calls(self) -> int | None:
-        """How many elements may be prepared at once if one function applies all stages."""
+        """The `num_parallel_calls` for a single `map` that applies all postponed functions."""
         stages = [stage for stage in self.stages if stage.function is not None]
         # Seeded functions stay paired only if they are called in order.
         if any(s.function and s.function.is_seeded and s.parallel_calls is None for s in stages):
@@ -78,19 +78,19 @@ class Deferred:
         return next((s.parallel_calls for s in stages if s.parallel_calls is not None), None)
 
     def prepare(self, element: Any, site: CallSite) -> Any:
-        """Applies all stages to a raw element."""
+        """Applies the postponed `map` functions to an unprocessed dataset element."""
         for stage in self.stages:
             element = stage.apply(element, site)
         return element
 
     def deterministic_prefix(self) -> "Deferred":
-        """Returns the stages that give the same result on all workers, and nothing after them."""
+        """Returns the leading `map` stages, up to the first that may differ between workers."""
         count = next((n for n, s in enumerate(self.stages) if not s.is_deterministic), None)
         return dataclasses.replace(self, stages=() if any(self.is_random) else self.stages[:count])
 
 
 def stage_of(node: tf.data.Dataset, streams: RandomStreams) -> DeferredMap:
-    """Returns the stage that does what a `map` does."""
+    """Converts a `Dataset.map` node into a stage that can be applied after sharding."""
     (function,) = nodes.functions(node)
 
     def apply(element: Any, site: CallSite) -> Any:
@@ -105,7 +105,7 @@ def map_own(
     parallel_calls: int | None,
     functions: Sequence[DatasetFunction | None],
 ) -> tf.data.Dataset:
-    """Maps a function that calls some deferred functions."""
+    """Maps `apply`, which calls the postponed `functions`, over this worker's examples."""
     mapped = map_elements(dataset, apply, parallel_calls)
     has_seeds = any(function is not None and function.has_seeded_ops for function in functions)
     return draws_for_own_rows(mapped) if has_seeds else mapped
@@ -124,7 +124,7 @@ class Deferrer:
         self._streams = streams
 
     def defer(self, dataset: tf.data.Dataset, is_zipped: bool = False) -> Deferred:
-        """Defers as many of the last `map`s of a dataset as the rules allow.
+        """Splits off a dataset's trailing `map` calls that can safely run after sharding.
 
         Args:
             dataset: A node of the pipeline.
@@ -146,7 +146,7 @@ class Deferrer:
     def _pass(
         self, dataset: tf.data.Dataset, below: list[Deferred], is_zipped: bool
     ) -> Deferred | None:
-        """Moves the deferred stages of a node's inputs behind the node."""
+        """Reorders a transformation to run before the postponed `map` calls of its inputs."""
         name = nodes.kind(dataset)
         if name == "Zip":
             return _zip(dataset, below)
@@ -168,7 +168,7 @@ def _capacity(shuffle: tf.data.Dataset) -> int | None:
 def fit_buffer(
     deferred: Deferred, capacity: int | None, is_zipped: bool = False
 ) -> Deferred | None:
-    """Applies rule 5 before raw elements enter a buffer; `None` if they must all be prepared.
+    """Keeps postponed `map` calls from enlarging a buffer; `None` if they must run before it.
 
     If the size of raw elements is not known in advance, as for records, each one is measured.
 
@@ -206,7 +206,7 @@ def fit_buffer(
 
 
 def _zip(dataset: tf.data.Dataset, branches: list[Deferred]) -> Deferred:
-    """Zips the raw elements. Each stage stays separate, so a sequential `map` stays sequential."""
+    """Zips the branches before their postponed `map` calls, which stay separate stages."""
 
     def on_branch(place: int, stage: DeferredMap, parts: tuple, site: CallSite) -> tuple:
         return (*parts[:place], stage.apply(parts[place], site), *parts[place + 1 :])
@@ -277,7 +277,7 @@ def _unwrap(spec: Any, value: tf.Tensor) -> Any:
 
 
 def _on_side(is_first: bool, side: Deferred) -> list[DeferredMap]:
-    """Returns stages that apply those of `side` to each `Either` that holds one of its elements."""
+    """Returns one branch's `map` stages, adapted to skip elements of the other branch."""
 
     def apply(spec: Any, stage: DeferredMap, either: Either, site: CallSite) -> Either:
         def transform() -> tf.Tensor:
@@ -296,7 +296,7 @@ def _on_side(is_first: bool, side: Deferred) -> list[DeferredMap]:
 
 
 def _then_unwrap(stages: list[DeferredMap], spec: Any) -> tuple[DeferredMap, ...]:
-    """Lets the last stage unwrap its `Either`, both of whose sides match `spec` by then."""
+    """Extends the last `map` stage to unwrap its tagged union (`Either`) into `spec`."""
     *before, last = stages
 
     def apply(either: Either, site: CallSite) -> Any:

@@ -63,7 +63,7 @@ class Divided:
 
 
 def divide(rules: Rules, request: DivisionRequest) -> Divided:
-    """Returns a worker's pieces of the batches of `rules.dataset`."""
+    """Shards the input pipeline so that it yields this worker's part of each global batch."""
     has_gain = request.assignment.num_workers > 1 or request.skip_control is not None
     found = None
     if has_gain and rules.is_rewritable:
@@ -88,7 +88,7 @@ class _Divider:
         self._can_skip = False
 
     def divide(self) -> Divided | None:
-        """Returns `None` if the worker would have to prepare whole batches."""
+        """Shards the pipeline ahead of its preprocessing; returns `None` if that is impossible."""
         dataset = self._divide(self._rules.dataset, self._request.repeats)
         return None if dataset is None else Divided(dataset, can_skip=self._can_skip)
 
@@ -133,7 +133,7 @@ class _Divider:
         return self._assignment.is_fixed and self._rules.may_defer_rows(node)
 
     def _map(self, node: tf.data.Dataset, parts: tf.data.Dataset) -> tf.data.Dataset:
-        """Applies a `map` behind `batch` to this worker's rows."""
+        """Applies a `map` that follows `batch` to this worker's examples only."""
         stage = stage_of(node, self._request.streams)
 
         def apply(part: Any) -> Any:
@@ -166,7 +166,7 @@ class _Divider:
         return parts.apply(tf.data.experimental.assert_cardinality(length))
 
     def slice(self, dataset: tf.data.Dataset, repeats: bool, with_shares: bool) -> tf.data.Dataset:
-        """Returns this worker's pieces of batches that are prepared whole."""
+        """Returns a dataset that slices this worker's part out of fully preprocessed batches."""
         assignment, probe = self._assignment, self._request.probe
         branches = adapter.zipped(dataset)
         is_random = self._rules.unshared_leaves(dataset)
@@ -282,7 +282,7 @@ def _fits_window(spec: Any) -> bool:
 
 
 def samplers(examples: tf.data.Dataset, deferred: Deferred) -> tuple[Sampler, Sampler | None]:
-    """Returns the samplers of a `Probe` for a dataset of the raw examples of one batch."""
+    """Returns functions that sample a batch for fingerprinting, before and after preprocessing."""
     prefix = deferred.deterministic_prefix()
 
     def sampled(prepare: Deferred | None) -> list[tf.Tensor]:

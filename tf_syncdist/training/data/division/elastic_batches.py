@@ -82,7 +82,7 @@ class Preparer:
         return self.examples.functions + [s.function for s in self.batch_stages if s.function]
 
     def prepare(self, raw: Any, site: CallSite) -> Any:
-        """Emits the preparation of some raw rows."""
+        """Applies the postponed preprocessing (`map` calls) to the examples in `raw`."""
         batch, calls = raw, self.examples.parallel_calls
         if self.examples.stages:
             batch = tf.map_fn(
@@ -98,7 +98,7 @@ class Preparer:
     def dataset(
         self, expected: Callable[[], tuple[int, int, int]], probe: Probe, repeats: bool
     ) -> tf.data.Dataset:
-        """Returns the `Unprepared` batches.
+        """Returns global batches in which only this worker's expected part is preprocessed.
 
         Args:
             expected: Returns the first piece to prepare, the piece after the last one, and the
@@ -129,12 +129,12 @@ class Preparer:
 
 
 def wrap(batch: Any) -> tf.Tensor:
-    """Returns the value of `Unprepared.prepared` for some prepared rows."""
+    """Wraps preprocessed examples in an `Optional`, so that a new size causes no retracing."""
     return tf.raw_ops.OptionalFromValue(components=tf.nest.flatten(batch))
 
 
 def preparer_of(rules: Rules, streams: RandomStreams, identity: tf.data.Dataset) -> Preparer | None:
-    """Returns how to prepare the rows of a pipeline separately; `None` if nothing can be deferred.
+    """Returns an object that preprocesses parts of a batch on demand; `None` if impossible.
 
     Args:
         rules: The pipeline, and what may be deferred in it.
@@ -191,7 +191,7 @@ def _defer_examples(
 
 
 def _fits_shuffle(preparer: Preparer, shuffle: tf.data.Dataset) -> bool:
-    """Applies rule 5 to a `shuffle` of batches."""
+    """Returns whether unprocessed batches stay within the memory limit of a shuffle buffer."""
     batches, examples = nodes.argument(shuffle, "buffer_size"), preparer.examples
     if preparer.batch_stages or preparer.size is None or examples.max_bytes is None:
         return False

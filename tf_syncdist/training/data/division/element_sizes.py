@@ -49,7 +49,7 @@ def max_bytes_in(dataset: tf.data.Dataset) -> int | None:
 
 
 def total(sizes: list[int | None]) -> int | None:
-    """Adds up upper bounds."""
+    """Returns the sum of size bounds in bytes, or `None` if any of them is unknown."""
     return None if None in sizes else sum(filter(None, sizes))
 
 

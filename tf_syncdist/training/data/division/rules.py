@@ -76,7 +76,7 @@ class Rules:
         return self.randomness.unshared_leaves(node, in_python=self.defers_python)
 
     def may_defer(self, node: tf.data.Dataset) -> bool:
-        """Returns whether a `map` may be called for some of its elements only (rules 1 to 3)."""
+        """Returns whether a `map` may run after sharding, on this worker's elements only."""
         (function,) = nodes.functions(node)
         if self.randomness.is_order_relevant(node) and (
             function.is_random or function.python_calls
@@ -89,7 +89,7 @@ class Rules:
         return _has_independent_calls(function) and not self._reads_written_variable(function)
 
     def may_defer_rows(self, node: tf.data.Dataset) -> bool:
-        """Returns whether a `map` behind `batch` may be called for some rows only (rule 7)."""
+        """Returns whether a `map` over batches may run on only this worker's part of each."""
         (function,) = nodes.functions(node)
         shapes = [tensor.shape for tensor in function.arguments]
         # A static batch size may have become a constant of the graph.
@@ -98,7 +98,7 @@ class Rules:
         return self.may_defer(node) and randomness.is_row_wise(function)
 
     def apply(self, rewrite: Callable[["Rules"], Any], result_of: Callable[[Any], Any]) -> Any:
-        """Calls `rewrite`, and calls it again with stricter rules if it violated rule 3.
+        """Rewrites the pipeline; retries if that moved only some of the seeded `map` calls.
 
         Args:
             rewrite: Rewrites the pipeline according to some rules.

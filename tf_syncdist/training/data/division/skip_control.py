@@ -25,7 +25,7 @@ class SkipControl:
         self.begin()
 
     def emit_first_needed(self) -> tf.Tensor:
-        """Emits the number of the first batch that the pipeline has to prepare."""
+        """Returns a tensor with the index of the first batch that must be preprocessed."""
         return self._first_needed.read_value()
 
     def begin(self, number: int = 0) -> None:
@@ -36,7 +36,7 @@ class SkipControl:
         self._first_needed.assign(number)
 
     def read(self, parts: tf.data.Iterator) -> Any:
-        """Returns the next `Part`, or the previous one again for a step that is replayed."""
+        """Returns the next local batch, or the previous one if the step needs no computation."""
         number, self._number = self._number, self._number + 1
         if self._last is not None and self._is_replayed():
             self._is_skipping = True

@@ -37,7 +37,7 @@ class RandomStreams:
         self._states: dict[tuple[int, CallSite], tf.Variable] = {}
 
     def own(self, function: DatasetFunction, site: CallSite) -> DatasetFunction:
-        """Returns the function to call at a site."""
+        """Returns a dataset function with random seeds unique to this worker and call site."""
         if not function.is_seeded:
             return function
         if (function, site) not in self._functions:

@@ -41,7 +41,7 @@ class OrderAgreement:
     def for_fit(
         self, inputs: Inputs, fit: int, is_past: bool, stored: StoredOrder | None = None
     ) -> InputOrder:
-        """Returns the order of a `fit`.
+        """Returns the data order (shuffle state) that all workers use in one `fit` call.
 
         Args:
             inputs: What it reads.
@@ -58,7 +58,7 @@ class OrderAgreement:
         return order
 
     def for_loop(self, inputs: Inputs, exchanges: bool = True) -> InputOrder:
-        """Returns the order of a dataset that the program distributes itself.
+        """Returns the workers' common data order for a dataset in a custom training loop.
 
         Args:
             inputs: The dataset.

@@ -135,7 +135,7 @@ class InputOrder:
             self.state[derive_seed("python", place)] = python_code.seeded_state(generator)
 
     def make_resumable(self, stored: StoredOrder) -> None:
-        """Continues a checkpoint's order, and adds to `state` what the next checkpoint needs."""
+        """Restores the data order from a checkpoint, and records it for later checkpoints."""
         own = self.state | {_SEED: [self.seed]}
         self.state = {key: stored.state.get(key, value) for key, value in own.items()}
         self.state[_START] = [stored.epoch, stored.step]
@@ -152,7 +152,7 @@ class InputOrder:
         return all(each.reshuffles or any(each.state[:2]) for each in self._shuffles.values())
 
     def python_states(self) -> dict[tuple, list]:
-        """Returns `GlobalGenerators.journal`."""
+        """Returns the recorded states of the global random generators, for a checkpoint."""
         return dict(self._generators.journal or {}) if self._generators else {}
 
     def replay_python_states(self, journal: dict[tuple, list]) -> None:
@@ -160,7 +160,7 @@ class InputOrder:
             self._generators.replay(journal)
 
     def adopt(self, reference: OrderState) -> None:
-        """Copies the reference worker's state for every node that both workers have."""
+        """Copies the reference worker's shuffle state, so that both read in the same order."""
         self.state = state = {key: reference.get(key, own) for key, own in self.state.items()}
         (self.seed,) = state.get(_SEED, [self.seed])
         for place, node in enumerate(self._nodes):
@@ -189,7 +189,7 @@ class InputOrder:
         return agreed[0] if agreed else nodes.default_cycle_length(calls)
 
     def shuffle(self, node: tf.data.Dataset) -> SharedShuffle | None:
-        """Returns the shared state of a node, or of the node that it is a copy of."""
+        """Returns the cross-worker shuffle state of a dataset node, or of its original."""
         return self._shuffles.get(id(nodes.origin(node)))
 
     def begin_python_pass(self, number: int, creates_own: bool) -> None:
@@ -207,7 +207,7 @@ class InputOrder:
             self._generators.begin_pass(number, is_per_worker, includes_seeded=is_divided)
 
     def end_python_pass(self) -> None:
-        """Returns the global generators to a shared state, unless that has been done."""
+        """Resynchronizes the global random generators across workers after a data pass."""
         number, self._open_pass = self._open_pass, None
         if number is not None:
             self.share_python_state(number)
@@ -218,7 +218,7 @@ class InputOrder:
             self._generators.end_pass(key)
 
     def finish(self) -> None:
-        """Leaves the program's generators as one process would; call it when a `fit` ends."""
+        """Advances the user's random generators to their single-process state after `fit`."""
         self._open_pass = None
         self.share_python_state("finished")
         for shuffle in self._shuffles.values():

@@ -99,7 +99,7 @@ class OrderedPipeline:
         was_read: bool,
         reader: int,
     ) -> dict[str, Any]:
-        """Returns the arguments of `nodes.copy` that a node needs in a pass."""
+        """Returns the argument overrides, such as seeds, that fix a node's order in a pass."""
         place = self._places.get(id(nodes.origin(node)))
         if place is None:
             return _for_own_rows(node, number)

@@ -23,7 +23,7 @@ _NOT_PARTITIONING = (
 
 
 def nodes_before_partition(dataset: tf.data.Dataset) -> set[int]:
-    """Returns the ids of the nodes whose elements a later node may select by position."""
+    """Returns the ids of the dataset nodes upstream of a split by position, such as `shard`."""
     of_batches = nodes_of_batches(dataset)
     found: set[int] = set()
     for node in reversed(list(nodes.walk(dataset))):

@@ -70,7 +70,7 @@ class GlobalGenerators:
         self._replayed: dict[tuple, list] = {}
 
     def replay(self, journal: dict[tuple, list]) -> None:
-        """Returns to the states of an earlier journal at its boundaries, and records later ones."""
+        """Makes each data pass reuse the random states that a checkpoint has recorded for it."""
         self.journal, self._replayed = dict(journal), dict(journal)
 
     def _at_boundary(self, *key: object) -> None:
@@ -85,7 +85,7 @@ class GlobalGenerators:
             self.journal[key] = [np.array(each.get_state(), np.uint32) for each in seeded]
 
     def adopt(self) -> None:
-        """Continues with the reference worker's sequences, whatever this worker drew before."""
+        """Synchronizes the global random generators with those of the reference worker."""
         for generator, state in self._entries:
             if state:
                 generator.set_state(state)
@@ -130,7 +130,7 @@ def reaches_seeded_generator(function: Any) -> bool:
 
 
 def seeded_generators(function: Any) -> Iterator[Any]:
-    """Yields the generators that `reaches_seeded_generator` looks for."""
+    """Yields the user-seeded random generators in a function's closures, globals and attributes."""
     seen: dict[int, object] = {}
     level = [function]
     for _ in range(_MAX_DEPTH):

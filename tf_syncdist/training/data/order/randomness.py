@@ -72,7 +72,7 @@ class Randomness:
         return id(nodes.origin(node)) in self._relevant
 
     def unshared_leaves(self, node: tf.data.Dataset, in_python: bool) -> list[bool]:
-        """Returns for each leaf of a node's elements whether workers may draw it differently.
+        """Returns, for each element component, whether randomness makes it differ by worker.
 
         Args:
             node: A node of the pipeline.
@@ -85,7 +85,7 @@ class Randomness:
         return [bool(labels & unshared) for labels in self._labels[id(node)]]
 
     def _propagate(self, node: tf.data.Dataset) -> list[Labels]:
-        """Returns the labels of a node's leaves, and records which labels affect the order."""
+        """Returns the random sources of each output component; records those that affect order."""
         name, count = nodes.kind(node), len(tf.nest.flatten(node.element_spec))
         given = [self._labels[id(source)] for source in nodes.inputs(node)]
         if name == "Zip":
@@ -123,7 +123,7 @@ class Randomness:
 
 
 def _through(function: DatasetFunction, leaves: list[Labels], label: int) -> Dependencies[int]:
-    """Propagates the labels of an element's leaves through a function that adds `label`."""
+    """Returns the random sources of a function's outputs; `label` stands for its own."""
     specs = tf.nest.flatten(function.input_spec)
     arguments = [each for each, spec in zip(leaves, specs, strict=True) if not nodes.has_none(spec)]
     if len(arguments) != len(function.arguments):
@@ -138,7 +138,7 @@ def _through(function: DatasetFunction, leaves: list[Labels], label: int) -> Dep
 
 
 def _by_leaf(tensors: list[Labels], spec: object) -> list[Labels]:
-    """Converts labels of flat tensors to labels of leaves; `None` is a leaf without a tensor."""
+    """Regroups per-tensor sets of random sources by the components of the element `spec`."""
     is_none = [nodes.has_none(leaf) for leaf in tf.nest.flatten(spec)]
     if is_none.count(False) != len(tensors):
         return [_NONE.union(*tensors)] * len(is_none)

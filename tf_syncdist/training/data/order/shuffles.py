@@ -52,7 +52,7 @@ class Usage:
     caches: tuple[tf.data.Dataset, ...] = ()
 
     def merge(self, other: "Usage") -> "Usage":
-        """Returns the usage of a node that two other nodes read."""
+        """Combines the iterator counts of two consumers that read the same dataset node."""
         is_endless = self.iterators is None or other.iterators is None
         return Usage(
             None if is_endless else (self.iterators or 0) + (other.iterators or 0),
@@ -66,7 +66,7 @@ class Usage:
 
 
 def usages(dataset: tf.data.Dataset) -> dict[int, Usage]:
-    """Returns the usage of each node of a pipeline, by the node's id."""
+    """Returns, by node id, how many iterators one pass creates over each dataset node."""
     found = {id(dataset): Usage()}
     for node in reversed(list(nodes.walk(dataset))):
         for place, source in enumerate(nodes.inputs(node)):
@@ -168,7 +168,7 @@ class SharedShuffle:
         was_read: bool,
         reader: int,
     ) -> dict[str, Any]:
-        """Returns the arguments of `nodes.copy` for a pass.
+        """Returns the shuffle arguments that give all workers the same order in pass `number`.
 
         They equal `previous` where possible, because tf.data has to optimize a changed dataset
         again, which takes a tenth of a second.

@@ -93,7 +93,7 @@ class DatasetFunction:
 
     @property
     def captures_generator(self) -> list[bool]:
-        """For each of `captures`, whether it is the handle of one of `generator_states`."""
+        """For each captured tensor, whether it is the state of a random generator."""
         handles = {id(c.handle) for v in self.generator_states for c in adapter.components(v)}
         return [id(tensor) in handles for tensor in self._traced.captured_inputs]
 

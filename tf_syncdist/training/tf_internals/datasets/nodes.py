@@ -282,7 +282,7 @@ def _input_arguments(name: str, variants: list[tf.Tensor]) -> dict[str, Any]:
 
 
 def _other_arguments(node: tf.data.Dataset) -> dict[str, Any]:
-    """Returns the arguments that a node holds under another name or in another form."""
+    """Returns the op arguments that a dataset does not store as plain `_<name>` attributes."""
     name = kind(node)
     if name in ("Shuffle", "Random"):
         generator = node._tf_syncdist_generator
@@ -388,7 +388,7 @@ class Batching:
         self.pads_to_longest = any(-1 in shape.numpy() for shape in padded)
 
     def apply(self, pairs: tf.data.Dataset, size: int) -> tf.data.Dataset:
-        """Batches pairs of an int64 vector and an example in the same way, `size` at a time."""
+        """Batches (int64 vector, example) pairs like the original dataset, `size` at a time."""
         drops, batched = self.drops_remainder, self.dataset
         if self._is_ragged:
             specs = tf.nest.flatten(batched.element_spec)
