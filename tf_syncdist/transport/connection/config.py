@@ -14,7 +14,7 @@ from tf_syncdist.transport.wire.shared_segment import host_id
 
 
 class SessionConfig(NamedTuple):
-    """What a worker tells the service about itself and the job, as `Hello` in the contract says.
+    """A worker's connection settings, and the job options for its handshake (`Hello`).
 
     Args:
         addresses: Address of every shard; the first one decides.
@@ -59,17 +59,17 @@ class SessionConfig(NamedTuple):
 
     @property
     def can_move(self) -> bool:
-        """Whether a shard can move from one service to the next."""
+        """Whether a shard can fail over to a standby service."""
         return len(self.standbys) > 1
 
     @property
     def has_ps(self) -> bool:
-        """Whether it can, and `ps` tasks serve at first."""
+        """Whether failover is possible and `ps` tasks host the shards initially."""
         return self.can_move and self.standbys[0].is_ps
 
     @property
     def on_hosts(self) -> bool:
-        """Whether each machine with workers is to serve an equal part of every bucket."""
+        """Whether each worker machine aggregates an equal part of every gradient bucket."""
         if not self.can_move or not self.has_ps:
             return self.can_move
         # Slices are larger then, of which sums over the workers of a machine take less time.
@@ -79,7 +79,7 @@ class SessionConfig(NamedTuple):
 
     @property
     def waits_for_all(self) -> bool:
-        """Whether rounds wait for all workers; the service refuses what is no policy."""
+        """Whether rounds wait for all workers. The service, not this, rejects invalid policies."""
         with contextlib.suppress(ValueError):
             return waits_for_all(deserialize(self.cutoff))
         return False

@@ -47,7 +47,7 @@ Endpoint = tuple[Any, ...]
 def beat(
     channel: grpc.Channel, credentials: Credentials, request: pb.BeatRequest, seconds: float
 ) -> pb.BeatReply:
-    """Says something to a service besides any stream; returns what it answers within some time."""
+    """Sends one heartbeat RPC to a service, and returns its reply within `seconds`."""
     call = channel.unary_unary(
         messages.BEAT, pb.BeatRequest.SerializeToString, pb.BeatReply.FromString
     )
@@ -55,10 +55,9 @@ def beat(
 
 
 class Heartbeat:
-    """A thread that says "I am alive" to a shard, on a connection of its own.
+    """A thread that sends heartbeats to a shard over a dedicated connection.
 
-    Bulk data on a thin network can stand in front of a message for many seconds; these have no
-    bulk data in front of them.
+    On a slow link, gradients could delay a heartbeat on a shared connection for many seconds.
 
     Args:
         on_heard: Called with the address and the shards that know this worker there, after each
@@ -98,7 +97,7 @@ class Heartbeat:
         self._thread.start()
 
     def close(self) -> None:
-        """Falls silent. May be called twice."""
+        """Stops sending heartbeats. Idempotent."""
         if not self._closed.is_set():
             self._closed.set()
             self.disconnect()
@@ -106,7 +105,7 @@ class Heartbeat:
                 self._thread.join(2.0)
 
     def disconnect(self) -> None:
-        """Ends the connection; the next one goes where the name in the address leads by then."""
+        """Closes the heartbeat connection, so that the next one resolves the host name again."""
         with self._lock:
             former, self._channel = self._channel, None
         if former is not None:
@@ -124,7 +123,7 @@ class Heartbeat:
         return beat(channel, credentials, request, timeout_seconds)
 
     def _learn_machine(self) -> None:
-        """Finds out where the shard's machine answers, after it has; a firewall may not let it."""
+        """Records the shard host's endpoint for TCP liveness probes, if it answers them."""
         channel = self._channel
         if self._config.can_move and channel is not self._machine[0]:
             endpoint = endpoint_of(self._address)
@@ -132,7 +131,7 @@ class Heartbeat:
             self._machine = (channel, endpoint if is_there else None)
 
     def _look_at_machine(self) -> None:
-        """Says so if the shard's machine has stopped to answer."""
+        """Probes the shard's host, and reports it as lost if it does not respond."""
         channel, endpoint = self._machine
         if endpoint is None or answers(endpoint, self._timeout):
             return
@@ -168,7 +167,7 @@ class Heartbeat:
 
 
 def endpoint_of(address: str) -> Endpoint | None:
-    """Returns where "host:port" leads; `None` if that is not known."""
+    """Resolves "host:port" to a socket endpoint; returns `None` if that fails."""
     host, _, port = address.rpartition(":")
     try:
         return socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)[0]
@@ -177,9 +176,9 @@ def endpoint_of(address: str) -> Endpoint | None:
 
 
 def answers(endpoint: Endpoint, seconds: float) -> bool:
-    """Returns whether a machine accepts or refuses one of some connections in time.
+    """Returns whether a host is up: it accepts or refuses a TCP connection within `seconds`.
 
-    Its kernel does so by itself, also for a process that is stopped or has no turn.
+    The kernel responds even if the process is suspended or starved of CPU time.
     """
     try:
         with contextlib.ExitStack() as stack:

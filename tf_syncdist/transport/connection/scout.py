@@ -96,7 +96,7 @@ class Scout:
         return self._refusal
 
     def is_deserted(self, members: Collection[int]) -> bool:
-        """Returns whether at least half of the standbys are on live hosts but not listening.
+        """Returns whether the job seems over: half of its standbys or more refuse connections.
 
         The same must hold for the standbys on the hosts of `members`, because a job outlives its
         `ps` tasks and the workers that it has evicted.

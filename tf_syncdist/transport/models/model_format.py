@@ -28,7 +28,7 @@ ABSENT, DONE = (
 
 
 class ModelFormat:
-    """Which models workers exchange: those of one job, and of one training of it."""
+    """The wire format of the models that gossip peers exchange in one training of a job."""
 
     def __init__(
         self, variables: Sequence[Spec], job_seed: int, worker: int, key: tuple[int, int] = (0, 0)
@@ -42,11 +42,11 @@ class ModelFormat:
 
     @property
     def nothing(self) -> Model:
-        """That to which no model was added."""
+        """The empty sum of models, to which the models that peers push are added."""
         return Model(0, [np.zeros(1, dtype) for _, dtype in self._tensors])
 
     def seconds(self, patience: float) -> float:
-        """Returns how long a model may take to come from a worker that answers in time."""
+        """Returns the timeout for receiving a model: `patience` plus its transfer time."""
         return patience + self._nbytes / _LEAST_BYTES_PER_SECOND
 
     def request(self, action: pb.CenterAction, serial: int = 0) -> bytes:
@@ -55,7 +55,7 @@ class ModelFormat:
         return messages.encode(pb.ToAggregator(center_request=request))
 
     def is_asked_for(self, request: pb.CenterRequest) -> bool:
-        """Returns whether a request is about this training, and not an earlier or later one."""
+        """Returns whether a peer's request belongs to the current training run."""
         ours = self._about
         if request.job_seed != ours.job_seed:
             raise messages.WireError(
@@ -65,9 +65,9 @@ class ModelFormat:
         return (request.fit, request.revision) == (ours.fit, ours.revision)
 
     def receive(self, connected: MessageSocket, with_values: bool = True) -> Model | None:
-        """Returns the model that comes next, or `None` if the other worker has none.
+        """Reads a model from a peer's connection; returns `None` if the peer has no model.
 
-        Raises a `WireError` if something else comes, or the other worker refuses what was said.
+        Raises a `WireError` on an unexpected message, or if the peer rejects the request.
         """
         nbytes = self._nbytes if with_values else 0
         found = connected.receive(None, nbytes + MOST_HEADER_BYTES)
@@ -94,7 +94,7 @@ class ModelFormat:
 
 @contextlib.contextmanager
 def deadline(connected: MessageSocket, seconds: float) -> Iterator[None]:
-    """Closes a connection if what is done with it takes too long, which is a `TimeoutError`."""
+    """Closes the connection and raises `TimeoutError` if the block takes over `seconds`."""
     give_up_at = time.monotonic() + seconds
     timer = threading.Timer(seconds, connected.close)
     timer.daemon = True

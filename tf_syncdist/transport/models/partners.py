@@ -21,9 +21,9 @@ _GREET_SECONDS = 1.0
 
 
 class Partners:
-    """Asks the other workers, one at a time.
+    """Sends model requests to gossip peers, one at a time.
 
-    Each may take `timeout_seconds` to answer, besides the time of its bytes.
+    A peer has `timeout_seconds` to reply, plus the transfer time.
     """
 
     def __init__(
@@ -56,34 +56,34 @@ class Partners:
         self._models = models
 
     def update(self, addresses: Mapping[int, str]) -> None:
-        """Says where the workers are that take part, as far as the service knows."""
+        """Updates the gossip peers' addresses from the service's membership list."""
         with self._lock:
             self._addresses = {w: a for w, a in addresses.items() if a}
 
     def present(self) -> set[int]:
-        """Returns this worker and those with whom an exchange can be tried."""
+        """Returns this worker and the gossip peers that are not marked as unresponsive."""
         with self._lock:
             return {self._worker, *(self._addresses.keys() - self._silent)}
 
     def step_of(self, worker: int) -> int | None:
         """Returns how many steps another worker has taken in this training.
 
-        It is `None` if that has no model of this training, or is silent.
+        Returns `None` if that worker is unresponsive or has no model of this training.
         """
         _, model = self._ask(worker, pb.CENTER_DESCRIBE)
         return None if model is None else model.version
 
     def pull(self, worker: int) -> Model | None:
-        """Returns another worker's model; `None` as for `step_of`."""
+        """Fetches a peer's model; returns `None` if the peer has none or is unresponsive."""
         return self._ask(worker, pb.CENTER_READ)[1]
 
     def push(self, worker: int, model: Model) -> bool:
-        """Hands a model over to another worker; returns whether it has answered."""
+        """Sends a model to a peer; returns whether the peer replied."""
         self._serial += 1
         return self._ask(worker, pb.CENTER_MIX, model)[0]
 
     def close(self) -> None:
-        """Ends what is in progress, on any thread, and asks no more. May be called twice."""
+        """Aborts pending peer requests and prevents new ones. Thread-safe and idempotent."""
         self._ended.set()
         with self._lock:
             connections = list(self._connections.values())
@@ -99,7 +99,7 @@ class Partners:
         pushed: Model | None = None,
         patience: float | None = None,
     ) -> tuple[bool, Model | None]:
-        """Returns whether another worker has answered, and which model it has shown."""
+        """Sends a request to a peer; returns whether it replied, and any model in the reply."""
         with self._lock:
             address, models = self._addresses.get(worker), self._models
         if address is None or models is None or self._ended.is_set():

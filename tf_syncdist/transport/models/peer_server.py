@@ -35,7 +35,7 @@ _PUSH_SECONDS = 10.0
 
 
 class PeerServer:
-    """Serves the model that one worker has `shown` last, if it has.
+    """Serves this worker's last published model (`shown`) to its gossip peers.
 
     Raises:
         CredentialsError: If the credentials cannot be used, or would be exposed.
@@ -61,18 +61,18 @@ class PeerServer:
         self._sockets.serve(credentials.partner_key(), self._serve)
 
     def begin(self, models: ModelFormat) -> None:
-        """Names the training. What was shown and handed over before is of another one."""
+        """Starts a new training run, discarding previously published and received models."""
         with self._lock:
             self._format, self.shown = models, None
             self._pushed = ModelHolder(models.nothing, AsyncCenter())
 
     def publish(self, model: Model) -> Model:
-        """Shows a copy of a model from now on, in place of the one before; returns the copy."""
+        """Replaces the model that peers can fetch with a copy of `model`; returns the copy."""
         self.shown = Model(model.version, [value.copy() for value in model.values])
         return self.shown
 
     def take_pushed(self) -> Model:
-        """Returns the sum of what was pushed since the last call; its version says how many."""
+        """Returns the sum of the models pushed since the last call; `version` is their count."""
         return self._pushed.replace(cast(ModelFormat, self._format).nothing)
 
     def close(self) -> None:
