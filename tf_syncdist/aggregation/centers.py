@@ -1,11 +1,10 @@
-"""The models with which workers mix theirs: which there are on one shard, and who gives them.
+"""Hosts one shard of the central models with which asynchronous workers average their weights.
 
-The service makes no variables itself: a worker gives them, and a service that was started again
-asks the one that has received the newest ones. No worker waits for another one but where there is
-no center yet.
+A worker uploads each central model (*center*). A restarted service requests it from the worker with
+the newest copy. Workers wait for each other only while a center is missing.
 
-Every training has a center of its own, and a new one whenever the program has written the variables
-itself. Workers come from one to the next by their own clocks, so there may be several at a time.
+Each training has its own center, and gets a new one whenever the user's script assigns the
+variables. Workers advance independently, so several centers may exist at once.
 """
 
 import dataclasses
@@ -36,8 +35,8 @@ class Center:
     """One shard's part of a central model, as described by the first worker to open it.
 
     Attributes:
-        workers: Those whose variables are its own, on the streams that they have now.
-        giver: The worker that was asked for it.
+        workers: The workers that have opened it, with matching variables, on their current stream.
+        giver: The worker that was asked to upload it.
         layout: How the variables are cut into slices.
     """
 
@@ -115,11 +114,11 @@ class _Mixer:
     """The service's record of a worker that averages its model with a central model.
 
     Attributes:
-        at: The center that it wants.
-        held: Which center of the service before this one it has, if it may still give that.
-        version: The version of that.
-        counts: What has become of its values.
-        counted: The last exchange in them.
+        at: The center that the worker has requested.
+        held: The previous service's center that the worker can still upload, if any.
+        version: The version of `held`.
+        counts: How many of its updates were accepted or too stale.
+        counted: The last exchange included in `counts`.
     """
 
     at: Key | None = None
@@ -153,11 +152,11 @@ class Centers(JobPart):
         self._begun_at = self._clock()
         self._mixers = [_Mixer() for _ in range(self._hello.num_workers)]
         self._centers: dict[Key, Center] = {}
-        # Whether workers are asked for centers.
+        # Whether the service has started to request uploads.
         self.goes_on = False
-        # Some of these have to come back before anything is mixed.
+        # Absent workers, some of which must reconnect before averaging resumes.
         self._lacking: Collection[int] = ()
-        # Whether any center has ever been given.
+        # Whether any center has been uploaded.
         self._has_begun = False
 
     def waits(self) -> Collection[int]:
@@ -175,12 +174,12 @@ class Centers(JobPart):
         if self.shard.center_policy is None:
             return
         if self._clock() - self._begun_at > GRACE_SECONDS:
-            # Whoever has not come may have a newer center.
+            # A worker that has not connected may have a newer center.
             self.go_on()
         before, everybody = self._lacking, range(self._hello.num_workers)
         self._lacking = () if are_enough else {*everybody} - self._roster.live
         if before and not self._lacking:
-            # They ask again for what was not answered.
+            # Notified workers repeat their unanswered requests.
             for key in self._centers:
                 self._tell_there(key)
 
@@ -207,13 +206,13 @@ class Centers(JobPart):
         self.reopen(worker)
         key, mixers = (message.fit, message.revision), self._mixers
         mixer = mixers[worker]
-        # Where its former process was does not count, nor do others that are away.
+        # Ignore this worker's previous process, and disconnected workers.
         if message.joins and all(mixers[w].at != key for w in self._roster.present - {worker}):
             alike = [k for k, center in self._centers.items() if center.is_of(message)]
             key = max((*alike, *(one.held for one in mixers if one.held)), default=key)
         mixer.at = key
         if mixer.held != key:
-            # It has gone on, and is not going to give what it had.
+            # The worker has advanced to another center, and will not upload the old one.
             mixer.held = None
         if key not in self._centers:
             self._centers[key] = Center(worker, message, policy, self.shard.worker_bytes)
@@ -234,7 +233,7 @@ class Centers(JobPart):
             mixer.held = None
         if mixer.at in self._centers:
             self._centers[mixer.at].leave(worker)
-        # It may have been due to give a center that it has never asked for itself.
+        # The worker may have been chosen to upload a center that it never opened.
         self._choose()
 
     def leave(self, worker: int, for_good: bool) -> None:
@@ -265,7 +264,7 @@ class Centers(JobPart):
                     )
                 return
             if self._lacking and request.action == pb.CENTER_MIX:
-                # It asks again when it is told that the center is there.
+                # The worker retries when it is notified that the center is available.
                 return
             part = center.claim(worker, request)
         answer = part.serve(worker, request, None if values is None else [values])
@@ -284,7 +283,7 @@ class Centers(JobPart):
         for worker, mixer in zip(reply.workers, self._mixers, strict=True):
             worker.MergeFrom(mixer.counts)
 
-    # How.
+    # Helpers.
 
     def _center_of(self, worker: int, request: pb.CenterRequest) -> tuple[Key, Center]:
         key = self._mixers[worker].at or (-1, -1)
@@ -301,12 +300,12 @@ class Centers(JobPart):
 
     def _chosen(self, key: Key) -> int:
         """Returns the worker that must upload a central model; it may not be connected yet."""
-        # Also those that are away: what they hold is worth waiting for until they are given up.
+        # Include disconnected workers: their copies are worth waiting for until eviction.
         holders = self._holders(key)
         if holders:
             return max(holders, key=lambda w: (holders[w].version, -w))
-        # Worker 0 gives the first center of a job, and anybody who wants them the later ones. The
-        # first shard decides that; others are told of a center by who gives it.
+        # Worker 0 uploads a job's first center; any worker that needs a later one may upload it.
+        # Shard 0 chooses, and the other shards learn of a center from its source worker.
         is_first = not (self._hello.shard or self._has_begun) and (self._mixers[0].at or key) <= key
         return 0 if is_first and 0 in self._roster.present else min(self._centers[key].workers)
 
@@ -322,7 +321,7 @@ class Centers(JobPart):
     def _forget(self) -> None:
         wanted = {mixer.at for mixer in self._mixers}
         if self._roster.present:
-            # Who comes when all others have ended begins with what they came to.
+            # Keep the newest center for a worker that joins after all others have finished.
             wanted.add(max((k for k, c in self._centers.items() if c.is_there), default=(-1, -1)))
         self._centers = {k: c for k, c in self._centers.items() if k in wanted}
 

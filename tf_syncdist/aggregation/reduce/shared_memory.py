@@ -1,8 +1,7 @@
 """Memory that the service and workers of the same machine share.
 
-The results of an exchange lie in a block of the service's segments, like contributions in those of
-the workers. So a worker can use large tensors where they are. A block is used again when every
-worker that was told of it has read it.
+The results of an all-reduce are stored in a block of the service's segments, so a worker can read
+large tensors without copying. A block is reused once all notified workers have read it.
 """
 
 from typing import NamedTuple
@@ -35,13 +34,12 @@ class ResultMemory(JobPart):
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
         shard.route(segment_answer=self._on_segment_answer)
-        # Blocks are kept for exchanges of the same size, so new sizes in every round would take
-        # ever more.
+        # Blocks are reused only at the same size, so varying sizes need a memory limit.
         self._most_bytes = shard.worker_bytes
         self.segments: list[Segment] = []
-        # How much of the last one is in blocks.
+        # Bytes allocated from the last segment.
         self._used = 0
-        # Blocks that nobody reads any more, by their size.
+        # Free blocks by size.
         self._free: dict[int, list[Block]] = {}
 
     def take(self, nbytes: int) -> Block | None:
@@ -56,11 +54,11 @@ class ResultMemory(JobPart):
             if size > self._most_bytes:
                 return None
             try:
-                # Few segments: until workers have opened one, results travel in messages.
+                # Use few, large segments: results are sent in messages until workers open one.
                 segment = Segment.create(max(size, _LEAST_BYTES), len(self.segments))
             except SegmentError as e:
                 self._log(f"{e}; results are sent over gRPC")
-                # It is not tried again, unless for less.
+                # Retry only for a smaller size.
                 self._most_bytes = size - 1
                 return None
             self._most_bytes -= segment.offer.size
