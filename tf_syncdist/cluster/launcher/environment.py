@@ -1,4 +1,4 @@
-"""The environment variables of the tasks that the launcher starts; some name their GPUs."""
+"""Builds the environment variables of launched tasks, including their GPU assignment."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Starts the tasks of a job on this machine and looks after them until they have ended."""
+"""Starts the tasks of a job on this machine, and supervises them until they exit."""
 
 import collections
 import contextlib
@@ -36,7 +36,7 @@ _POLL_SECONDS = 0.02
 # time that `BackupAndRestore` may take.
 _GRACE_SECONDS, _PREEMPTED_SECONDS = 5.0, 15.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-# As other programs take them that have a number of processes.
+# The conventional signals for adding and removing a worker process.
 _MORE, _FEWER = signal.SIGTTIN, signal.SIGTTOU
 
 
@@ -90,7 +90,7 @@ def _make_tasks(
     status_port: int,
 ) -> list[Task]:
     tasks = []
-    # The task that has the first service, or starts it.
+    # The task that hosts or starts the coordinator shard.
     with_page = ("ps" if ps_ports else "worker", 0)
     workers, services = ([f"{HOST}:{port}" for port in own] for own in (worker_ports, ps_ports))
     for task_type, ports in (("worker", worker_ports), ("ps", ps_ports)):
@@ -132,7 +132,7 @@ class LaunchedJob:
         self._stopped_by: int | None = None
         # Tasks that failed with no restarts left, in the order of their failures.
         self._failed: list[Task] = []
-        # What is still to be sent to all tasks, mildest first; None unless they are to end.
+        # The remaining stop signals, mildest first; `None` unless the job is stopping.
         self._signals: list[int] | None = None
         self._next_signal_at = 0.0
 
@@ -217,7 +217,7 @@ class LaunchedJob:
 
     def _stop_services_if_unused(self) -> None:
         if self._signals is None and not self._has_workers:
-            # Services end by themselves after their workers, or else they are asked to.
+            # Services normally exit after their workers; signal those that do not.
             self._stop_all(signal.SIGTERM, signal.SIGKILL)
             self._next_signal_at = self.clock() + self._grace_seconds
 
@@ -270,14 +270,14 @@ class LaunchedJob:
             if task is not None:
                 self._start(task)
             elif any(task.running and task.signalled for task in self._workers):
-                # One is about to end.
+                # A worker is about to exit, so handle the signal later.
                 self._received.append(signum)
                 return
             elif self.look_for_more():
                 self.relay.say("connecting to the machines that were added")
                 return
         else:
-            # Worker 0 has the service.
+            # Never remove worker 0, which hosts the service.
             running = [task for task in self._workers[1:] if task.running and not task.signalled]
             task = running[-1] if running else None
             if task is not None:
@@ -348,7 +348,7 @@ class LaunchedJob:
         previous = {
             signum: signal.signal(signum, lambda number, _: self._received.append(number))
             for signum in (*_STOP_SIGNALS, *changing)
-            # Under nohup, the end of the terminal is to be ignored.
+            # Under nohup, SIGHUP must stay ignored.
             if signum != signal.SIGHUP or signal.getsignal(signum) != signal.SIG_IGN
         }
         try:

@@ -20,7 +20,7 @@ _OWNER_SECONDS = 1.0
 _RETRY_SECONDS = 1.0
 
 _ERASE = b"\r\x1b[K"
-# Cut by the terminal: a line that wrapped could not be erased as one.
+# Disables line wrapping, because a wrapped line could not be erased.
 _LIVE = b"\x1b[?7l%s%s\x1b[0m\x1b[?7h"
 
 
@@ -46,7 +46,7 @@ class Console:
         self.error: OSError | None = None
         """Why an output could not be written to, if so."""
         self._texts: queue.SimpleQueue[tuple[int, bytes] | None] = queue.SimpleQueue()
-        # A daemon: it may be stuck in a write to a pipe which nobody reads any more.
+        # A daemon thread, because it may block on a pipe that is no longer read.
         self._thread = threading.Thread(target=self._run, name="launcher-output", daemon=True)
         self._thread.start()
 
@@ -77,8 +77,8 @@ class Console:
         return not self._thread.is_alive()
 
     def _run(self) -> None:
-        # A terminal sends it to who writes from the background (`stty tostop`), unless it is
-        # blocked. To the launcher of an elastic job it means that a worker is to end.
+        # With `stty tostop`, a background write raises SIGTTOU unless it is blocked. The launcher
+        # of an elastic job would take that as a request to remove a worker.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         for fd, text in iter(self._texts.get, None):
             left = memoryview(text)
@@ -86,7 +86,7 @@ class Console:
                 try:
                     left = left[os.write(fd, left) :]
                 except BlockingIOError:
-                    # Whoever started the launcher made its output non-blocking.
+                    # The parent process has made the output non-blocking.
                     select.select([], [fd], [], _RETRY_SECONDS)
                 except OSError as error:
                     self.error = error
@@ -96,10 +96,10 @@ class Console:
 # More than a pipe can hold.
 _READ_BYTES = 1 << 20
 
-# Tasks wait for whoever reads the launcher's output, as they would for a reader of their own.
+# Limit on queued writes; above it, a slow reader applies backpressure to the tasks.
 _MOST_UNWRITTEN = 100
 
-# In which the message of an error is looked for.
+# How much of a task's stderr is kept, to search for its error message.
 _LAST_BYTES = 1 << 16
 
 
@@ -110,7 +110,7 @@ class Relay:
         self._filters = filter_tf_startup
         self.console = Console()
         self._selector = selectors.DefaultSelector()
-        # The last that each task has written to stderr.
+        # The tail of each task's stderr.
         self._errors: dict[str, bytes] = {}
         self._interrupt_filters: dict[str, InterruptFilter] = {}
 
