@@ -93,7 +93,7 @@ class ShardLocator:
         return bool(self._machine_lost_at)
 
     def may_fail_over(self, job: KnownJob) -> bool:
-        """Returns whether the worker may try the next standby; a `ps` task must start first."""
+        """Returns whether the worker may try the next standby; with `ps`, only once started."""
         return self._can_fail_over and (job.has_started or not self._standbys[0].is_ps)
 
     def can_replace(self, route: ShardRoute, job: KnownJob, failed: Collection[int]) -> bool:
