@@ -1,4 +1,4 @@
-"""Models of the workers' run-times, and what they predict.
+"""Models that predict the workers' step times.
 
 References:
     Teng, Wood: High Throughput Synchronous Distributed SGD, arXiv 1803.04209, for predicting the
