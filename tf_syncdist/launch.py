@@ -130,7 +130,7 @@ flags.DEFINE_boolean(
 
 
 def _serve_page(port: int, ask: Callable[[str], tuple[str, str, int]]) -> str:
-    # Whoever wants no page does not pay for it.
+    # Imported lazily, because only the status page needs it.
     from tf_syncdist.status.job_page import serve_for_another_machine
 
     return serve_for_another_machine(port, ask)
@@ -153,7 +153,7 @@ def main(argv: Sequence[str]) -> int:
             return launcher.launch(argv[1:], flags.FLAGS)
         return remote_job.launch(argv[1:], flags.FLAGS, _serve_page)
     except KeyboardInterrupt:
-        # Before there was a job.
+        # Interrupted before the job started.
         return 130
     except arguments.LaunchError as error:
         arguments.exit_with(error)
