@@ -1,4 +1,4 @@
-"""Averaged models: learners with models of their own, and a central model that they make together.
+"""Update rules for averaging learners (local model replicas) into a central model.
 
 One rule, of which known methods are settings. With k learners w_i that have moved since the last
 round, the central model z, alpha = `correction`, eta = `learning_rate` and mu = `momentum`:
@@ -27,8 +27,8 @@ References:
 
 from typing import Any, NamedTuple
 
-# A learning rate that has fallen below this share of what it was is a drop: schedules in steps fall
-# to a half or less, while a smooth one gets here every now and then.
+# A learning rate below this fraction of its earlier value counts as a drop. Step schedules fall to
+# half or less; smooth schedules cross the threshold occasionally.
 _DROP = 0.75
 
 
@@ -36,12 +36,12 @@ class Rule(NamedTuple):
     """How learners and the central model move in a round; see the top of this file.
 
     Args:
-        correction: alpha, which share of its distance from the central model a learner gives.
+        correction: alpha, the fraction of its distance that a learner moves to the central model.
         momentum: mu, of the central model.
         learning_rate: eta, of the central model.
-        restarts: Whether learners go on from the central model. What they give then includes their
-            last step; otherwise it is known before that, so that it travels meanwhile.
-        period: There is a round after so many steps.
+        restarts: Whether learners restart from the central model. If so, their corrections include
+            their last step; otherwise the corrections are sent while that step runs.
+        period: Number of steps between two averaging rounds.
     """
 
     correction: float
