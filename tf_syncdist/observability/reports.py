@@ -5,7 +5,7 @@ import types
 from collections.abc import Mapping
 from typing import NamedTuple
 
-# Who waits less for input is not slow because of that.
+# Minimum fraction of step time spent on input that the report mentions.
 _MENTIONED_SHARE = 0.05
 
 
@@ -115,14 +115,14 @@ class Report(NamedTuple):
     def __str__(self) -> str:
         if not self.workers:
             return f"{self.rounds} steps by a single worker"
-        # Of the places of an elastic job, some may never have been taken.
+        # Some worker slots of an elastic job may never have been used.
         there = [w for w in self.workers if w.contributed + w.late + w.replayed or not self.rounds]
         some = f"{len(there)} of " * (len(there) < len(self.workers))
         lines = [f"{self.rounds} steps with {some}{len(self.workers)} workers"]
         median = statistics.median([w.mean_delay_seconds for w in there] or [0.0])
         for w in there:
             behind = (w.mean_delay_seconds - median) * 1000
-            # Who has taken over another worker's state was not there before.
+            # Rounds that a worker skipped by restoring from a peer count as absent, not late.
             late = w.late + w.replayed - w.missed
             count = "all" if w.contributed == self.rounds else f"{w.contributed} of"
             line = f"worker {w.worker} took part in {count} {self.rounds} steps"
@@ -175,7 +175,7 @@ def epoch_numbers(before: Report, after: Report, seconds: float) -> dict[str, fl
     numbers = {"job_rounds_per_second": rounds / seconds if seconds > 0 else 0.0}
     if not after.workers:
         return numbers
-    # A service that was started again may know less than before.
+    # A restarted service may have lost some counters.
     known = {w.worker: w for w in before.workers}
     used = {worker: w.contributed for worker, w in known.items()}
     contributed = sum(max(0, w.contributed - used.get(w.worker, 0)) for w in after.workers)
