@@ -1,4 +1,4 @@
-"""Laws of run-times: how long each worker needs for each round of a job that nobody runs."""
+"""Step time distributions for simulated jobs."""
 
 import math
 from collections.abc import Callable
@@ -19,7 +19,7 @@ class Law(NamedTuple):
         return self.draw(rng, (num_rounds, num_workers), self.value, self.nodes)
 
 
-# A normal law knows times below 0; nobody takes less than a hundredth of what is usual.
+# Lower bound on step times, because a normal distribution has negative values.
 _LEAST_SECONDS = 0.01
 
 
@@ -36,7 +36,7 @@ def _chen2016(rng: np.random.Generator, shape: tuple[int, int], alone: float, _:
     usual = 1.4 + rng.normal(0, 0.05, shape) + rng.exponential(0.07, shape)
     chance = np.float64(0.012)
     if np.isfinite(alone):
-        # In as many rounds as before nobody of 100 is delayed.
+        # Preserve the fraction of rounds in which none of 100 workers is delayed.
         chance = (
             alone * (0.3 ** (-1 / alone) - 1) / 100 * rng.gamma(alone, 1 / alone, (shape[0], 1))
         )
@@ -105,7 +105,7 @@ def _on_nodes(rng: np.random.Generator, shape: tuple[int, int], factors: np.ndar
     return np.maximum(factors[:, node] * rng.normal(1, 0.05, shape), _LEAST_SECONDS)
 
 
-# By name: how times are drawn, what the value is called that may follow, and its default.
+# By name: the sampling function, the name of its optional parameter, and its default.
 _LAWS: dict[str, tuple[Callable[..., np.ndarray], str, float]] = {
     "chen2016": (_chen2016, "ALONE", math.inf),
     "normal": (_normal, "CV", 0.1),
