@@ -342,7 +342,7 @@ class Checkpointer:
     # The end.
 
     def finish(self) -> None:
-        """Call this when training is complete."""
+        """Waits for the last write, and deletes the backups if `delete_checkpoint` is set."""
         self.close()
         if self._is_chief and self._options.delete_checkpoint:
             self._directory.clear()

@@ -122,7 +122,7 @@ class WorkerDataset(_KnownToKeras):
 
     @functools.cached_property
     def _rest(self) -> tf.data.Dataset:
-        """Reads from the iterator that persists across epochs; cached to limit graph captures."""
+        """A dataset of the next epoch from the persistent iterator; cached to limit captures."""
         iterator: Any = self._continued
         steps = tf.data.Dataset.range(self.steps_per_iteration)
         return map_elements(steps, lambda _: iterator.get_next())

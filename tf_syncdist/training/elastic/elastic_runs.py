@@ -109,7 +109,7 @@ class ElasticTracer(StepTracer):
         grads = list(grads)
         trained = list(trainable_variables or adapter.trained_by(optimizer))
         if len(trained) != len(grads):
-            return original(optimizer, grads, trainable_variables)  # It says what is wrong.
+            return original(optimizer, grads, trainable_variables)  # Keras raises the error.
         if any(getattr(variable, "overwrite_with_gradient", False) for variable in trained):
             raise ValueError(
                 "`elastic=True` does not support float8 layers, because their scales are maxima "

@@ -1,4 +1,4 @@
-"""Checks of what users give to a strategy."""
+"""Validates the arguments of the strategies."""
 
 import math
 import os
@@ -21,11 +21,11 @@ from tf_syncdist.propagation import (
 from tf_syncdist.transport.wire.credentials import Credentials
 
 COMPRESSIONS = {None: None, "float16": tf.float16, "bfloat16": tf.bfloat16}
-# Of differences between models; the last one travels as blocks of int8.
+# Compression formats for model differences; int8 blocks are sent as uint64.
 MODEL_COMPRESSIONS = COMPRESSIONS | {"int8": tf.uint64}
 TRANSPORTS = ("auto", "tcp", "grpc", "shared_memory")
 MAX_BUCKET_BYTES = 64 * 2**20
-# Services refuse more runs without an exchange.
+# The service rejects more steps than this between two all-reduces.
 _MOST_PERIOD = 2**16
 _MOST_PIECES = 2**16
 
@@ -39,7 +39,7 @@ def policy(backup_workers: int | None, cutoff: CutoffPolicy | None) -> CutoffPol
             f"cutoff={cutoff}. Remove one of the two arguments."
         )
     if cutoff is not None:
-        serialize(cutoff)  # It has to be one that the service knows.
+        serialize(cutoff)  # Raises for a policy that the service does not know.
         return cutoff
     return BackupWorkers(backup_workers) if backup_workers is not None else FullSync()
 
@@ -69,7 +69,7 @@ def propagation(given: Propagation | str | None) -> Propagation:
 
 
 def check_partial(cutoff: CutoffPolicy, propagation: Propagation) -> None:
-    """Raises a `ValueError` if `partial` is combined with backup workers or deferred updates."""
+    """Raises a `ValueError` if `partial` is combined with a cutoff or non-FIFO propagation."""
     if not waits_for_all(cutoff):
         raise ValueError(
             "`partial=True` cannot be combined with `backup_workers` or `cutoff`, because every "
@@ -243,7 +243,7 @@ class ConnectionOptions(NamedTuple):
     @classmethod
     def among(cls, arguments: Mapping[str, Any]) -> "ConnectionOptions":
         """Extracts the connection options from the `locals()` of a strategy's constructor."""
-        # Gossip has neither: next to nothing passes through its service.
+        # Gossip has neither option, because it sends almost nothing through the service.
         transport, limit_gbps = arguments.get("transport", "grpc"), arguments.get("limit_gbps")
         check_choice("transport", transport, TRANSPORTS)
         if limit_gbps is not None and not 0 < limit_gbps <= 1000:

@@ -146,7 +146,7 @@ class KerasCall:
         return True
 
     def complete(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """Bounds the dataset to one epoch if necessary, and reads a batch to build the model."""
+        """Limits a `PyDataset` to one epoch, or peeks at a batch if the model needs one."""
         if self.has_input or self.is_legacy:
             return dataset
         dataset = sharding.without_optionals(dataset)

@@ -1,7 +1,7 @@
-"""What legacy Keras needs: tf_keras, which is tf.keras with TF_USE_LEGACY_KERAS=1.
+"""Support for legacy Keras: tf_keras, which is tf.keras with TF_USE_LEGACY_KERAS=1.
 
-Its models are told of like those of Keras 3. Its optimizers reduce gradients in a merge_call, which
-`replicas.WorkerExtended` sees.
+Its models get the same hooks as those of Keras 3. Its optimizers reduce gradients in a
+`merge_call`, which `replicas.WorkerExtended` intercepts.
 """
 
 import contextlib
@@ -41,7 +41,7 @@ def check(fn: Callable[..., Any]) -> None:
 
 def adapted(callback: keras.callbacks.Callback) -> Any:
     found = sys.modules["tf_keras"].callbacks.Callback()
-    # Legacy Keras reads all metrics after each batch for whoever hears of it.
+    # Legacy Keras reads all metrics after each batch if a callback has batch hooks.
     hooks = [n for n in dir(callback) if n.startswith("on_") and "batch" not in n]
     for name in ("set_model", "set_params", *hooks):
         setattr(found, name, getattr(callback, name))

@@ -44,7 +44,7 @@ class AnalysisState:
     assumes_batch_size: bool = False
 
     def factor_to_remove(self, value: TensorValue) -> ScaleFactor:
-        """Returns the factor that stands between a value and that of one process."""
+        """Returns the factor by which a replica's value differs from the single-process value."""
         factor = value.factor
         if value.form is Form.PARTIAL and factor.rows > 0 > factor.replicas:
             # A sum that is divided by `per_replica_batch_size * num_replicas_in_sync`.

@@ -103,7 +103,7 @@ def _captured_histories(graph: tf.Graph, common: Collection[int]) -> dict[int, H
 def _needed_gradients(
     trace: StepTrace, values: ValuePropagation, state: AnalysisState
 ) -> set[StepPosition]:
-    """Returns the gradients that are changed in a way that does not commute with their mean."""
+    """Returns the gradients that the step uses nonlinearly, which need an early all-reduce."""
     results = [*_updates(trace, values), *map(values.value_of, trace.logged.values())]
     results += [values.value_of(target) for target, _ in trace.targets.values()]
     used = merged(value.history for value in (*results, *values.assigned)).gradients

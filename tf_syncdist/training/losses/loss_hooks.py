@@ -51,7 +51,7 @@ def _global_arguments(scale: Any, args: tuple, kwargs: dict) -> tuple[tuple, dic
 
 @adapter.own_code
 def add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
-    """Replaces `Layer.add_loss`."""
+    """Replaces `Layer.add_loss`, to record which layers add a loss during a step."""
     if current_scale() is not None:
         adapter.with_losses.add(layer)
     original(layer, loss)
@@ -80,7 +80,7 @@ def gradient(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    """Replaces `GradientTape.gradient`."""
+    """Replaces `GradientTape.gradient`, so that gradients match single-process training."""
     scale = current_scale()
     if scale is None:
         return original(tape, target, sources, *args, **kwargs)

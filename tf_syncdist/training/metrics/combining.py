@@ -1,7 +1,7 @@
-"""How what workers hold apart becomes one value after an epoch.
+"""Reduces per-worker variables to one value after an epoch.
 
-A program says so with the `aggregation` of a variable. Keras' metrics say "sum" by default and its
-layers "none", so for these it is read from how training updates the variable.
+A variable's `aggregation` selects the reduction. Keras defaults to "sum" for metrics and "none" for
+layers, so in those cases the reduction is inferred from how training updates the variable.
 """
 
 import enum
@@ -27,7 +27,7 @@ class Combination(enum.Enum):
     LARGEST = "the maximum over workers"
     SMALLEST = "the minimum over workers"
     ONE = "worker 0's value"
-    # What was there before, and what each worker has added to it since.
+    # The initial value plus each worker's increment.
     INCREASES = "the sum of the workers' increments"
 
 
@@ -114,10 +114,10 @@ def check_rows_stay(variables: Iterable[tf.Variable], why_not: str) -> None:
         )
 
 
-# What can become of values that travel; all other combinations are made of these.
+# The reductions that a gather supports; all others are built from these.
 _GATHERED = (Combination.SUM, Combination.LARGEST, Combination.ONE)
 
-# A worker's own value; of increases, what was there before and what is there now.
+# A reduction and a worker's value; for `INCREASES`, its initial and current values.
 Said = tuple[Combination, np.ndarray]
 
 
@@ -131,7 +131,7 @@ def gather(
     weight: float = 1.0,
     **others: Any,
 ) -> tuple[list[np.ndarray], float, Gathered]:
-    """Reduces values across workers; returns the results, the weights and the gather's reply.
+    """Reduces values across workers; returns the results, the total weight and the reply.
 
     The values are sent as one float64 vector: first sums, then element-wise maxima, then values
     that are copied exactly from one worker. That worker has a nonzero `weight` if any has.
@@ -139,7 +139,7 @@ def gather(
     parts = [(Combination.SUM, np.array(weight))]
     for combination, value in values:
         if combination is Combination.MEAN:
-            # 0 times infinity is no number, but a worker without runs has none to say.
+            # A worker without steps contributes zeros, because 0 times infinity would be NaN.
             parts.append((Combination.SUM, value * weight if weight else np.zeros(value.shape)))
         elif combination is Combination.SMALLEST:
             parts.append((Combination.LARGEST, -value))

@@ -1,6 +1,6 @@
-"""How a worker mixes its model with others where no worker waits for another.
+"""Asynchronous model averaging, with a central model or with gossip peers.
 
-Without TensorFlow: models come and go as flat arrays. One thread at a time may use an exchanger.
+Models are flat arrays, so TensorFlow is not needed. Exchangers are not thread-safe.
 """
 
 import dataclasses
@@ -21,16 +21,16 @@ from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.session.state_transfer import Spec
 
 Values = Sequence[np.ndarray]
-# Which training: the fit in which it began, and how often the program had written the variables
-# itself within that.
+# Identifies a training: the `fit` in which it began, and how often the user's script had assigned
+# the variables within that `fit`.
 Key = tuple[int, int]
 
 MODES = ("pull", "push")
 
 _LOOK_SECONDS = 0.02
-# Of a number that float64 can hold.
+# A float64 represents 53 bits exactly.
 _NUMBER_BITS = 53
-# Whoever has a model may be busy for so long.
+# How long a busy peer may take to reply when this worker looks for initial weights.
 _BEGIN_SECONDS = 5.0
 
 
@@ -42,7 +42,7 @@ class Exchanger:
 
     def __post_init__(self) -> None:
         self.counts = Exchanges()
-        # What ends it at last; and what ends waits that are not the session's, on any thread.
+        # Cleanup callbacks, and thread-safe callbacks that abort waits outside the session.
         self.ends: tuple[Callable[[], None], ...] = ()
 
     def start(self, variables: Sequence[Spec], values: Values, key: Key) -> tuple[Values, Key]:
@@ -64,7 +64,7 @@ class Exchanger:
         """
         center, mixed = self.session.mix(values)
         is_mixed = mixed.too_stale < mixed.slices
-        # Staleness is that of what was mixed, as the service counts it.
+        # Like the service, count staleness only for accepted updates.
         staleness = mixed.staleness if is_mixed else 0
         self._count(staleness, exchanges=1, mixed=is_mixed, too_stale=mixed.too_stale > 0)
         return center
@@ -106,7 +106,7 @@ class GossipExchanger(Exchanger):
         self._worker = worker
         self._partners = Partners(worker, self.timeout_seconds, credentials, self.on_notice)
         self.ends = (self.close, self._partners.close)
-        # It is there from `start` on.
+        # Set by `start`.
         self._random: np.random.Generator
 
     def start(self, variables: Sequence[Spec], values: Values, key: Key) -> tuple[Values, Key]:
@@ -158,7 +158,7 @@ class GossipExchanger(Exchanger):
         self._look_around()
         if not in_run:
             self.server.publish(Model(step, values))
-        # In the same order on all workers, so that they see the same bits.
+        # Sum in the same order on all workers, for bit-identical results.
         total, count = [np.zeros(v.size) for v in values], 0
         for worker in sorted(self._partners.present()):
             is_self = worker == self._worker
@@ -173,7 +173,7 @@ class GossipExchanger(Exchanger):
         self._partners.close()
         self.server.close()
 
-    # How.
+    # Helpers.
 
     def _wait_for_model(self, number: float, begun: float) -> Model | None:
         """Waits for and returns the weights of the peer that has taken the most steps.
@@ -185,7 +185,7 @@ class GossipExchanger(Exchanger):
         while (model := self._furthest()) is None and begun != number:
             self.session.check()
             if time.monotonic() > give_up_at:
-                # All that had it are gone. Of those that say so, the service hears one.
+                # All holders of the model are lost. The service accepts one replacement.
                 (found,), _ = self.session.mix([np.array([number - begun])])
                 begun = float(found[0])
                 give_up_at = time.monotonic() + _BEGIN_SECONDS
@@ -211,7 +211,7 @@ class GossipExchanger(Exchanger):
     def _pull(self, partner: int, step: int, values: Values) -> Values:
         model = self._partners.pull(partner)
         if model is None:
-            # It may be there and have no model to show yet, which is no failure.
+            # A responsive peer that has no model yet does not count as a failure.
             self._count(failed=partner not in self._partners.present())
             return values
         self._count(abs(step - model.version), mixed=1)

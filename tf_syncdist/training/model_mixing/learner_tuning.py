@@ -1,7 +1,7 @@
-"""Finds out how many learners a device is given, before a fit begins.
+"""Chooses the number of learners (local model replicas) per device before `fit` starts.
 
-Several workers measure at the same time, each for itself, and then choose alike from the figures of
-all. A worker that comes later is told these by the service, which keeps them for the whole job.
+Workers measure their throughput concurrently, then make the same choice from all measurements. The
+service keeps the measurements for workers that join later.
 """
 
 import contextlib
@@ -25,9 +25,9 @@ from tf_syncdist.training.tf_internals import variables as vars_lib
 from tf_syncdist.training.tf_internals.replicas import Lifted
 from tf_syncdist.transport.session.session import Session
 
-# Each measurement is the median of so many, of so many seconds or more, each.
+# A measurement is the median over this many windows of this minimum duration.
 _WINDOWS, _WINDOW_SECONDS = 5, 0.04
-# Much more than one has ever been worth while; each takes memory.
+# Upper bound on learners, far above any useful number; each one takes memory.
 _MOST = 32
 
 
@@ -49,7 +49,7 @@ def tune(
         batch = next(iter(dataset.take(1)), None)
     elif batch is None and int(dataset.cardinality()) != tf.data.UNKNOWN_CARDINALITY:
         batch, dataset = peeking.read_first(dataset, call.order)
-    # Who comes late is told what the job has chosen.
+    # A late worker adopts the job's choice.
     is_late = session is not None and session.wait_started().in_progress
     try:
         rates = [] if is_late or batch is None else _tried(runs, model, batch)
@@ -57,8 +57,8 @@ def tune(
             rates = tuning.common(_gathered(session, rates))
     finally:
         runs.tried = None
-        # What was traced here keeps the copies of learners that were tried, and with several
-        # workers it would go on without the others.
+        # Drop the trial traces: they keep the trial learners' variables alive, and do not
+        # communicate with other workers.
         model.train_function = None
         lifted.clear()
         learners.forget()
@@ -96,7 +96,7 @@ def _tried(runs: LearnerTracer, model: keras.Model, batch: Any) -> list[float]:
     shape = tf.nest.flatten(batch)[0].shape
     size = int(shape[0]) if shape.rank else 1
     runs.tried, learners = {}, runs.learners
-    # A trace makes what training needs, and trains nothing. There is a central model from two on.
+    # Tracing creates the variables without training. A central model needs two learners.
     learners.per_device = 2
     batches = adapter.per_replica([batch] * learners.count)
     run = tf.function(runs.strategy.run, autograph=False)

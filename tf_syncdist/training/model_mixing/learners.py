@@ -1,13 +1,12 @@
-"""The learners of a worker: each makes its own step, with copies of the variables that it writes.
+"""A worker's learners: local model replicas, each with copies of the variables that it writes.
 
-A training function is traced once, with the variables as the program has made them. It is then
-called for every learner, with that learner's variables in the place of the ones that were traced:
-so learners cost no trace each, and what is outside of training knows nothing of them.
+A step function is traced once, with the user's variables. It is then called for each learner with
+that learner's variables substituted, so learners need no traces of their own and are invisible
+outside of training.
 
-What the program has made is the *central model*. Each learner has its own copy of what is trained
-and of other state that training writes, such as the statistics of batch normalization. Of metrics,
-of what optimizers hold and of the states of random generators, the first learner's copy is the
-program's own variable.
+The user's model is the *central model*. Each learner has a copy of the trained weights and of other
+state that training writes, such as batch normalization statistics. For metrics, optimizer state and
+random generators, the first learner uses the user's own variable.
 """
 
 import functools
@@ -30,17 +29,17 @@ from tf_syncdist.training.tf_internals import variables as vars_lib
 from tf_syncdist.transport.session.state_transfer import Spec
 from tf_syncdist.transport.wire import int8_blocks
 
-# What int8 with their scale are to TensorFlow; see `int8_blocks`.
+# The TensorFlow dtype of a block of int8 values with its scale; see `int8_blocks`.
 _BLOCKS = tf.uint64
 
 
 class LearnerStep:
-    """A training function as it was traced for one learner.
+    """A step function, traced once for one learner (local model replica).
 
     Attributes:
         function: The concrete function; it takes the tensors among its arguments.
         updates: Optimizers with the variables that each of them updates.
-        rules: How the function updates metrics and what layers keep; see `update_rules`.
+        rules: How the function updates metrics and layer state; see `update_rules`.
         written: Variables that it writes, as the program knows them.
         trained: Those of them that are trained.
         statistics: Others that are averaged over learners for the central model.
@@ -56,7 +55,7 @@ class LearnerStep:
         writes = graph_effects.count_writes(function)
         self.written = registry.containers(v for v in function.graph.variables if writes[id(v)])
         trained = {id(v) for _, variables in updates for v in variables}
-        # Averages of models over time become the model at the end of a fit.
+        # Moving averages (EMA) replace the weights at the end of `fit`.
         averages = {id(v.value) for optimizer, _ in updates for v in adapter.averages_of(optimizer)}
         averages |= {id(v) for v in filter(vars_lib.is_kept, self.written) if self._is_mean(v)}
         self.trained = [v for v in self.written if id(v) in trained]
@@ -76,7 +75,7 @@ class MixedVariables:
 
     def __init__(self, step: LearnerStep) -> None:
         common = [*step.trained, *step.statistics]
-        # Keras' names of its own, such as "sequential/dense/kernel".
+        # Keras' variable paths, such as "sequential/dense/kernel".
         trained = [v for optimizer, _ in step.updates for v in adapter.trained_by(optimizer)]
         names = {id(v.value): v.path for v in trained}
         specs = zip(common, vars_lib.specs(common, names), strict=True)
@@ -115,7 +114,7 @@ class MixedVariables:
         """Assigns `values` to the user's model and, if `own`, to the worker's training copies."""
         for variable, copy, value in zip(self._common, self.own, values, strict=True):
             shaped = tf.cast(value.reshape(variable.shape), variable.dtype)
-            # A component says nothing to those who watch what the program writes.
+            # Assigning the component bypasses the hooks that detect the user's writes.
             adapter.components(variable)[0].assign(shaped)
             if own:
                 copy.assign(shaped)
@@ -201,14 +200,14 @@ class Learners:
         if number and adapter.is_sync_on_read(variable):
             return tf.zeros_like(value)
         if number and vars_lib.is_random_state(variable):
-            # Numbers that no other learner of the job has.
+            # Give each learner in the job a distinct random state.
             role = self._worker.role
             return other_state(value.numpy(), role.task_index + role.num_workers * number)
         return value
 
 
 class Mixer(NamedTuple):
-    """What a strategy does around the steps of its learners; see `MixingStrategy`."""
+    """The model averaging that a strategy adds around its learners' steps."""
 
     mix: Callable[[LearnerStep, Callable[[], Any]], Any]
     before_use: Callable[[tf.Variable], None]
@@ -233,8 +232,8 @@ class LearnerTracer(StepTracer):
     """Traces the steps of all learners, together with the strategy's model averaging.
 
     Attributes:
-        tried: What was traced while this worker tries numbers of learners for itself, as if it were
-            the only one: what does for one number does for others. `None` otherwise.
+        tried: Traces that are reused while this worker measures numbers of learners without
+            communicating; otherwise `None`.
     """
 
     has_learners = True
@@ -340,7 +339,7 @@ class LearnerTracer(StepTracer):
     # Hooks.
 
     def leaves_worker(self) -> bool:
-        # A learner's step is its own; what leaves the worker is emitted by `mix`.
+        # A learner's step is local; only `mix` communicates.
         return False
 
     def on_older_optimizer(self, optimizer: object) -> None:
@@ -356,7 +355,7 @@ class LearnerTracer(StepTracer):
         self.registry.add(variable)
 
     def on_update(self, variable: tf.Variable, by: Any) -> None:
-        # Keras' optimizers overwrite a model with its average over time like this, too.
+        # Keras' optimizers also use this path to overwrite weights with their EMA.
         if self.site is None:
             after = [by] if tf.is_symbolic_tensor(by) or isinstance(by, tf.Operation) else []
             with tf.control_dependencies(after):

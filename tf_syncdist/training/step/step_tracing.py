@@ -171,7 +171,7 @@ class StepTracer:
         return self.context.changed(loss_scale=loss_scale)
 
     def carried(self) -> Callable[[], contextlib.AbstractContextManager]:
-        """Returns a context that carries this thread's step state over to a replica's thread."""
+        """Returns a context factory that copies this thread's step state to a replica's thread."""
         return functools.partial(self.context.changed, site=self.site, loss_scale=self.loss_scale)
 
     @contextlib.contextmanager

@@ -44,11 +44,11 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
     Reads by a graph that has captured the handle do not trigger the callbacks.
 
     Attributes:
-        assigned: How often Python has assigned a value, which a graph does without a word.
-        on_use: Is told of the variable before it is read or written.
-        on_write: Is told of it after it was written, and of the operation that did so, if any.
-        copies: What learners have in its place, if there are any; see `learners`.
-        move: By how much their central model moved last; see `central_model`.
+        assigned: Number of assignments from Python; those in a graph are not counted.
+        on_use: Called with the variable before it is read or written.
+        on_write: Called after a write, with the variable and the writing operation, if any.
+        copies: The learners' copies of the variable, if any; see `learners`.
+        move: The central model's last change; see `central_model`.
     """
 
     assigned = 0
@@ -68,7 +68,7 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
             raise outside_of_run(f"a gradient of, or a lookup in, the variable {name!r}") from e
 
     def _get_replica(self, replica_id: int) -> Any:
-        # All that reads a value comes by here.
+        # Every read passes through this method.
         self.on_use(self)
         return super()._get_replica(replica_id)
 
@@ -79,7 +79,7 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
         self.on_write(self, found)
         return found
 
-    # TensorFlow would restore it from a checkpoint without a word.
+    # TensorFlow would restore a checkpoint without triggering the callbacks.
 
     def _serialize_to_tensors(self) -> dict[str, tf.Tensor]:
         return {"VARIABLE_VALUE": self.read_value()}
@@ -89,9 +89,9 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
 
 
 class MetricNumber(_Number, adapter.SyncOnReadVariable):
-    """A variable that each device, or learner, has for itself, and that is combined when read.
+    """A variable with a separate value per device or learner, which a read combines.
 
-    Where no sum or mean is asked for, TensorFlow would not ask the strategy.
+    TensorFlow itself consults the strategy only for sum and mean aggregation.
 
     Attributes:
         covers_whole_batches: Whether every worker updates it from all rows of each batch.

@@ -1,8 +1,8 @@
-"""How a traced function updates a variable: adds to it, keeps the largest, averages, or otherwise.
+"""Infers how a traced function updates a variable: by sum, maximum, average or otherwise.
 
-What workers have come to apart can be combined only by someone who knows that. Keras does not tell:
-its metrics all say that their states are sums, and `assign_add(x)` is `assign(self + x)` in the
-graph. So the way from a variable's old value to its new one is followed there.
+The rule determines how the workers' values are combined. Keras does not expose it: all its metrics
+declare sums, and `assign_add(x)` is `assign(self + x)` in the graph. This module therefore follows
+the data flow from a variable's old value to its new one.
 """
 
 import enum
@@ -17,26 +17,26 @@ from tf_syncdist.training.tf_internals.variables import VariableRegistry, is_kep
 
 
 class UpdateRule(enum.Enum):
-    """What the new value of a variable is, given the old one."""
+    """How a variable's new value depends on its old value."""
 
-    # The old one, and something that does not depend on it.
+    # The old value plus a term that does not depend on it.
     ADDED = "added"
     # The larger, or the smaller one, of the old value and another.
     LARGEST = "largest"
     SMALLEST = "smallest"
     # A linear function of the old one, as for a moving mean.
     AVERAGED = "averaged"
-    # Anything else: the last value, a queue, what a recurrent layer has come to.
+    # Anything else, such as the last value, a queue or a recurrent state.
     OTHER = "other"
     # Only within an expression: the old value itself, and the handle of the variable.
     SAME = "same"
     HANDLE = "handle"
 
 
-# Inside of a run, exchanges carry this name.
+# The name of all-reduce operations in a step's graph.
 EXCHANGE_NAME = "tf_syncdist_exchange"
 
-# In place of a variable: what only this worker has, such as its part of a batch.
+# Pseudo variable ID for worker-local data, such as its part of a batch.
 _OWN = 0
 _RANDOM = re.compile("Random|TruncatedNormal|Multinomial")
 
@@ -44,7 +44,7 @@ _SAME, _ADDED, _AVERAGED = UpdateRule.SAME, UpdateRule.ADDED, UpdateRule.AVERAGE
 _OTHER, _HANDLE = UpdateRule.OTHER, UpdateRule.HANDLE
 
 Rule = UpdateRule | None
-# By the variable: how a tensor depends on the old value of it. Where there is none, it does not.
+# How a tensor depends on each variable's old value; no entry means no dependence.
 Dependence = dict[int, UpdateRule]
 
 # Operations that are given a variable and leave it as it is.
@@ -62,7 +62,7 @@ _FORWARDS = set(
     "Squeeze StopGradient".split()
 )
 _LOOKS_UP = ("LookupTableFind", "LookupTableSize", "LookupTableExport")
-# What somebody may notice although it writes no variable.
+# Operations with observable side effects other than variable writes.
 _LASTS = re.compile("PyFunc|Print|Assert|CheckNumerics|Write.*(Summary|File)")
 _ASSIGNS_SUMS = {"AssignAddVariableOp", "AssignSubVariableOp"}
 _SCATTERS_SUMS = {"ResourceScatterAdd", "ResourceScatterSub", "ResourceScatterNdAdd"}
@@ -166,11 +166,11 @@ def of_kept(
 
 
 class Effects(NamedTuple):
-    """What a node does besides computing its outputs from its inputs.
+    """The side effects of a graph node.
 
     Args:
-        written: The numbers of its inputs that are variables which it writes.
-        lasts: Whether it does something else that somebody may notice.
+        written: Indices of the inputs that are variables which the node writes.
+        lasts: Whether it has another observable side effect, such as printing.
     """
 
     written: list[int]
@@ -209,21 +209,21 @@ def joint(rules: set[UpdateRule]) -> UpdateRule:
 
 
 class _Reader:
-    """Follows variables, and values if it `follows` them, through the nodes of functions."""
+    """Tracks variable handles through graph nodes, and also data flow if `follows` is set."""
 
     def __init__(self, library: dict[str, Any], metrics: set[int], follows: bool) -> None:
         self._library = library
         self._metrics = metrics
         self._follows = follows
         self.writes: dict[int, list[UpdateRule]] = {}
-        # By the variable: on which ones it depends what is written.
+        # For each variable, the variables on which its new value depends.
         self.depends_on: dict[int, set[int]] = {}
-        # What decides whether the nodes in question are executed at all.
+        # The variables on which the enclosing control flow depends.
         self._conditions: set[int] = set()
 
     def follow(self, nodes: Sequence[Any], values: dict[str, list[Dependence]]) -> None:
         """Records in `values` how each node's outputs depend on the variables' old values."""
-        # What a node is given stands before it, but for what loops keep for their gradients.
+        # Inputs precede their nodes, except for values that loops keep for their gradients.
         for node in nodes:
             inputs = [_output(values, i) for i in node.input if not i.startswith("^")]
             if self._follows and _RANDOM.search(node.op):
@@ -257,7 +257,7 @@ class _Reader:
     def _write(self, variable: int, depends: Dependence) -> None:
         self.depends_on.setdefault(variable, set()).update(depends, self._conditions)
         rule = depends.get(variable, _OTHER)
-        # What follows from another metric of this worker is no part of a sum over all workers.
+        # A value derived from another local metric cannot be summed across workers.
         others = (depends.keys() | self._conditions) & self._metrics - {variable}
         if variable in self._conditions or (variable in self._metrics and others):
             rule = _OTHER
@@ -305,7 +305,7 @@ def _output(values: dict[str, list[Dependence]], name: str) -> Dependence:
     return found[number] if number < len(found) else found[0]
 
 
-# In place of an operation: a value is one of several.
+# Pseudo operation type for a value that is one of several alternatives.
 _EITHER = "either"
 _EXTREMES = {"Maximum": UpdateRule.LARGEST, "Minimum": UpdateRule.SMALLEST}
 _SUMS = ("Add", "AddV2", "AddN")
@@ -324,7 +324,7 @@ def _rule(kind: str, found: Sequence[Rule]) -> UpdateRule:
     if kind in ("Select", "SelectV2"):
         return _rule(_EITHER, found[1:]) if first is None else _OTHER
     if kind == _EITHER:
-        # One that does not depend on the old value may be that with which a moving mean begins.
+        # An alternative that ignores the old value may initialize a moving mean.
         return joint(rules) if None not in found or rules == {_AVERAGED} else _OTHER
     if kind in _EXTREMES:
         return _EXTREMES[kind] if {_SAME, _EXTREMES[kind]}.issuperset(rules) else _OTHER
