@@ -1,4 +1,4 @@
-"""What a worker's side of a job is told when it begins."""
+"""The configuration of a worker's session."""
 
 import contextlib
 from typing import NamedTuple
@@ -17,16 +17,14 @@ class SessionConfig(NamedTuple):
     """A worker's connection settings, and the job options for its handshake (`Hello`).
 
     Args:
-        addresses: Address of every shard; the first one decides.
+        addresses: Address of every shard; the first is the coordinator.
         timeout_seconds: How long to wait for other workers.
         transport: "auto", "grpc" or "shared_memory"; see `SyncReplicasStrategy`.
-        workers: By which the cluster names the workers, if the launcher may know some of them to
-            have failed.
+        workers: The workers' addresses in the cluster spec, if the launcher can report failures.
         served_by: For errors, the task that serves at each of `addresses`, such as "worker 0".
-        limit_gbps: How much may pass in each direction; 0 for no limit.
+        limit_gbps: Bandwidth limit per direction in Gbit/s; 0 for none.
         cluster: The addresses of the workers that the cluster names, and of its `ps` tasks.
-        standbys: The services of which one serves a shard at a time, if it can move from one to the
-            next. Those at `addresses` come first.
+        standbys: The services to which a shard can fail over, starting with those at `addresses`.
     """
 
     addresses: tuple[str, ...]
@@ -72,7 +70,7 @@ class SessionConfig(NamedTuple):
         """Whether each worker machine aggregates an equal part of every gradient bucket."""
         if not self.can_move or not self.has_ps:
             return self.can_move
-        # Slices are larger then, of which sums over the workers of a machine take less time.
+        # This makes slices larger, which speeds up host-local sums.
         machines = [standby.workers for standby in self.standbys if standby.is_ps]
         is_each = len(machines) == len(self.standbys) == len({*machines} - {()})
         return is_each and max(map(len, machines)) > 1
@@ -104,7 +102,7 @@ class SessionConfig(NamedTuple):
         return timer_scale(self.num_workers, self.detection_seconds)
 
     def hello(self, shard: int, incarnation: int) -> pb.Hello:
-        # What has the same name there is said as it is.
+        # Copy the attributes that `Hello` has under the same name.
         names = pb.Hello.DESCRIPTOR.fields_by_name
         said = {name: getattr(self, name) for name in names if hasattr(self, name)}
         said["standbys"] = len(self.standbys)

@@ -1,4 +1,4 @@
-"""Tells a shard that this worker is alive, and notices when the shard or its machine is not."""
+"""Sends a worker's heartbeats to a shard, and detects when the shard or its host fails."""
 
 import contextlib
 import errno
@@ -17,30 +17,29 @@ from tf_syncdist.transport.connection.config import SessionConfig
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.credentials import Credentials
 
-# A shard may be busy for longer than a worker may be silent, and nobody waits for it meanwhile.
+# Minimum timeout for a shard, which may be busy for longer than a worker's timeout.
 _LEAST_PATIENCE_SECONDS = 5.0
 
-# Where another service can take over, it does so when one has been stopped for as long as this.
+# Minimum time for which a service must be unresponsive before a failover.
 _LEAST_MOVING_SECONDS = 1.2
-# Sooner if its machine answers nothing at all. So long is a pause, so long a heartbeat is waited
-# for, and then the machine, in parts of `detection_seconds`. A heartbeat takes both sides half a
-# millisecond, and every worker has one for every machine.
+# An unreachable host fails over sooner. These are the heartbeat interval, the heartbeat timeout and
+# the host probe timeout, as fractions of `detection_seconds`. A heartbeat costs both sides half a
+# millisecond, and every worker sends them to every host.
 _PAUSE_PART, _BEAT_PART, _MACHINE_PART = 0.1, 0.05, 0.15
 
-# After a failure: a shard that was started again may expect to hear of a worker this often.
+# Maximum pause after a failure: a restarted shard may expect heartbeats this often.
 _MOST_PAUSE_SECONDS = 0.25
 
 _MAX_DOUBLINGS = 4
 
-# How often a machine is asked whether it is there. One packet may be lost, and this process may
-# have been stopped itself for a while.
+# Number of host probes. A packet may be lost, or this process may have been suspended.
 _ATTEMPTS = 4
 _ANSWERS = (0, errno.ECONNREFUSED, errno.ECONNRESET)
 
 # Ends a connection at once, so that nothing is left of it.
 _NO_LINGER = struct.pack("ii", 1, 0)
 
-# Where "host:port" leads.
+# A resolved socket address.
 Endpoint = tuple[Any, ...]
 
 
@@ -60,11 +59,10 @@ class Heartbeat:
     On a slow link, gradients could delay a heartbeat on a shared connection for many seconds.
 
     Args:
-        on_heard: Called with the address and the shards that know this worker there, after each
-            answer; with none when there has been no answer for long.
-        on_lost: Called with the address when the shard's machine has stopped to answer, where
-            another one can take over.
-        lost: Returns the workers on machines that have just been lost, which the shard is told.
+        on_heard: Called after each reply, with the address and the shards there that know this
+            worker; with no shards after a long time without a reply.
+        on_lost: Called with the address if the host stops responding and failover is possible.
+        lost: Returns the workers on recently lost hosts, which heartbeats report to the shard.
     """
 
     def __init__(
@@ -83,12 +81,13 @@ class Heartbeat:
         self._pause = self._timeout / 4
         self._patience = max(3 * detection_seconds, _LEAST_PATIENCE_SECONDS)
         if config.can_move:
-            # The machine is looked at soon. If it is there, the service may be busy.
+            # A short timeout triggers the host probe early. On a live host, the service may be
+            # busy.
             self._first_timeout = _BEAT_PART * base * config.timer_scale
             self._pause = _PAUSE_PART * base * config.timer_scale
             self._timeout = _MACHINE_PART * base
             self._patience = max(_LEAST_MOVING_SECONDS, detection_seconds)
-        # Where the shard's machine has answered, and by which channel it was reached.
+        # The channel to the shard, and the endpoint at which its host answered a probe.
         self._machine: tuple[grpc.Channel | None, Endpoint | None] = (None, None)
         self._lock = threading.Lock()
         self._channel: grpc.Channel | None = config.credentials.channel(address)
@@ -159,7 +158,7 @@ class Heartbeat:
             except Exception:  # noqa: BLE001 - a channel was closed, files or threads are scarce
                 failures += 1
                 self._look_at_machine()
-                # This process may have been stopped itself, so one failure says nothing.
+                # One failure is inconclusive, because this process may have been suspended.
                 if failures > 2 and time.monotonic() - answered > self._patience:
                     answered = time.monotonic()
                     if not self._closed.is_set():
@@ -195,7 +194,7 @@ def answers(endpoint: Endpoint, seconds: float) -> bool:
                 left = seconds / _ATTEMPTS
                 deadline = time.monotonic() + left
                 while left > 0:
-                    # Also when it is too late: then this process may have been stopped itself.
+                    # Poll even after the deadline, in case this process was suspended.
                     left = deadline - time.monotonic()
                     for key, _ in ready.select(max(0.0, left)):
                         ready.unregister(key.fileobj)

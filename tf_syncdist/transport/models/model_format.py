@@ -1,4 +1,4 @@
-"""How partners show and hand over their models: those of one training, each in one piece."""
+"""The wire format for gossip: peers send each other whole models of the same training."""
 
 import contextlib
 import threading
@@ -14,13 +14,13 @@ from tf_syncdist.transport.session.state_transfer import Spec
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.message_socket import MessageSocket
 
-# What stands before the values, or is said without any, is smaller.
+# Size limit for a message header, and for a message without values.
 MOST_HEADER_BYTES = 2**13
 
-# A model may take as long as if a second brought so many bytes of it.
+# The minimum transfer rate that timeouts assume.
 _LEAST_BYTES_PER_SECOND = 10 * 2**20
 
-# What is said without a model.
+# Replies that carry no model.
 ABSENT, DONE = (
     messages.encode(pb.ToWorker(center_value=pb.CenterValue(verdict=verdict)))
     for verdict in (pb.CENTER_ABSENT, pb.CENTER_DONE)
@@ -35,7 +35,7 @@ class ModelFormat:
     ) -> None:
         self._tensors = [(int(np.prod(shape)), np.dtype(dtype)) for _, dtype, shape in variables]
         self._nbytes = sum(size * dtype.itemsize for size, dtype in self._tensors)
-        # That all train the same variables, the service has seen to.
+        # The service has already checked that all workers train the same variables.
         self._about = pb.CenterRequest(
             worker=worker, job_seed=job_seed, fit=key[0], revision=key[1]
         )
@@ -98,7 +98,7 @@ def deadline(connected: MessageSocket, seconds: float) -> Iterator[None]:
     give_up_at = time.monotonic() + seconds
     timer = threading.Timer(seconds, connected.close)
     timer.daemon = True
-    # Python starts no more threads while it ends. Sockets have deadlines of their own, later ones.
+    # No thread can start during shutdown; the sockets' longer timeouts apply then.
     with contextlib.suppress(RuntimeError):
         timer.start()
     try:

@@ -1,7 +1,6 @@
-"""A worker's view of the others whose models it mixes with its own: who answers, and who does not.
+"""A worker's client for its gossip peers, which tracks whether each one is responsive.
 
-A partner that fails costs one deadline and is silent from then on: it is left alone until it
-answers a thread that asks all silent ones again and again.
+A failed peer costs one timeout. It is then skipped until it answers a background thread's probe.
 """
 
 import secrets
@@ -40,13 +39,13 @@ class Partners:
         self._models: ModelFormat | None = None
         self._lock = threading.Lock()
         self._addresses: dict[int, str] = {}
-        # Only the greeter asks them.
+        # Unresponsive peers, which only the background thread contacts.
         self._silent: set[int] = set()
-        # Why each was given up last: the same is not said again.
+        # Each peer's last failure, to avoid duplicate log lines.
         self._said: dict[int, str] = {}
-        # By worker, with its address. They stay open.
+        # Persistent connections by worker, each with its address.
         self._connections: dict[int, tuple[str, MessageSocket]] = {}
-        # Names what is pushed, so that it is taken once; another process has other names.
+        # Serial number that deduplicates pushes; random, so that it differs after a restart.
         self._serial = secrets.randbits(62)
         self._ended = threading.Event()
         greet = self._greet_silent
@@ -90,7 +89,7 @@ class Partners:
         for _, connected in connections:
             connected.close()
 
-    # How.
+    # Helpers.
 
     def _ask(
         self,
@@ -122,10 +121,10 @@ class Partners:
             if not isinstance(e, OSError | WireError | CredentialsError):
                 raise
             if is_kept and isinstance(e, ConnectionError):
-                # The other side may have ended it just when this one began to use it again.
+                # The peer may have closed the idle connection just as it was reused.
                 return self._ask(worker, action, pushed, patience)
             if not self._ended.is_set():
-                # So a worker refuses who begins with another token.
+                # A peer rejects a wrong token by closing the connection.
                 is_refused = isinstance(e, ConnectionResetError | BrokenPipeError)
                 hint = "; every task of the job needs the same token" if is_refused else ""
                 self._give_up(worker, address, (str(e) or type(e).__name__) + hint)

@@ -1,7 +1,7 @@
-"""What a worker serves to others that mix their models with its own.
+"""Serves a worker's model to its gossip peers.
 
-Nobody waits for the training: what is read is the last model that was published, and what is handed
-over is added up until the training takes it.
+Requests never wait for training: reads return the last published model, and pushed models are
+summed until training consumes them.
 """
 
 import contextlib
@@ -25,12 +25,12 @@ from tf_syncdist.transport.wire.malloc import keep_freed_memory
 from tf_syncdist.transport.wire.message_socket import MessageSocket
 from tf_syncdist.transport.wire.socket_port import SocketPort
 
-# Each has a thread. If another one comes, the one that has been quiet for longest is ended; its
-# worker connects again when it has something to say.
+# Each connection takes a thread. Above this limit, the least recently used one is closed; its
+# worker reconnects when necessary.
 _MOST_CONNECTIONS = 64
-# Each holds a model until it is whole.
+# Limit on concurrent pushes, each of which buffers a whole model.
 _PUSHES = 2
-# How long a worker may take to hand over a model, besides the time of its bytes.
+# Timeout for a push, in addition to its transfer time.
 _PUSH_SECONDS = 10.0
 
 
@@ -39,7 +39,7 @@ class PeerServer:
 
     Raises:
         CredentialsError: If the credentials cannot be used, or would be exposed.
-        OSError: If the port cannot be had.
+        OSError: If the port is unavailable.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class PeerServer:
         self._format: ModelFormat | None = None
         self.shown: Model | None = None
         self._pushed = ModelHolder(Model(0, []), AsyncCenter())
-        # The one that was used last stands last.
+        # Ordered from least to most recently used.
         self._connections: dict[MessageSocket, None] = {}
         tls = credentials.tls_context(serves=True)
         self._sockets = SocketPort(host, tls, self._refusals, port)
@@ -83,7 +83,7 @@ class PeerServer:
         for connected in connections:
             connected.close()
 
-    # How.
+    # Helpers.
 
     def _serve(self, connected: MessageSocket) -> None:
         self._use(connected)
@@ -93,7 +93,7 @@ class PeerServer:
                 header, _ = messages.decode(pb.ToAggregator, cast(memoryview, said))
                 self._answer(connected, header.center_request)
                 if not threading.main_thread().is_alive():
-                    # There are no new threads any more, so others may wait for this one.
+                    # No new threads can start, so free this one for other peers.
                     return
         except messages.WireError as e:
             refusal = pb.ToWorker(center_state=pb.CenterState(error=str(e)[:1500]))
