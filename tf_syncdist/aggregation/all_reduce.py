@@ -83,7 +83,7 @@ class AllReduce(JobPart):
             self._fail(e)
 
     def _take_plan(self, run: int, plan: cutoff.Plan) -> None:
-        """Applies the cutoff plan for round `run`. Called on the planner thread."""
+        """Applies the straggler policy's plan for round `run`. Called on the planner thread."""
         with self.act():
             self._after(self._rounds.set_plan(run, plan, self._clock()))
 
@@ -115,7 +115,7 @@ class AllReduce(JobPart):
     # Results.
 
     def look(self, closed: tuple[Closed, ...]) -> None:
-        """Queues newly closed slices for delivery, and rechecks waiting contributions."""
+        """Queues fully aggregated slices for delivery, and rechecks deferred contributions."""
         if closed:
             self.delivery.close(closed)
         if self._in_order:

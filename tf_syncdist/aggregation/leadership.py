@@ -292,7 +292,7 @@ class Leadership(JobPart):
             self._gather_results.append((result, payload))
 
     def forget_snapshot(self, worker: int) -> bool:
-        """Forgets a worker's snapshot; returns whether that has ended the recovery."""
+        """Drops a worker's recovery snapshot; returns whether that has ended the recovery."""
         has_ended = self.lifecycle.on_snapshot_lost(worker)
         if has_ended:
             self._release_payloads()

@@ -118,7 +118,7 @@ class Shards:
         return f"{slot_taken(worker)} {known.introduction}" if is_alive else ""
 
     def terms(self, job_seed: int = 0) -> Iterator[tuple[int, int, bool]]:
-        """Yields each shard that has workers here, its term, and whether it is served."""
+        """Yields each hosted shard with workers, its leadership term, and whether it serves."""
         for shard, job in list(self._jobs.items()):
             advertised = job.leadership.advertised_term(job_seed)
             if advertised is not None:

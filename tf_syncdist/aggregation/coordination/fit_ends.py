@@ -55,7 +55,7 @@ class FitEnds(JobPart):
             self._conclude(kind, request.fit, self._later_step(kind, request.run), worker)
 
     def decide(self) -> None:
-        """Concludes the stop and checkpoint votes that are decided. Call it after every event."""
+        """Resolves pending stop and checkpoint requests if possible. Call it after each event."""
         for kind, vote in list(self._votes.items()):
             step = self._result_of(kind, vote)
             if step is not None:
