@@ -36,7 +36,7 @@ def initial_tasks(
 def joining_workers(
     host: RemoteHost, project: Project, first_index: int, initial: Sequence[Task]
 ) -> list[Task]:
-    """Returns the workers of a host that joins an elastic job through its `initial` tasks."""
+    """Returns the worker tasks for a host that is added to a running elastic job."""
     workers = _workers_of(host, project, first_index)
     for task in workers:
         task.env = {**task.env, JOIN_VARIABLE: ",".join(other.address for other in initial)}
