@@ -154,7 +154,7 @@ class ShardLifecycle:
         return [Log("recovering a running job from the workers' snapshots")]
 
     def on_snapshot_lost(self, worker: int) -> bool:
-        """Forgets a worker's snapshot; returns whether that has ended the recovery."""
+        """Drops a worker's recovery snapshot; returns whether that has ended the recovery."""
         if self.recovery is None:
             return False
         self.recovery.remove(worker)

@@ -159,7 +159,7 @@ class Recovery:
         return now - self._last_new_worker_at > scale * patience
 
     def next_term(self, term: int) -> int:
-        """Returns this standby's first term, from `term` on, in which it may serve the shard."""
+        """Returns the first leadership term, at least `term`, in which this standby may serve."""
         # Another coordinator may have written a state in any term that a worker has accepted.
         highest = max(self.state.term, *(snapshot.term for snapshot in self.snapshots.values()))
         if not self._config.is_coordinator or term > highest:

@@ -155,7 +155,7 @@ class ShardLocator:
         return []
 
     def on_next_term(self, route: ShardRoute, term: int) -> None:
-        """Accepts a recovering coordinator's term; no older one may count this worker's vote."""
+        """Adopts a recovering coordinator's term, and stops voting in older terms."""
         route.terms.accepted = max(route.terms.accepted, term)
 
     def on_stream_end(self, route: ShardRoute, end: StreamEnd, address: str, job: KnownJob) -> None:
@@ -189,7 +189,7 @@ class ShardLocator:
     # Heartbeats.
 
     def on_heartbeat(self, address: str, known_shards: Collection[int], now: float) -> Actions:
-        """Abandons the streams to shards that the service at an address has not confirmed.
+        """Disconnects from the shards at `address` that the heartbeat reply does not list.
 
         That service is unresponsive, or the host name leads to another machine by now.
         """

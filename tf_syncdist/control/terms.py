@@ -59,7 +59,7 @@ class Terms:
 
     @property
     def lost(self) -> frozenset[int]:
-        """The workers on the machines that were skipped since the shard was last found."""
+        """The workers on the hosts that were skipped as unreachable during this failover."""
         oldest = self.term - len(self._standbys) + 1
         skipped = [self._standby_in(term) for term in self._unreachable_terms if term >= oldest]
         return frozenset(w for standby in skipped if not standby.is_ps for w in standby.workers)
@@ -74,7 +74,7 @@ class Terms:
         self._expired_term = None
 
     def follow(self, term: int) -> None:
-        """Targets a term in which the shard is known to be served."""
+        """Points the next connection at the standby that serves the shard in `term`."""
         self.meet(term)
         self._last_known, self.is_announced = term, True
         self._unreachable_terms.clear()
