@@ -128,7 +128,7 @@ class KerasStrategy(tf.distribute.Strategy):
         return optimizer_variables(site)
 
     def _converted(self, fn: Callable, args: tuple) -> Callable:
-        """Returns a replica function as it is to be traced, compiled by XLA where possible."""
+        """Prepares a step function for tracing, with XLA compilation where possible."""
         converted = loss_hooks.with_plan(self._tracer, adapter.convert(fn))
         call, hooks = keras_call.current(), self._hooks
         if call is None or not call.trains or fn != call.model.train_step:
