@@ -74,7 +74,7 @@ class BackupSchedule:
         return interval is not None and now - self._saved_at >= interval
 
     def admit(self, now: float, workers: Collection[int]) -> bool:
-        """Returns whether to write a checkpoint, given which workers took part; records it if so.
+        """Returns whether a checkpoint from these `workers` may replace the last; records it.
 
         While a job is being terminated, its last workers continue training without the others'
         examples. Their checkpoint must not replace a recent checkpoint of the whole job.

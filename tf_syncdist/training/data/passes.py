@@ -53,7 +53,7 @@ class Passes:
         self._last_read: int | None = None
 
     def advance(self, missed: int = 0) -> None:
-        """Ends the current pass if it was used, and skips the passes that this worker missed."""
+        """Moves on to the next pass over the data if this one was read, skipping `missed` more."""
         has_steps = self._first_step not in (None, self._count_steps())
         self._number += missed + (has_steps or self._is_exhausted)
         self._first_step, self._is_exhausted = None, False
@@ -102,7 +102,7 @@ class Passes:
             self._pipeline.order.end_python_pass()
 
     def _emit_next_pass(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """Emits the start of a pass, because a `tf.function` creates an iterator in every call."""
+        """Adds graph ops that start a new data pass whenever a `tf.function` iterates."""
 
         def next_pass() -> tf.Tensor:
             self.advance()

@@ -86,7 +86,7 @@ class PiecesOfBatch:
         self.spec = BatchPiece(tf.TensorSpec((), tf.int32), tf.TensorSpec((), tf.float32), specs)
 
     def arguments(self, of_piece: list) -> tuple:
-        """Returns the arguments of the step with a piece's rows in place of the batch."""
+        """Returns the step's arguments with the global batch replaced by one slice of it."""
         flat = tf.nest.flatten(self._arguments)
         for place, value in zip(self._places, of_piece, strict=True):
             flat[place] = value

@@ -91,7 +91,7 @@ def own_batches(rules: Rules, request: DivisionRequest) -> Divided:
 
 
 def in_pieces(dataset: tf.data.Dataset, pieces: int) -> tf.data.Dataset:
-    """Slices each of a worker's own batches into pieces for consecutive steps."""
+    """Splits each of a worker's batches into `pieces` smaller ones for consecutive steps."""
 
     def slices(batch: Any) -> tf.data.Dataset:
         numbers = tf.data.Dataset.range(pieces)

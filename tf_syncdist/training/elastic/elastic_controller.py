@@ -215,7 +215,7 @@ class ElasticController(RunController):
         return self._is_new and started is not None and started.in_progress
 
     def expected(self) -> tuple[int, int, int]:
-        """Returns the range of pieces to prefetch for an upcoming batch; see `Pieces.expected`."""
+        """Returns which parts of an upcoming global batch this worker should prefetch."""
         if self._has_just_come or self.replays(self.run + _READ_AHEAD):
             return 0, 0, 1
         self._prepared_until = self.run + _READ_AHEAD
@@ -243,7 +243,7 @@ class ElasticController(RunController):
     def exchange_share(
         self, sums: Sequence[np.ndarray], tables: stage_sums.Tables = stage_sums.NO_TABLES
     ) -> bool:
-        """All-reduces the sums over this worker's pieces; returns whether pieces are still missing.
+        """All-reduces this worker's partial sums; returns whether parts of the batch are missing.
 
         If so, the caller must call `take_share` again and compute the reassigned pieces.
         """

@@ -139,7 +139,7 @@ class ElasticTracer(StepTracer):
         return totals
 
     def _traced(self, fn: Callable, batch: PiecesOfBatch) -> tuple[Any, list[list[Summand]]]:
-        """Traces `fn` for one piece; returns the concrete function and the tensors to sum."""
+        """Traces `fn` for one per-replica batch; returns the function and the tensors to sum."""
         sums: list[list[Summand]] = []
         seams = [
             (keras.optimizers.Optimizer, "apply", self._apply),
@@ -200,7 +200,7 @@ class ElasticTracer(StepTracer):
     def _emit_stage(
         self, stage: PieceStage, batch: PiecesOfBatch, known: Known, is_last: bool
     ) -> tuple[Known, tf.Tensor]:
-        """Builds the loop of a per-piece stage; returns its outputs and a completion tensor."""
+        """Builds a loop over this worker's batch parts; returns its outputs and a done tensor."""
         sums = [tf.TensorSpec(s.spec.shape, _summed_as(s)) for s in stage.summands]
         is_sized = all(summand.is_sized for summand in stage.summands)
         tables = {n: s.table_rows for n, s in enumerate(stage.summands) if s.is_indices}

@@ -55,7 +55,7 @@ class Summand(NamedTuple):
 
     @property
     def is_sized(self) -> bool:
-        """Whether a worker knows the shape of the sum without computing a piece."""
+        """Whether the sum's shape is known without running the step on any examples."""
         return bool(self.table_rows) or self.spec.shape.is_fully_defined()
 
 

@@ -144,7 +144,7 @@ class _Plan:
         self._put_off()
 
     def needed_by(self, roots: Collection[int]) -> set[int]:
-        """Returns `roots` and the upstream operations that must be computed in the same stage."""
+        """Returns the operations `roots` and their dependencies that must run in the same stage."""
         found, left = set(roots), list(roots)
         while left:
             for number in self._operations[left.pop()].inputs:
@@ -168,7 +168,7 @@ class _Plan:
         return min((self.times[n] for n in self._before[root]), default=self.last)
 
     def _find_order(self) -> tuple[dict[int, list[int]], dict[int, list[int]]]:
-        """Returns two maps: the predecessors and the successors of each root operation."""
+        """Returns the predecessors and successors of each side effect, sum and step output."""
         operations, local = self._operations, self._dependence.local
         # A large model has tens of thousands of operations, so sets of roots are bit masks.
         bit = {n: 1 << place for place, n in enumerate(self._roots)}

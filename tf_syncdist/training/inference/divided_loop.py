@@ -37,7 +37,7 @@ class DividedLoop(ShardResults):
 
     @abc.abstractmethod
     def _inspect(self, batches: list[Any]) -> tuple[str, Any]:
-        """Returns why the step cannot be divided, or "", and a description of its results."""
+        """Returns why the inference step cannot be sharded, or "", and describes its outputs."""
 
     def _replace(self, function: Callable, **others: Callable) -> None:
         """Replaces the model's step function and other attributes until `_replacements` closes."""

@@ -63,7 +63,7 @@ class DividedPrediction(DividedLoop):
         return tf.zeros([0]) if self._offer(batches) else self._function(batches)
 
     def _can_slice(self, call: KerasCall) -> bool:
-        """Returns whether the input is NumPy arrays, and the call needs nothing of Keras' loop."""
+        """Returns whether `predict` can slice NumPy input directly, bypassing Keras' loop."""
         arrays = tf.nest.flatten(call.data)
         return (
             call.batches > 0

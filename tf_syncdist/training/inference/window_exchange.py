@@ -76,7 +76,7 @@ class WindowExchange:
         return results
 
     def withdraw(self, why: str = "") -> None:
-        """Makes every worker compute the rest of the call alone, and logs `why` if it is given."""
+        """Makes all workers finish inference locally, without sharding; logs `why` if given."""
         if why:
             self._explain(why)
         while self.is_open:
@@ -86,7 +86,7 @@ class WindowExchange:
     def _try_exchange(
         self, status: _Status, checksum: int, own: bytes
     ) -> tuple[dict[int, bytes], str]:
-        """Returns the workers' results, and why this worker must not use them, or ""."""
+        """Exchanges inference results once; returns them, and why they are unusable or ""."""
         self._window += 1
         self.is_open = False
         table = np.zeros((self._session.config.num_workers, 3))

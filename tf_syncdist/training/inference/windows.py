@@ -24,7 +24,7 @@ class ShardResults(Protocol):
     """Computes shards, and accumulates their results. A shard is one worker's part of a window."""
 
     def compute(self, batches: list[Any]) -> None:
-        """Adds the batches of one execution to the current shard."""
+        """Runs the model on `batches`, and adds the results to the current data shard's."""
 
     def end_shard(self) -> list[np.ndarray]:
         """Returns the results of the current shard, and starts a new one."""
@@ -47,7 +47,7 @@ class Windows:
         self._bytes = 0
 
     def add(self, batches: list[Any]) -> None:
-        """Takes the next batch, or the next `steps_per_execution` batches."""
+        """Computes the next batches if they are assigned to this worker; else buffers them."""
         owner = self._members[len(self._checksums) % len(self._members)]
         checksum, size = encoding.checksum(batches) if self._exchange.is_open else (0, 0)
         self._checksums.append(checksum)

@@ -32,7 +32,7 @@ class CommonRates:
         self.begin_epoch(0, [])
 
     def begin_epoch(self, fit: int, rates: list[Any]) -> None:
-        """Records the rate variables, which count how often they were assigned.
+        """Starts to watch the learning rate variables for assignments by callbacks.
 
         Between epochs, callbacks make the same decisions on every worker.
         """

@@ -64,7 +64,7 @@ class Stopping:
         return found
 
     def forget_steps(self) -> None:
-        """Treats all steps so far as concluded, after a failed `fit`."""
+        """Excludes all steps so far from the agreement on stopping, after a failed `fit`."""
         self._asked_at, self._is_requested = self._controller.run, False
 
     def _send(self, waits: bool) -> None:

@@ -110,7 +110,7 @@ class FitHooks:
         return 1
 
     def why_rows_move(self) -> str:
-        """Returns why a worker's batch positions change between steps, and the fix.
+        """Returns why a worker's slice of the batch varies between steps, and the fix.
 
         The result is empty if they are fixed, as stateful recurrent layers require.
         """
@@ -489,7 +489,7 @@ class FitHooks:
         return own_logs.like(logs, own_logs.common(model, logs, self.worker.epochs.combined))
 
     def validation_results(self, model: keras.Model) -> dict[str, Any] | None:
-        """Returns the metrics of a divided validation; `None` if this worker has computed all."""
+        """Returns the combined metrics of a sharded validation; `None` if it was not sharded."""
         call = keras_call.current()
         is_test = call is not None and call.method == "evaluate"
         return self.validation.results(model) if is_test and self.validation else None

@@ -90,7 +90,7 @@ def _keras_signature(model_class: type, method: str) -> inspect.Signature:
 
 
 def _pass_on(original: Callable, bound: inspect.BoundArguments, positional: int) -> Any:
-    """Passes arguments as the program did, because a wrapper may look for one among keywords."""
+    """Calls `original`, keeping each argument positional or keyword as the user passed it."""
     named = dict(bound.arguments)
     extra = named.pop("kwargs", {})
     args = [named.pop(name) for name in list(bound.signature.parameters)[:positional]]

@@ -215,7 +215,7 @@ def _concatenate(operands: Operands) -> TensorValue | None:
 
 
 def _one_part(rows: TensorValue, num_parts: int) -> TensorValue:
-    """Returns one of the equal tensors that were concatenated to form `rows`."""
+    """Classifies one of the `num_parts` equal tensors that were concatenated into `rows`."""
     parts = rows.layout.parts
     is_split_back = len(parts) == num_parts and len(set(parts)) == 1
     require(is_split_back, Obstacle.MIXES_EXAMPLES)

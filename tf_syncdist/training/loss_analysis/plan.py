@@ -105,7 +105,7 @@ class LossPlan:
 
     @property
     def positions(self) -> frozenset[StepPosition]:
-        """All operations and events that the plan changes."""
+        """The identifiers of all operations and calls in the step that need a correction."""
         changed = (self.reduced_gradients, self.reduced_updates, self.gradient_exchanges)
         return frozenset(self.edits).union(self.factors, *changed)
 

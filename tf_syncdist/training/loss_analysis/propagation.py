@@ -68,7 +68,7 @@ class ValuePropagation:
         return self._values.get(id(tensor), REPLICATED)
 
     def _visit(self, graph: tf.Graph, is_hidden: bool = False) -> None:
-        """Classifies the operations of a graph; `is_hidden` if Python did not trace them now."""
+        """Classifies a graph's operations; `is_hidden` if it was traced before the analysis."""
         for op in graph.get_operations():
             position = self._trace.positions.get(id(op))
             if op.type == "Placeholder" or (op.inputs and position is None and not is_hidden):

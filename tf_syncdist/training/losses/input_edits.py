@@ -38,7 +38,7 @@ class ReplicaGroup(Protocol):
         """Returns the sums of float64 tensors over the replicas, with the right gradient."""
 
     def all_rows(self, rows: tf.Tensor) -> tf.Tensor:
-        """Returns the rows of all replicas."""
+        """All-gathers a tensor from all replicas along the batch axis."""
 
     def common_seed(self) -> tf.Tensor:
         """Returns a new seed that is the same on all replicas."""
@@ -113,7 +113,7 @@ class InputEditor:
     def _results_of_all(
         self, op_type: str, rows: tf.Tensor, axes: tf.Tensor, batch_axis: int
     ) -> tf.Tensor:
-        """Returns one row for each replica, with the reduction of that replica's rows."""
+        """Reduces this replica's examples, as by a maximum, and all-gathers the results."""
         own = _REDUCTIONS[op_type](rows, axes, keepdims=True)
         if own.shape.rank is None:
             return self._group.all_rows(tf.reshape(own, [1]))

@@ -131,7 +131,7 @@ class StepProbe:
         return tf.nest.pack_sequence_as(values, results)
 
     def gathered(self, values: Sequence[Any], is_explicit: bool) -> list[tf.Tensor]:
-        """Returns placeholders for the rows of all replicas."""
+        """Returns placeholders for the results of an all-gather along the batch axis."""
         self.trace.knows_positions |= is_explicit
         with self.suspended():
             tensors = [tf.convert_to_tensor(value) for value in values]

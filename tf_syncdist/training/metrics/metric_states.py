@@ -49,7 +49,7 @@ class MetricStates:
         ]
 
     def gained(self, before: Sequence[np.ndarray]) -> list[np.ndarray]:
-        """Returns this worker's contribution since the variables had the values `before`."""
+        """Returns this worker's contribution to the metrics since they had the values `before`."""
         each = zip(self.combinations, self.values(), before, strict=True)
         return [value - start if how is Combination.SUM else value for how, value, start in each]
 

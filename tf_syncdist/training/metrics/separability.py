@@ -165,7 +165,7 @@ class _UpdateGraph:
         return all(self._kind_of(value) == PerExample() for value in values)
 
     def _accumulates(self, value: tf.Tensor, handle: tf.Tensor, reduction: str) -> bool:
-        """Returns whether a value is a variable's old value, combined with reduced examples."""
+        """Returns whether `value` is the variable's old value combined with a batch reduction."""
         op = _source(value).op
         if op.type == "ReadVariableOp":
             return op.inputs[0] is handle

@@ -30,7 +30,7 @@ MODES = ("pull", "push")
 _LOOK_SECONDS = 0.02
 # A float64 represents 53 bits exactly.
 _NUMBER_BITS = 53
-# How long a busy peer may take to reply when this worker looks for initial weights.
+# How long to wait for initial weights from a busy peer, before this worker offers its own.
 _BEGIN_SECONDS = 5.0
 
 
@@ -42,7 +42,7 @@ class Exchanger:
 
     def __post_init__(self) -> None:
         self.counts = Exchanges()
-        # Cleanup callbacks, and thread-safe callbacks that abort waits outside the session.
+        # A cleanup callback, and a thread-safe one that aborts waits outside the session.
         self.ends: tuple[Callable[[], None], ...] = ()
 
     def start(self, variables: Sequence[Spec], values: Values, key: Key) -> tuple[Values, Key]:

@@ -45,7 +45,7 @@ class UpdateHost(Protocol):
         """Counts a step locally if there is no aggregation service to count it."""
 
     def emit_buckets(self, site: TracedStep, *args: Any, **kwargs: Any) -> list[tf.Tensor]:
-        """Emits an all-reduce in buckets."""
+        """Adds graph ops that all-reduce gradients in buckets, overlapping backpropagation."""
 
 
 class _Progress(ThreadState):

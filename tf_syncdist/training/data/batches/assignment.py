@@ -25,12 +25,12 @@ class Assignment(NamedTuple):
 
     @property
     def is_fixed(self) -> bool:
-        """Whether this worker gets the same piece of every batch."""
+        """Whether this worker gets the same slice of every global batch."""
         return self.num_workers == self.pieces
 
     @property
     def skips_batches(self) -> bool:
-        """Whether this worker gets no piece of some batches."""
+        """Whether some global batches have no slice for this worker, as with backup workers."""
         return not self.is_fixed and not self.overlaps
 
     def piece_of(self, batch: Any) -> Any:

@@ -72,7 +72,7 @@ class Rules:
         return sum(1 for _ in nodes.walk(self.dataset)) <= nodes.MAX_NODES
 
     def unshared_leaves(self, node: tf.data.Dataset) -> list[bool]:
-        """Returns for each leaf of a node's elements whether it may differ between workers."""
+        """Returns, for each component of a dataset's elements, whether it may differ by worker."""
         return self.randomness.unshared_leaves(node, in_python=self.defers_python)
 
     def may_defer(self, node: tf.data.Dataset) -> bool:

@@ -29,7 +29,7 @@ class SkipControl:
         return self._first_needed.read_value()
 
     def begin(self, number: int = 0) -> None:
-        """Starts a new iterator, whose batches before `number` are not needed."""
+        """Resets for a new iterator, which need not preprocess the batches before `number`."""
         self._number = number
         self._is_skipping = number > 0
         self._last: Any = None

@@ -109,7 +109,7 @@ class InputOrder:
         return set(map(id, nodes.walk(training))) - common
 
     def is_per_worker(self, node: tf.data.Dataset) -> bool:
-        """Returns whether a node belongs to the data that each worker reads for itself."""
+        """Returns whether a dataset node reads worker-specific data rather than common data."""
         return id(nodes.origin(node)) in self._own_nodes
 
     def _collect_state(self) -> None:

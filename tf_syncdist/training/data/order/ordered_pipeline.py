@@ -158,7 +158,7 @@ class OrderedPipeline:
 
 
 def draws_for_own_rows(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Marks a `map` over a worker's own rows, so that its seeded operations change in each pass."""
+    """Marks a `map` over a worker's own examples, so that it gets new seeds in each pass."""
     vars(dataset)["_tf_syncdist_own_rows"] = True
     return dataset
 

@@ -138,7 +138,7 @@ class SharedShuffle:
 
     @property
     def has_racing_readers(self) -> bool:
-        """Whether several branches draw from the generator, in an order that threads decide."""
+        """Whether several dataset branches use this shuffle's generator in a racy order."""
         usage = self._usage
         is_ordered = usage.iterators == usage.starts_at_once and not usage.caches
         return self.reshuffles and usage.readers > 1 and not is_ordered

@@ -338,7 +338,7 @@ def rewrite(
 def unshare(
     dataset: tf.data.Dataset, is_target: Callable[[tf.data.Dataset], bool]
 ) -> tf.data.Dataset:
-    """Returns a pipeline in which every path to a target node has a copy of its own."""
+    """Duplicates the target dataset nodes, so that no two pipeline branches share one."""
     paths: dict[int, int] = {}
     for node in walk(dataset):
         count = max(sum(paths[id(source)] for source in inputs(node)), is_target(node))
