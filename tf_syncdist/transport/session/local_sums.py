@@ -68,7 +68,7 @@ class LocalSumsClient(SessionPart):
         self._opened = functools.lru_cache(_MOST_OPENED)(_open)
 
     def forget_before(self, run: int) -> None:
-        """Drops the offers of steps before `run`, and recycles their shared-memory segments."""
+        """Drops the gradients shared with local peers before step `run`, and reuses the memory."""
         self._at_hand = {key: one for key, one in self._at_hand.items() if key[0].run >= run}
         for use, (segment, readers) in list(self._used.items()):
             if use.run < run and not readers:
@@ -80,7 +80,7 @@ class LocalSumsClient(SessionPart):
                 del self._used[use]
 
     def abandon(self) -> None:
-        """Drops all offers, and closes their segments without reuse: peers may still read them."""
+        """Drops all gradients shared with local peers, without reusing memory they may read."""
         self._at_hand.clear()
         for segment, _ in self._used.values():
             segment.close()
