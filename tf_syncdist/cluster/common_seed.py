@@ -42,7 +42,10 @@ class PythonGenerator:
 
     @property
     def is_seeded(self) -> bool:
-        """Whether the user's script is known to have seeded this random generator."""
+        """Whether the user's script is known to have seeded this random generator.
+
+        Python's generator does not reveal this.
+        """
         return False
 
     def seed(self, seed: int) -> None:

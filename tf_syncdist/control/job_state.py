@@ -88,7 +88,7 @@ class JobState:
         return found if found is not None and found.HasField("error") else None
 
     def decided_with(self, entry: pb.FromRun) -> list[pb.FromRun]:
-        """Returns the list of job-wide decisions with `entry` added and the oldest pruned."""
+        """Returns the job-wide decisions with `entry` added or replaced, and the oldest pruned."""
         entries = self._decided | {(entry.kind, entry.about): entry}
         kept = _MAX_FAILURES if entry.kind == pb.FIT_FAILS else _MOST_DECIDED
         too_old = sorted(key for key in entries if key[0] == entry.kind)[:-kept]

@@ -53,7 +53,7 @@ class Rule(NamedTuple):
 
 
 def largest_stable_correction(learners: int) -> float:
-    """Returns 2 / (learners + 1), the averaging rate above which the models diverge.
+    """Returns 2 / (learners + 1), the averaging rate at or above which the models diverge.
 
     The bound assumes no momentum, no restarts and a small learning rate; a larger learning rate
     lowers it slightly. It is higher if learners update the central model one at a time.

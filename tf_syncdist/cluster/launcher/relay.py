@@ -130,7 +130,7 @@ class Relay:
         self._interrupt_filters = {task: InterruptFilter() for task in self._errors}
 
     def pass_on(self, seconds: float) -> None:
-        """Waits up to `seconds` for task output, and forwards it to the console."""
+        """Forwards the tasks' output to the console for `seconds`."""
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:
             if self.console.num_unwritten > _MOST_UNWRITTEN:
@@ -140,7 +140,10 @@ class Relay:
                 self._read(key)
 
     def end(self, task: str | None = None) -> None:
-        """Forwards the output left in the pipes of one task or all, without waiting for EOF."""
+        """Forwards the output left in the pipes of one task or all, without waiting for EOF.
+
+        A daemon process may hold the pipes open.
+        """
         for key in list(self._selector.get_map().values()):
             if task in (None, key.data[0]):
                 self._read(key, is_last=True)

@@ -14,7 +14,10 @@ _MARGIN_SECONDS = 5.0
 
 
 def consequence(lost: Collection[int], remaining: Collection[int]) -> str:
-    """Returns log text on whether the `remaining` workers can continue after a host is lost."""
+    """Returns log text on whether the `remaining` workers can continue after a host is lost.
+
+    See docs/guarantees.md for the majority rule.
+    """
     if not remaining:
         return "no other worker is left"
     is_tie_won = len(remaining) == len(lost) and min(remaining) < min(lost)

@@ -241,7 +241,7 @@ class Checkpointer:
     # An epoch.
 
     def begin_epoch(self, epoch: int, step: int) -> None:
-        """Records the start of an epoch. Call it after the metrics have been reset."""
+        """Records an epoch's start. Call it after the metrics' reset, before the first step."""
         self._epoch, self._step = epoch, step
         self._ignore_past_request()
         restored = self.restored

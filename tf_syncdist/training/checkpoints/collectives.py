@@ -57,7 +57,10 @@ class Collectives:
         return b"".join(chunks)
 
     def can_all_gather(self, nbytes: int) -> bool:
-        """Returns whether an all-gather of `nbytes` per worker stays within the size limit."""
+        """Returns whether an all-gather of `nbytes` per worker stays within the size limit.
+
+        Each worker sends a table with a row for every worker.
+        """
         return 2 * nbytes * self._worker.role.num_workers <= _CHUNK_BYTES
 
     def all_gather(self, arrays: Sequence[np.ndarray]) -> dict[int, list[np.ndarray]]:

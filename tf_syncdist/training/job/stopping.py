@@ -44,7 +44,10 @@ class Stopping:
         self._send(waits=False)
 
     def after_batch(self) -> None:
-        """Sends any pending stop request, and waits for the service to choose the last step."""
+        """Sends any pending stop request, and waits for the service to choose the last step.
+
+        Waiting avoids an extra update when all workers make the same request.
+        """
         self._send(waits=True)
 
     def after_epoch(self, hashes: Sequence[int] = ()) -> Gathered | None:

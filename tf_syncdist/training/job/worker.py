@@ -175,5 +175,5 @@ class Worker:
             self.controller.say_once(text)
 
     def read_metric(self, variable: tf.Variable, may_exchange: bool) -> tf.Tensor | None:
-        """Returns a metric variable's value over all workers; `None` if it is this worker's own."""
+        """Returns a metric variable's value over all workers; `None` to use the local value."""
         return None if self.member is None else self.epochs.read(variable, may_exchange)

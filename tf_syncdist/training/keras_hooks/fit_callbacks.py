@@ -20,7 +20,10 @@ class FitEvents(Protocol):
     """What `FitCallback` reports; see `FitHooks`."""
 
     def begin_fit(self, call: KerasCall, epochs: int, steps_per_epoch: int | None) -> int | None:
-        """Starts a `fit`; returns its first epoch, `ONE_BATCH` to only resync, or `None`."""
+        """Starts a `fit`; returns its first epoch, `ONE_BATCH` to only resync, or `None`.
+
+        With `None`, training starts where Keras would start it.
+        """
 
     def begin_epoch(self, call: KerasCall, epoch: int) -> None: ...
 

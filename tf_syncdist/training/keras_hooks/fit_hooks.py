@@ -361,7 +361,10 @@ class FitHooks:
         )
 
     def share_files(self, call: KerasCall) -> None:
-        """Keeps other workers' callbacks from overwriting worker 0's output files."""
+        """Keeps other workers' callbacks from overwriting worker 0's output files.
+
+        Called before the callbacks receive the model.
+        """
         if self.worker.member is not None:
             fit, callbacks = self.worker.stopping.fit, call.arguments.get("callbacks")
             call.cleanup.enter_context(guarding_checkpoints(callbacks, self.worker.may_save))

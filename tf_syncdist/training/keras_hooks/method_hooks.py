@@ -31,7 +31,10 @@ _in_wrapper: contextvars.ContextVar[KerasCall | None] = contextvars.ContextVar(
 
 
 def for_our_models(replacement: Callable) -> Callable:
-    """Decorates a Keras patch so that it applies only under this package's strategies."""
+    """Decorates a Keras patch so that it applies only under this package's strategies.
+
+    The patch receives the strategy's `FitHooks` as an additional first argument.
+    """
 
     @functools.wraps(replacement)
     def call(original: Callable, owner: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -90,7 +93,10 @@ def _keras_signature(model_class: type, method: str) -> inspect.Signature:
 
 
 def _pass_on(original: Callable, bound: inspect.BoundArguments, positional: int) -> Any:
-    """Calls `original`, keeping each argument positional or keyword as the user passed it."""
+    """Calls `original`, keeping each argument positional or keyword as the user passed it.
+
+    A wrapper may look for an argument among the keywords.
+    """
     named = dict(bound.arguments)
     extra = named.pop("kwargs", {})
     args = [named.pop(name) for name in list(bound.signature.parameters)[:positional]]

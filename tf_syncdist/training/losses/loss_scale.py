@@ -90,7 +90,10 @@ class LossScale:
             self._report_change()
 
     def suspended(self) -> contextlib.AbstractContextManager:
-        """Returns a context whose operations are exempt from loss corrections."""
+        """Returns a context whose operations are exempt from loss corrections.
+
+        Use it for operations that the probe trace does not have.
+        """
         return self._counter.suspended()
 
     # Shares.

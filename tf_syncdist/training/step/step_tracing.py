@@ -132,7 +132,7 @@ class StepTracer:
             self.count_alone()
 
     def counted_alone(self) -> tuple[int, float]:
-        """Returns the number of counted steps, and the seconds from the first to the last."""
+        """Returns a single-worker job's step count, and the seconds from first to last step."""
         first, last = self._ends.numpy()
         return int(self.token.numpy()), float(last - first)
 

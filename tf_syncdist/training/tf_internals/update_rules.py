@@ -71,7 +71,10 @@ _SCATTERS_SUMS = {"ResourceScatterAdd", "ResourceScatterSub", "ResourceScatterNd
 def find(
     function: Any, variables: Iterable[tf.Variable], metrics: Iterable[tf.Variable] = ()
 ) -> dict[int, UpdateRule]:
-    """Returns, by variable id, how a function updates each one, such as by sum or maximum."""
+    """Returns, by variable id, how a function updates each one, such as by sum or maximum.
+
+    Unchanged variables have no entry.
+    """
     writes = writes_of(function, variables, {id(v) for v in metrics}, follows=True)
     return {v: joint(set(rules)) for v, rules in writes.items() if set(rules) != {_SAME}}
 

@@ -122,7 +122,10 @@ class Heartbeat:
         return beat(channel, credentials, request, timeout_seconds)
 
     def _learn_machine(self) -> None:
-        """Records the shard host's endpoint for TCP liveness probes, if it answers them."""
+        """Records the shard host's endpoint for TCP liveness probes, if it answers them.
+
+        A firewall may block the probes even though the host is up.
+        """
         channel = self._channel
         if self._config.can_move and channel is not self._machine[0]:
             endpoint = endpoint_of(self._address)

@@ -36,7 +36,10 @@ def num_candidates(num_standbys: int) -> int:
 
 
 def measured_by(worker: int, num_standbys: int) -> list[int]:
-    """Returns the standby services whose bandwidth this worker measures."""
+    """Returns the standby services whose bandwidth this worker measures.
+
+    Together, the workers cover all candidates.
+    """
     candidates = num_candidates(num_standbys)
     count = min(candidates, _MEASURED_PER_WORKER)
     return sorted((worker * count + i) % candidates for i in range(count))

@@ -55,7 +55,10 @@ class ModelFormat:
         return messages.encode(pb.ToAggregator(center_request=request))
 
     def is_asked_for(self, request: pb.CenterRequest) -> bool:
-        """Returns whether a peer's request belongs to the current training run."""
+        """Returns whether a peer's request belongs to the current training run.
+
+        Compares the `fit` and weight revision. Raises a `WireError` if it is from another job.
+        """
         ours = self._about
         if request.job_seed != ours.job_seed:
             raise messages.WireError(

@@ -206,7 +206,10 @@ def fit_buffer(
 
 
 def _zip(dataset: tf.data.Dataset, branches: list[Deferred]) -> Deferred:
-    """Zips the branches before their postponed `map` calls, which stay separate stages."""
+    """Zips the branches before their postponed `map` calls, which stay separate stages.
+
+    This keeps a sequential `map` sequential.
+    """
 
     def on_branch(place: int, stage: DeferredMap, parts: tuple, site: CallSite) -> tuple:
         return (*parts[:place], stage.apply(parts[place], site), *parts[place + 1 :])
