@@ -130,7 +130,7 @@ flags.DEFINE_boolean(
 
 
 def _serve_page(port: int, ask: Callable[[str], tuple[str, str, int]]) -> str:
-    # Whoever wants no page does not pay for it.
+    # Imported lazily, because only the status page needs it.
     from tf_syncdist.status.job_page import serve_for_another_machine
 
     return serve_for_another_machine(port, ask)
@@ -146,14 +146,14 @@ def _reject_host_flags() -> None:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Runs the command behind the program's name as the flags say; returns the exit status."""
+    """Launches the training script in `argv[1:]`; returns the job's exit status."""
     try:
         if flags.FLAGS.hosts is None and flags.FLAGS.hostfile is None:
             _reject_host_flags()
             return launcher.launch(argv[1:], flags.FLAGS)
         return remote_job.launch(argv[1:], flags.FLAGS, _serve_page)
     except KeyboardInterrupt:
-        # Before there was a job.
+        # Interrupted before the job started.
         return 130
     except arguments.LaunchError as error:
         arguments.exit_with(error)

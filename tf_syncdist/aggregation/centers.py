@@ -1,11 +1,10 @@
-"""The models with which workers mix theirs: which there are on one shard, and who gives them.
+"""Hosts one shard of the central models with which asynchronous workers average their weights.
 
-The service makes no variables itself: a worker gives them, and a service that was started again
-asks the one that has received the newest ones. No worker waits for another one but where there is
-no center yet.
+A worker uploads each central model (*center*). A restarted service requests it from the worker with
+the newest copy. Workers wait for each other only while a center is missing.
 
-Every training has a center of its own, and a new one whenever the program has written the variables
-itself. Workers come from one to the next by their own clocks, so there may be several at a time.
+Each training has its own center, and gets a new one whenever the user's script assigns the
+variables. Workers advance independently, so several centers may exist at once.
 """
 
 import dataclasses
@@ -33,11 +32,11 @@ _DTYPES: dict[int, np.dtype] = {pb.FLOAT32: np.dtype("<f4"), pb.FLOAT64: np.dtyp
 
 
 class Center:
-    """One shard's part of one center, as the first worker has described it that wants it.
+    """One shard's part of a central model, as described by the first worker to open it.
 
     Attributes:
-        workers: Those whose variables are its own, on the streams that they have now.
-        giver: The worker that was asked for it.
+        workers: The workers that have opened it, with matching variables, on their current stream.
+        giver: The worker that was asked to upload it.
         layout: How the variables are cut into slices.
     """
 
@@ -76,12 +75,12 @@ class Center:
         return found == (self.layout, self._num_slices, self._variables)
 
     def difference(self, worker: int, message: pb.CenterOpen) -> str:
-        """Returns an error if a worker has other variables."""
+        """Returns an error if a worker's variables do not match the central model's."""
         models = {self._reference: self._variables, worker: Variable.all_of(message)}
         return first_difference(models, self._reference)
 
     def leave(self, worker: int) -> None:
-        """Forgets what a worker has given of a center that is not whole."""
+        """Discards a departing worker's incomplete upload of the central model."""
         self.workers.discard(worker)
         if worker == self.giver and not self.is_there:
             self.giver, self._slices = None, {}
@@ -112,14 +111,14 @@ class Center:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Mixer:
-    """A worker that mixes its model with centers.
+    """The service's record of a worker that averages its model with a central model.
 
     Attributes:
-        at: The center that it wants.
-        held: Which center of the service before this one it has, if it may still give that.
-        version: The version of that.
-        counts: What has become of its values.
-        counted: The last exchange in them.
+        at: The center that the worker has requested.
+        held: The previous service's center that the worker can still upload, if any.
+        version: The version of `held`.
+        counts: How many of its updates were accepted or too stale.
+        counted: The last exchange included in `counts`.
     """
 
     at: Key | None = None
@@ -129,7 +128,7 @@ class _Mixer:
     counted: int | None = None
 
     def count(self, answer: pb.CenterValue) -> None:
-        """Counts what has become of its values; once, by the first slice."""
+        """Updates the worker's accepted and too-stale counters, once per update (on slice 0)."""
         if answer.slice or self.counted == answer.serial:
             return
         self.counted, counts = answer.serial, self.counts
@@ -142,9 +141,9 @@ class _Mixer:
 
 
 class Centers(JobPart):
-    """All centers on one shard; there are none if workers do not mix their models with any.
+    """The central models on one shard; empty if the strategy uses none.
 
-    Nobody is asked for a center before `go_on`: somebody may come who has a newer one.
+    No upload is requested before `go_on`, because a worker with a newer copy may still connect.
     """
 
     def __init__(self, shard: Shard) -> None:
@@ -153,15 +152,15 @@ class Centers(JobPart):
         self._begun_at = self._clock()
         self._mixers = [_Mixer() for _ in range(self._hello.num_workers)]
         self._centers: dict[Key, Center] = {}
-        # Whether workers are asked for centers.
+        # Whether the service has started to request uploads.
         self.goes_on = False
-        # Some of these have to come back before anything is mixed.
+        # Absent workers, some of which must reconnect before averaging resumes.
         self._lacking: Collection[int] = ()
-        # Whether any center has ever been given.
+        # Whether any center has been uploaded.
         self._has_begun = False
 
     def waits(self) -> Collection[int]:
-        """Returns the workers for whom others wait."""
+        """Returns the workers that block others from using a central model."""
         if self._lacking or not self.goes_on:
             return self._lacking
         return {
@@ -171,21 +170,21 @@ class Centers(JobPart):
         }
 
     def tick(self, are_enough: bool) -> None:
-        """Lets nobody mix while too few workers are there, as others may go on elsewhere."""
+        """Suspends model averaging without a quorum, because the job may have failed over."""
         if self.shard.center_policy is None:
             return
         if self._clock() - self._begun_at > GRACE_SECONDS:
-            # Whoever has not come may have a newer center.
+            # A worker that has not connected may have a newer center.
             self.go_on()
         before, everybody = self._lacking, range(self._hello.num_workers)
         self._lacking = () if are_enough else {*everybody} - self._roster.live
         if before and not self._lacking:
-            # They ask again for what was not answered.
+            # Notified workers repeat their unanswered requests.
             for key in self._centers:
                 self._tell_there(key)
 
     def go_on(self, snapshots: Mapping[int, pb.WorkerSnapshot] | None = None) -> None:
-        """Asks for centers that are wanted; after a restart, those who know the newest ones."""
+        """Starts to request central model uploads; after a restart, from the newest copies."""
         if self.goes_on and snapshots is None:
             return
         for worker, snapshot in (snapshots or {}).items():
@@ -197,7 +196,7 @@ class Centers(JobPart):
         self._choose()
 
     def _on_center_open(self, worker: int, message: pb.CenterOpen, *_: object) -> None:
-        """Lets a worker come to the center that it wants, and tells it when that is there."""
+        """Attaches a worker to a central model, and notifies it once that model is available."""
         policy = self.shard.center_policy
         if policy is None:
             raise invalid(
@@ -207,13 +206,13 @@ class Centers(JobPart):
         self.reopen(worker)
         key, mixers = (message.fit, message.revision), self._mixers
         mixer = mixers[worker]
-        # Where its former process was does not count, nor do others that are away.
+        # Ignore this worker's previous process, and disconnected workers.
         if message.joins and all(mixers[w].at != key for w in self._roster.present - {worker}):
             alike = [k for k, center in self._centers.items() if center.is_of(message)]
             key = max((*alike, *(one.held for one in mixers if one.held)), default=key)
         mixer.at = key
         if mixer.held != key:
-            # It has gone on, and is not going to give what it had.
+            # The worker has advanced to another center, and will not upload the old one.
             mixer.held = None
         if key not in self._centers:
             self._centers[key] = Center(worker, message, policy, self.shard.worker_bytes)
@@ -228,13 +227,13 @@ class Centers(JobPart):
         self._choose()
 
     def reopen(self, worker: int, is_new: bool = False) -> None:
-        """Expects a worker on another stream, or a new process, to say which center it wants."""
+        """Requires a reconnected or restarted worker to open its central model again."""
         mixer = self._mixers[worker]
         if is_new:
             mixer.held = None
         if mixer.at in self._centers:
             self._centers[mixer.at].leave(worker)
-        # It may have been due to give a center that it has never asked for itself.
+        # The worker may have been chosen to upload a center that it never opened.
         self._choose()
 
     def leave(self, worker: int, for_good: bool) -> None:
@@ -246,7 +245,7 @@ class Centers(JobPart):
     def _on_center_request(
         self, worker: int, request: pb.CenterRequest, payload: memoryview, outbox: Outbox
     ) -> None:
-        """Serves a request about the center. Takes the lock itself, but not to copy values."""
+        """Serves a request to read or update the central model. Copies outside the lock."""
         with self._lock:
             if self._streams.get(worker) is not outbox:
                 return
@@ -265,7 +264,7 @@ class Centers(JobPart):
                     )
                 return
             if self._lacking and request.action == pb.CENTER_MIX:
-                # It asks again when it is told that the center is there.
+                # The worker retries when it is notified that the center is available.
                 return
             part = center.claim(worker, request)
         answer = part.serve(worker, request, None if values is None else [values])
@@ -284,7 +283,7 @@ class Centers(JobPart):
         for worker, mixer in zip(reply.workers, self._mixers, strict=True):
             worker.MergeFrom(mixer.counts)
 
-    # How.
+    # Helpers.
 
     def _center_of(self, worker: int, request: pb.CenterRequest) -> tuple[Key, Center]:
         key = self._mixers[worker].at or (-1, -1)
@@ -300,18 +299,18 @@ class Centers(JobPart):
         return {worker: mixer for worker, mixer in enumerate(self._mixers) if mixer.held == key}
 
     def _chosen(self, key: Key) -> int:
-        """Returns who is to give a center; it may not be there yet."""
-        # Also those that are away: what they hold is worth waiting for until they are given up.
+        """Returns the worker that must upload a central model; it may not be connected yet."""
+        # Include disconnected workers: their copies are worth waiting for until eviction.
         holders = self._holders(key)
         if holders:
             return max(holders, key=lambda w: (holders[w].version, -w))
-        # Worker 0 gives the first center of a job, and anybody who wants them the later ones. The
-        # first shard decides that; others are told of a center by who gives it.
+        # Worker 0 uploads a job's first center; any worker that needs a later one may upload it.
+        # Shard 0 chooses, and the other shards learn of a center from its source worker.
         is_first = not (self._hello.shard or self._has_begun) and (self._mixers[0].at or key) <= key
         return 0 if is_first and 0 in self._roster.present else min(self._centers[key].workers)
 
     def _choose(self) -> None:
-        """Asks for each center that somebody waits for and nobody was asked for."""
+        """Requests an upload of each awaited central model that has no source worker yet."""
         for key, center in list(self._centers.items()) if self.goes_on else ():
             if center.giver is None and center.workers and not center.is_there:
                 chosen = self._chosen(key)
@@ -322,7 +321,7 @@ class Centers(JobPart):
     def _forget(self) -> None:
         wanted = {mixer.at for mixer in self._mixers}
         if self._roster.present:
-            # Who comes when all others have ended begins with what they came to.
+            # Keep the newest center for a worker that joins after all others have finished.
             wanted.add(max((k for k, c in self._centers.items() if c.is_there), default=(-1, -1)))
         self._centers = {k: c for k, c in self._centers.items() if k in wanted}
 
@@ -339,7 +338,7 @@ class Centers(JobPart):
 def values_of(
     request: pb.CenterRequest, payload: memoryview, memory: WorkerMemory | None, worker: int
 ) -> np.ndarray | None:
-    """Returns the values that come with a request, where they are; `None` for one that reads."""
+    """Returns a request's model values without copying them; `None` for a read request."""
     dtype = _DTYPES.get(request.dtype)
     nbytes = request.elements * (dtype.itemsize if dtype is not None else 8)
     data: np.ndarray | None = np.frombuffer(payload, np.uint8)

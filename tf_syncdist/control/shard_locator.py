@@ -92,7 +92,7 @@ class ShardLocator:
         return bool(self._machine_lost_at)
 
     def may_fail_over(self, job: KnownJob) -> bool:
-        """Returns whether the worker may skip a standby; not a `ps` task before the start."""
+        """Returns whether the worker may try the next standby; with `ps`, only once started."""
         return self._can_fail_over and (job.has_started or not self._standbys[0].is_ps)
 
     def can_replace(self, route: ShardRoute, job: KnownJob, failed: Collection[int]) -> bool:
@@ -140,7 +140,7 @@ class ShardLocator:
     def on_welcome(
         self, route: ShardRoute, welcome: pb.Welcome, job: KnownJob, now: float
     ) -> Actions:
-        """Makes the link ready, unless the shard has left that service."""
+        """Handles a handshake reply: marks the link ready, unless the shard has failed over."""
         if not route.has_stream:
             return [Disconnect(route.index)]
         known_term = job.state.term_of(route.index)
@@ -154,11 +154,11 @@ class ShardLocator:
         return []
 
     def on_next_term(self, route: ShardRoute, term: int) -> None:
-        """Accepts a recovering coordinator's term; no older one may count this worker's vote."""
+        """Adopts a recovering coordinator's term, and stops voting in older terms."""
         route.terms.accepted = max(route.terms.accepted, term)
 
     def on_stream_end(self, route: ShardRoute, end: StreamEnd, address: str, job: KnownJob) -> None:
-        """Starts to search; at the next standby if this one did not admit the worker."""
+        """Starts to reconnect; tries the next standby if this one did not admit the worker."""
         was_turned_away = end is StreamEnd.UNAVAILABLE and not route.is_ready
         if was_turned_away and address == route.terms.address and self.may_fail_over(job):
             route.terms.meet(route.terms.term + 1)
@@ -188,7 +188,7 @@ class ShardLocator:
     # Heartbeats.
 
     def on_heartbeat(self, address: str, known_shards: Collection[int], now: float) -> Actions:
-        """Abandons the streams to shards that the service at an address has not confirmed.
+        """Disconnects from the shards at `address` that the heartbeat reply does not list.
 
         That service is unresponsive, or the host name leads to another machine by now.
         """
@@ -234,7 +234,7 @@ class ShardLocator:
     # News from the coordinator and from probes.
 
     def on_job_state(self, terms: Sequence[int], is_repeated: bool, now: float) -> Actions:
-        """Follows the terms that a job state names.
+        """Redirects each shard's link to the leadership term in the new job metadata.
 
         Args:
             is_repeated: Whether the worker had this state already. The coordinator repeats it to a
@@ -254,7 +254,7 @@ class ShardLocator:
         return actions
 
     def on_shard_served(self, route: ShardRoute, term: int, job: KnownJob) -> Actions:
-        """Follows a probe that has found a service which serves a shard."""
+        """Redirects a link to the service that leader discovery found serving its shard."""
         terms = route.terms
         if not route.has_connected:
             # The first connection attempt may be waiting for a machine that is lost.
@@ -272,7 +272,7 @@ class ShardLocator:
         return [*actions, Disconnect(route.index)]
 
     def on_shard_expected(self, route: ShardRoute, term: int, job: KnownJob) -> Actions:
-        """Joins the workers that wait at another standby for a shard that no service serves.
+        """Redirects a leaderless shard's link to the standby where other workers are waiting.
 
         Otherwise workers that search for each other could always be at different standbys.
         """

@@ -55,7 +55,7 @@ class FitEnds(JobPart):
             self._conclude(kind, request.fit, self._later_step(kind, request.run), worker)
 
     def decide(self) -> None:
-        """Concludes the stop and checkpoint votes that are decided. Call it after every event."""
+        """Resolves pending stop and checkpoint requests if possible. Call it after each event."""
         for kind, vote in list(self._votes.items()):
             step = self._result_of(kind, vote)
             if step is not None:
@@ -78,7 +78,7 @@ class FitEnds(JobPart):
         return None
 
     def _later_step(self, kind: pb.Change, step: int) -> int:
-        """Returns a step after which every worker will still notice the decision."""
+        """Returns a stop or checkpoint step late enough for all workers to learn of it."""
         # A worker checks only once after each step whether a checkpoint is due.
         return self._rounds.end(step + 1 if kind == pb.CHECKPOINT_DUE else step)
 

@@ -1,4 +1,4 @@
-"""Starts the tasks of a job on this machine and looks after them until they have ended."""
+"""Starts the tasks of a job on this machine, and supervises them until they exit."""
 
 import collections
 import contextlib
@@ -36,7 +36,7 @@ _POLL_SECONDS = 0.02
 # time that `BackupAndRestore` may take.
 _GRACE_SECONDS, _PREEMPTED_SECONDS = 5.0, 15.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-# As other programs take them that have a number of processes.
+# The conventional signals for adding and removing a worker process.
 _MORE, _FEWER = signal.SIGTTIN, signal.SIGTTOU
 
 
@@ -72,7 +72,7 @@ def launch(command: Sequence[str], options: flags.FlagValues) -> int:
 
 
 def free_page_port(given: int | None) -> int:
-    """Returns the port for the job's page on this machine, 0 for none."""
+    """Returns the local port for the job's status page, or 0 for no page."""
     try:
         port = port_of_page(given)
         check_free(port)
@@ -90,7 +90,7 @@ def _make_tasks(
     status_port: int,
 ) -> list[Task]:
     tasks = []
-    # The task that has the first service, or starts it.
+    # The task that hosts or starts the coordinator shard.
     with_page = ("ps" if ps_ports else "worker", 0)
     workers, services = ([f"{HOST}:{port}" for port in own] for own in (worker_ports, ps_ports))
     for task_type, ports in (("worker", worker_ports), ("ps", ps_ports)):
@@ -109,7 +109,7 @@ def _make_tasks(
 
 @dataclasses.dataclass(eq=False)
 class LaunchedJob:
-    """The running tasks, and what is done when one ends or a signal arrives.
+    """Supervises the running tasks: handles their exits and the launcher's signals.
 
     If the job is elastic, `first_workers` are started at first; 0 stands for all.
     """
@@ -132,7 +132,7 @@ class LaunchedJob:
         self._stopped_by: int | None = None
         # Tasks that failed with no restarts left, in the order of their failures.
         self._failed: list[Task] = []
-        # What is still to be sent to all tasks, mildest first; None unless they are to end.
+        # The remaining stop signals, mildest first; `None` unless the job is stopping.
         self._signals: list[int] | None = None
         self._next_signal_at = 0.0
 
@@ -159,7 +159,7 @@ class LaunchedJob:
         return status
 
     def add(self, tasks: Sequence[Task]) -> None:
-        """Starts more workers than there were places for."""
+        """Starts additional workers that were not in the job's initial task list."""
         self.tasks = [*self.tasks, *tasks]
         self._workers += tasks
         self._start(*tasks)
@@ -217,7 +217,7 @@ class LaunchedJob:
 
     def _stop_services_if_unused(self) -> None:
         if self._signals is None and not self._has_workers:
-            # Services end by themselves after their workers, or else they are asked to.
+            # Services normally exit after their workers; signal those that do not.
             self._stop_all(signal.SIGTERM, signal.SIGKILL)
             self._next_signal_at = self.clock() + self._grace_seconds
 
@@ -232,7 +232,7 @@ class LaunchedJob:
         return any(task.goes_on for task in self._workers)
 
     def _restart_services(self, task: Task) -> None:
-        """Starts services again that have ended because all workers seemed to be gone."""
+        """Restarts aggregation services that exited because all workers had disconnected."""
         if task.task_type != "worker" or any(other.returncode == 0 for other in self._workers):
             return
         for service in self.tasks:
@@ -270,14 +270,14 @@ class LaunchedJob:
             if task is not None:
                 self._start(task)
             elif any(task.running and task.signalled for task in self._workers):
-                # One is about to end.
+                # A worker is about to exit, so handle the signal later.
                 self._received.append(signum)
                 return
             elif self.look_for_more():
                 self.relay.say("connecting to the machines that were added")
                 return
         else:
-            # Worker 0 has the service.
+            # Never remove worker 0, which hosts the service.
             running = [task for task in self._workers[1:] if task.running and not task.signalled]
             task = running[-1] if running else None
             if task is not None:
@@ -289,7 +289,7 @@ class LaunchedJob:
             self._say_workers(f"{verb} {task.name} on {signal_name(signum)}")
 
     def _say_workers(self, what: str) -> None:
-        """Says what has happened and, if the job is elastic, how many workers it has now."""
+        """Logs the event `what` and, for an elastic job, the current number of workers."""
         count = sum(task.running and not task.signalled for task in self._workers)
         self.relay.say(
             what + f"; {count} of {len(self._workers)} workers" * bool(self.first_workers)
@@ -335,7 +335,7 @@ class LaunchedJob:
         return code if code >= 0 else 128 - code
 
     def _drain(self) -> None:
-        """Waits for the output's reader as long as nobody wants to stop, as any program does."""
+        """Waits until the tasks' remaining output is written, or a stop signal arrives."""
         give_up_at = math.inf
         while not self.relay.close(_POLL_SECONDS) and self.clock() < give_up_at:
             if give_up_at == math.inf and (self._received or self._stopped_by is not None):
@@ -343,12 +343,12 @@ class LaunchedJob:
 
     @contextlib.contextmanager
     def _collect_signals(self) -> Iterator[None]:
-        """Notes signals instead of acting on them, which only the loop does."""
+        """Installs signal handlers that only record signals, for the main loop to handle."""
         changing = (_MORE, _FEWER) if self.first_workers else ()
         previous = {
             signum: signal.signal(signum, lambda number, _: self._received.append(number))
             for signum in (*_STOP_SIGNALS, *changing)
-            # Under nohup, the end of the terminal is to be ignored.
+            # Under nohup, SIGHUP must stay ignored.
             if signum != signal.SIGHUP or signal.getsignal(signum) != signal.SIG_IGN
         }
         try:

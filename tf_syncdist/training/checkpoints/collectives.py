@@ -31,7 +31,7 @@ class Collectives:
     def combine(
         self, values: Sequence[Said], weight: float = 1.0
     ) -> tuple[list[np.ndarray], float, Gathered]:
-        """Combines values as `combining.gather` does."""
+        """Reduces values across workers, each by its own rule; see `combining.gather`."""
         self._count += 1
         serial, step = layout_of([*self._name, self._count]), self._worker.controller.run
         return combining.gather(
@@ -57,7 +57,10 @@ class Collectives:
         return b"".join(chunks)
 
     def can_all_gather(self, nbytes: int) -> bool:
-        """Returns whether an all-gather is affordable: each worker sends a row for all."""
+        """Returns whether an all-gather of `nbytes` per worker stays within the size limit.
+
+        Each worker sends a table with a row for every worker.
+        """
         return 2 * nbytes * self._worker.role.num_workers <= _CHUNK_BYTES
 
     def all_gather(self, arrays: Sequence[np.ndarray]) -> dict[int, list[np.ndarray]]:

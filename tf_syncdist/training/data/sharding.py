@@ -48,7 +48,7 @@ def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:
 
 
 def pieces_of_batches(rules: Rules, request: DivisionRequest, whole_batches: bool) -> Divided:
-    """Returns one piece of a global batch for each step.
+    """Returns a dataset with this worker's part of a global batch for each step.
 
     The result has as many elements as `rules.dataset`, or no end if `request.repeats`.
 
@@ -91,7 +91,7 @@ def own_batches(rules: Rules, request: DivisionRequest) -> Divided:
 
 
 def in_pieces(dataset: tf.data.Dataset, pieces: int) -> tf.data.Dataset:
-    """Slices each of a worker's own batches into pieces for consecutive steps."""
+    """Splits each of a worker's batches into `pieces` smaller ones for consecutive steps."""
 
     def slices(batch: Any) -> tf.data.Dataset:
         numbers = tf.data.Dataset.range(pieces)

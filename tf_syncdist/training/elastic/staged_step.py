@@ -55,14 +55,14 @@ class Summand(NamedTuple):
 
     @property
     def is_sized(self) -> bool:
-        """Whether a worker knows the shape of the sum without computing a piece."""
+        """Whether the sum's shape is known without running the step on any examples."""
         return bool(self.table_rows) or self.spec.shape.is_fully_defined()
 
 
 def add_up(
     values: Sequence[Any], shapes: Sequence[tf.TensorShape], keeps_sparse: bool = False
 ) -> tuple[list[Summand], list]:
-    """Returns the summands of traced values, and placeholders for the sums over all pieces."""
+    """Marks traced values for summing over the batch; returns their records and placeholders."""
     summands: list[Summand] = []
     totals = []
     for value, shape in zip(values, shapes, strict=True):

@@ -40,11 +40,14 @@ class Stopping:
         self._is_requested = bool(stops)
 
     def before_step(self) -> None:
-        """Sends a request that was made too late for `after_batch`."""
+        """Sends a `stop_training` request that was made after the previous batch's check."""
         self._send(waits=False)
 
     def after_batch(self) -> None:
-        """Sends a request and waits for the decision, so that a common one adds no update."""
+        """Sends any pending stop request, and waits for the service to choose the last step.
+
+        Waiting avoids an extra update when all workers make the same request.
+        """
         self._send(waits=True)
 
     def after_epoch(self, hashes: Sequence[int] = ()) -> Gathered | None:
@@ -64,7 +67,7 @@ class Stopping:
         return found
 
     def forget_steps(self) -> None:
-        """Treats all steps so far as concluded, after a failed `fit`."""
+        """Excludes all steps so far from the agreement on stopping, after a failed `fit`."""
         self._asked_at, self._is_requested = self._controller.run, False
 
     def _send(self, waits: bool) -> None:

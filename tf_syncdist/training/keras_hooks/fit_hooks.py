@@ -110,7 +110,7 @@ class FitHooks:
         return 1
 
     def why_rows_move(self) -> str:
-        """Returns why a worker's batch positions change between steps, and the fix.
+        """Returns why a worker's slice of the batch varies between steps, and the fix.
 
         The result is empty if they are fixed, as stateful recurrent layers require.
         """
@@ -134,7 +134,7 @@ class FitHooks:
 
     @contextlib.contextmanager
     def around(self, call: KerasCall) -> Iterator[None]:
-        """Returns the context in which Keras executes a method of a model."""
+        """Returns the context manager that wraps a Keras call such as `fit` or `evaluate`."""
         worker, member = self.worker, self.worker.member
         if call.trains:
             own_logs.take_in(call.model, worker.registry.knows)
@@ -312,7 +312,7 @@ class FitHooks:
     # The course of a `fit`.
 
     def order_of(self, inputs: Inputs, stored: StoredOrder | None = None) -> InputOrder:
-        """Returns the order of the current `fit`; `stored` is set if it has checkpoints."""
+        """Returns the workers' common data order for this `fit`; `stored` is a checkpoint's."""
         worker = self.worker
         if worker.member is None:
             order = InputOrder(inputs, self.tracer.counted_alone()[0], 0, slices_batches=True)
@@ -350,7 +350,7 @@ class FitHooks:
             arguments.update(x=ordered, shuffle=False)
 
     def input_start(self, call: KerasCall | None) -> InputStart:
-        """Returns where the training input starts, for an input that can start anywhere."""
+        """Returns the epoch and step at which a resumed or rejoining worker starts to read."""
         if call is None:
             return InputStart(lambda: 0)
         call.can_seek = call.order is not None and call.order.start is not None
@@ -361,7 +361,10 @@ class FitHooks:
         )
 
     def share_files(self, call: KerasCall) -> None:
-        """Keeps callbacks from writing worker 0's files; called before they are given the model."""
+        """Keeps other workers' callbacks from overwriting worker 0's output files.
+
+        Called before the callbacks receive the model.
+        """
         if self.worker.member is not None:
             fit, callbacks = self.worker.stopping.fit, call.arguments.get("callbacks")
             call.cleanup.enter_context(guarding_checkpoints(callbacks, self.worker.may_save))
@@ -489,7 +492,7 @@ class FitHooks:
         return own_logs.like(logs, own_logs.common(model, logs, self.worker.epochs.combined))
 
     def validation_results(self, model: keras.Model) -> dict[str, Any] | None:
-        """Returns the metrics of a divided validation; `None` if this worker has computed all."""
+        """Returns the combined metrics of a sharded validation; `None` if it was not sharded."""
         call = keras_call.current()
         is_test = call is not None and call.method == "evaluate"
         return self.validation.results(model) if is_test and self.validation else None

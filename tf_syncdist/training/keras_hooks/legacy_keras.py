@@ -1,7 +1,7 @@
-"""What legacy Keras needs: tf_keras, which is tf.keras with TF_USE_LEGACY_KERAS=1.
+"""Support for legacy Keras: tf_keras, which is tf.keras with TF_USE_LEGACY_KERAS=1.
 
-Its models are told of like those of Keras 3. Its optimizers reduce gradients in a merge_call, which
-`replicas.WorkerExtended` sees.
+Its models get the same hooks as those of Keras 3. Its optimizers reduce gradients in a
+`merge_call`, which `replicas.WorkerExtended` intercepts.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ from tf_syncdist.training.tf_internals import adapter
 
 
 def model_class() -> type | None:
-    """Returns the class of legacy Keras' models, if the program uses it."""
+    """Returns the `Model` class of `tf_keras`, if the user's script uses that package."""
     if os.environ.get("TF_USE_LEGACY_KERAS", "").lower() in ("1", "true"):
         with contextlib.suppress(ImportError):  # `tf.keras` says itself what is missing.
             importlib.import_module("tf_keras")
@@ -26,7 +26,7 @@ def model_class() -> type | None:
 
 
 def check(fn: Callable[..., Any]) -> None:
-    """Checks that a function given to `strategy.run` is not of a method that was not wrapped.
+    """Rejects a step function from a legacy Keras method that this package has not patched.
 
     Each worker would train such a model on its own, or evaluate it on a share of the data.
     """
@@ -41,7 +41,7 @@ def check(fn: Callable[..., Any]) -> None:
 
 def adapted(callback: keras.callbacks.Callback) -> Any:
     found = sys.modules["tf_keras"].callbacks.Callback()
-    # Legacy Keras reads all metrics after each batch for whoever hears of it.
+    # Legacy Keras reads all metrics after each batch if a callback has batch hooks.
     hooks = [n for n in dir(callback) if n.startswith("on_") and "batch" not in n]
     for name in ("set_model", "set_params", *hooks):
         setattr(found, name, getattr(callback, name))

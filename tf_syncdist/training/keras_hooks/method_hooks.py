@@ -32,7 +32,10 @@ _in_wrapper: contextvars.ContextVar[KerasCall | None] = contextvars.ContextVar(
 
 
 def for_our_models(replacement: Callable) -> Callable:
-    """Decorates a replacement that also takes the `FitHooks` of the model or the callback."""
+    """Decorates a Keras patch so that it applies only under this package's strategies.
+
+    The patch receives the strategy's `FitHooks` as an additional first argument.
+    """
 
     @functools.wraps(replacement)
     def call(original: Callable, owner: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -46,7 +49,7 @@ def for_our_models(replacement: Callable) -> Callable:
 
 
 def call_method(method: str, original: Callable, model: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Replaces `fit`, `evaluate`, `predict` and their `_on_batch` forms."""
+    """Runs `fit`, `evaluate`, `predict` or an `_on_batch` method inside the strategy's hooks."""
     hooks = hooks_of(model.distribute_strategy)
     is_legacy = not isinstance(model, keras.Model)
     if hooks is None or (is_legacy and not hooks.supports_legacy_keras):
@@ -91,7 +94,10 @@ def _keras_signature(model_class: type, method: str) -> inspect.Signature:
 
 
 def _pass_on(original: Callable, bound: inspect.BoundArguments, positional: int) -> Any:
-    """Passes arguments as the program did, because a wrapper may look for one among keywords."""
+    """Calls `original`, keeping each argument positional or keyword as the user passed it.
+
+    A wrapper may look for an argument among the keywords.
+    """
     named = dict(bound.arguments)
     extra = named.pop("kwargs", {})
     args = [named.pop(name) for name in list(bound.signature.parameters)[:positional]]
@@ -100,7 +106,7 @@ def _pass_on(original: Callable, bound: inspect.BoundArguments, positional: int)
 
 @for_our_models
 def read_model(hooks: FitHooks, original: Callable, /, *args: Any, **kwargs: Any) -> Any:
-    """Replaces the methods that read all weights."""
+    """Wraps Keras methods that read all weights, so that the strategy can update them first."""
     hooks.before_reading_model()
     return original(*args, **kwargs)
 

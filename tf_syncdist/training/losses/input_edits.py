@@ -32,13 +32,13 @@ class ReplicaGroup(Protocol):
     """The cross-replica operations that `InputEditor` needs; `LossScale` implements them."""
 
     def correction(self, factor: ScaleFactor) -> Any:
-        """Returns the multiplier that cancels a `ScaleFactor`."""
+        """Returns the multiplier that rescales a replica's value to single-process scale."""
 
     def all_sum(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
         """Returns the sums of float64 tensors over the replicas, with the right gradient."""
 
     def all_rows(self, rows: tf.Tensor) -> tf.Tensor:
-        """Returns the rows of all replicas."""
+        """All-gathers a tensor from all replicas along the batch axis."""
 
     def common_seed(self) -> tf.Tensor:
         """Returns a new seed that is the same on all replicas."""
@@ -59,7 +59,7 @@ class InputEditor:
     def apply(
         self, op_type: str, inputs: Sequence[tf.Tensor], edits: Sequence[InputEdit]
     ) -> list[tf.Tensor]:
-        """Returns the inputs that an operation is given instead of `inputs`."""
+        """Returns an op's inputs, rescaled or all-reduced to match single-process training."""
         inputs = list(inputs)
         self._all_reduce([(inputs[e.operand], e) for e in edits if _is_all_reduce(e)])
         for edit in edits:
@@ -113,7 +113,7 @@ class InputEditor:
     def _results_of_all(
         self, op_type: str, rows: tf.Tensor, axes: tf.Tensor, batch_axis: int
     ) -> tf.Tensor:
-        """Returns one row for each replica, with the reduction of that replica's rows."""
+        """Reduces this replica's examples, as by a maximum, and all-gathers the results."""
         own = _REDUCTIONS[op_type](rows, axes, keepdims=True)
         if own.shape.rank is None:
             return self._group.all_rows(tf.reshape(own, [1]))

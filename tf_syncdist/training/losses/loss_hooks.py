@@ -23,7 +23,7 @@ _step_specific: weakref.WeakSet = weakref.WeakSet()
 
 
 def call_compiled_losses(original: Callable, loss: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Replaces the call of the losses of `compile`; gives them the global batch if planned."""
+    """Wraps the losses of `compile`, and passes them the global batch if they need it."""
     scale = current_scale()
     if scale is None:
         return original(loss, *args, **kwargs)
@@ -52,7 +52,7 @@ def _global_arguments(scale: Any, args: tuple, kwargs: dict) -> tuple[tuple, dic
 
 @adapter.own_code
 def add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
-    """Replaces `Layer.add_loss`."""
+    """Replaces `Layer.add_loss`, to record which layers add a loss during a step."""
     if current_scale() is not None:
         adapter.with_losses.add(layer)
     original(layer, loss)
@@ -81,7 +81,7 @@ def gradient(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    """Replaces `GradientTape.gradient`."""
+    """Replaces `GradientTape.gradient`, so that gradients match single-process training."""
     scale = current_scale()
     if scale is None:
         return original(tape, target, sources, *args, **kwargs)
@@ -89,7 +89,7 @@ def gradient(
 
 
 def with_plan(tracer: Any, step: Any) -> Callable:
-    """Returns a replica's step that follows the plan of the tracer's current `LossScale`."""
+    """Wraps a replica's step to apply the loss corrections that match single-process training."""
     if tracer.loss_scale is None:
         return step
     function = step.python_function if adapter.is_tf_function(step) else step
@@ -129,7 +129,7 @@ def _with_unknown_batch_size(value: Any) -> Any:
 def _call_function(
     scale: LossScale, original: Callable, function: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Calls a `tf.function` in a step, and retraces it if it has captured another step's share."""
+    """Calls a `tf.function`, retracing it if it has captured another step's batch fraction."""
     if function in _step_specific:
         function = adapter.with_python_function(function, function.python_function)
     uses = scale.uses

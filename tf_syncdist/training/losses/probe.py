@@ -61,7 +61,7 @@ class StepProbe:
 
     @property
     def replicas(self) -> int:
-        """The number of replicas; reading it makes the planner trace with a second one."""
+        """The replica count; if the step reads it, the analysis retraces with another count."""
         self.trace.counts_replicas |= self._counter.is_counting
         return self._replicas
 
@@ -135,7 +135,7 @@ class StepProbe:
         return tf.nest.pack_sequence_as(values, results)
 
     def gathered(self, values: Sequence[Any], is_explicit: bool) -> list[tf.Tensor]:
-        """Returns placeholders for the rows of all replicas."""
+        """Returns placeholders for the results of an all-gather along the batch axis."""
         self.trace.knows_positions |= is_explicit
         with self.suspended():
             tensors = [tf.convert_to_tensor(value) for value in values]
@@ -222,7 +222,7 @@ class StepProbe:
         return made
 
     def _checked_position(self, signature: tuple) -> StepPosition:
-        """Returns the position of an event at which the real step verifies its counts."""
+        """Numbers an event, and records the op counts so far for the real step to verify."""
         position = self._counter.of_event(signature)
         if position is None:
             raise ValueError("it updates weights inside a Keras layer")

@@ -1,13 +1,12 @@
-"""The learners of a worker: each makes its own step, with copies of the variables that it writes.
+"""A worker's learners: local model replicas, each with copies of the variables that it writes.
 
-A training function is traced once, with the variables as the program has made them. It is then
-called for every learner, with that learner's variables in the place of the ones that were traced:
-so learners cost no trace each, and what is outside of training knows nothing of them.
+A step function is traced once, with the user's variables. It is then called for each learner with
+that learner's variables substituted, so learners need no traces of their own and are invisible
+outside of training.
 
-What the program has made is the *central model*. Each learner has its own copy of what is trained
-and of other state that training writes, such as the statistics of batch normalization. Of metrics,
-of what optimizers hold and of the states of random generators, the first learner's copy is the
-program's own variable.
+The user's model is the *central model*. Each learner has a copy of the trained weights and of other
+state that training writes, such as batch normalization statistics. For metrics, optimizer state and
+random generators, the first learner uses the user's own variable.
 """
 
 import functools
@@ -30,17 +29,17 @@ from tf_syncdist.training.tf_internals import variables as vars_lib
 from tf_syncdist.transport.session.state_transfer import Spec
 from tf_syncdist.transport.wire import int8_blocks
 
-# What int8 with their scale are to TensorFlow; see `int8_blocks`.
+# The TensorFlow dtype of a block of int8 values with its scale; see `int8_blocks`.
 _BLOCKS = tf.uint64
 
 
 class LearnerStep:
-    """A training function as it was traced for one learner.
+    """A step function, traced once for one learner (local model replica).
 
     Attributes:
         function: The concrete function; it takes the tensors among its arguments.
         updates: Optimizers with the variables that each of them updates.
-        rules: How the function updates metrics and what layers keep; see `update_rules`.
+        rules: How the function updates metrics and layer state; see `update_rules`.
         written: Variables that it writes, as the program knows them.
         trained: Those of them that are trained.
         statistics: Others that are averaged over learners for the central model.
@@ -56,7 +55,7 @@ class LearnerStep:
         writes = graph_effects.count_writes(function)
         self.written = registry.containers(v for v in function.graph.variables if writes[id(v)])
         trained = {id(v) for _, variables in updates for v in variables}
-        # Averages of models over time become the model at the end of a fit.
+        # Moving averages (EMA) replace the weights at the end of `fit`.
         averages = {id(v.value) for optimizer, _ in updates for v in adapter.averages_of(optimizer)}
         averages |= {id(v) for v in filter(vars_lib.is_kept, self.written) if self._is_mean(v)}
         self.trained = [v for v in self.written if id(v) in trained]
@@ -68,15 +67,15 @@ class LearnerStep:
 
 
 class MixedVariables:
-    """What is mixed of one training function: what it trains, and batch statistics.
+    """The variables of a step that are averaged: trained weights and batch statistics.
 
-    It may outlive the function, and does not keep its variables. On the wire they are float32, or
-    float64 if they are that wide.
+    It may outlive the step function, and does not keep the variables alive. Values are sent as
+    float32, or as float64 for variables of that dtype.
     """
 
     def __init__(self, step: LearnerStep) -> None:
         common = [*step.trained, *step.statistics]
-        # Keras' names of its own, such as "sequential/dense/kernel".
+        # Keras' variable paths, such as "sequential/dense/kernel".
         trained = [v for optimizer, _ in step.updates for v in adapter.trained_by(optimizer)]
         names = {id(v.value): v.path for v in trained}
         specs = zip(common, vars_lib.specs(common, names), strict=True)
@@ -89,7 +88,7 @@ class MixedVariables:
 
     @property
     def own(self) -> list[tf.Variable]:
-        """What this worker trains with."""
+        """This worker's training copies of the averaged variables."""
         return [v.copies[0] for v in self._common]
 
     @property
@@ -100,29 +99,29 @@ class MixedVariables:
         return [id(v) for v in self._common] == [id(v) for v in other._common]
 
     def has(self, variable: object) -> bool:
-        """Returns whether a variable of the program's is one of them."""
+        """Returns whether a model variable takes part in model averaging."""
         return any(variable is v for v in self._common)
 
     def read(self, own: bool) -> list[np.ndarray]:
-        """Returns the values with which this worker trains, or else those that are seen outside.
+        """Returns the values of the worker's training copies if `own`, else of the user's model.
 
-        They are flat arrays, as wide as on the wire.
+        They are flat arrays, in the dtypes in which they are sent.
         """
         variables = self.own if own else [adapter.components(v)[0] for v in self._common]
         return [tf.cast(v.read_value(), wire_dtype(v)).numpy().reshape(-1) for v in variables]
 
     def assign(self, values: Sequence[np.ndarray], own: bool) -> None:
-        """Writes what is seen outside of training, and, if `own`, what this worker trains with."""
+        """Assigns `values` to the user's model and, if `own`, to the worker's training copies."""
         for variable, copy, value in zip(self._common, self.own, values, strict=True):
             shaped = tf.cast(value.reshape(variable.shape), variable.dtype)
-            # A component says nothing to those who watch what the program writes.
+            # Assigning the component bypasses the hooks that detect the user's writes.
             adapter.components(variable)[0].assign(shaped)
             if own:
                 copy.assign(shaped)
 
 
 class Learners:
-    """How many learners a worker has; they are dealt out to devices in turn.
+    """A worker's learners (local model replicas), assigned to its devices round-robin.
 
     Each variable that training writes has its `copies`, one for every learner.
     """
@@ -137,7 +136,7 @@ class Learners:
         return self.per_device * len(self._devices)
 
     def forget(self) -> None:
-        """Gives all copies up; they are made anew where a function is traced anew."""
+        """Drops the local replicas' variable copies; the next trace recreates them."""
         for variable in self._worker.registry.alive():
             variable.copies = variable.copies[: adapter.is_sync_on_read(variable)]
 
@@ -145,7 +144,7 @@ class Learners:
         return self._devices[learner % len(self._devices)]
 
     def prepare(self, step: LearnerStep) -> None:
-        """Makes the copies that a step needs and that are not there."""
+        """Creates any missing per-replica copies of the variables that a step writes."""
 
         def copy(variable: tf.Variable, number: int) -> tf.Variable:
             value, name = self._first_value(variable, number), variable.name.split(":")[0]
@@ -164,16 +163,16 @@ class Learners:
         vars_lib.untraced(make)
 
     def captured(self, step: LearnerStep, learner: int) -> list[tf.Tensor]:
-        """Returns what a training function captures when it is a learner's."""
+        """Returns a step's captured inputs, with one local replica's variables substituted."""
         instead = {
             id(adapter.components(v)[0].handle): v.copies[learner].handle for v in step.written
         }
         return [instead.get(id(t), t) for t in step.function.captured_inputs]
 
     def distances(self) -> tuple[list[float], float | None]:
-        """Returns how far each learner is from the central model, in lengths of that.
+        """Returns each local replica's distance from the central model, relative to its norm.
 
-        And the root mean square of all their differences from it, if there are any.
+        Also returns the root mean square of all their differences from it, if there are any.
         """
         apart, length, size = [0.0] * self.count, 0.0, 0
         for variable in filter(lambda v: v.trainable, self._copied()):
@@ -186,13 +185,13 @@ class Learners:
         return each, math.sqrt(sum(apart) / (size * self.count)) if size else None
 
     def restart(self, variables: Iterable[tf.Variable] | None = None) -> None:
-        """Gives every learner the program's own values of these variables, or of all."""
+        """Resets all local replicas to the user's model, for `variables` or for all variables."""
         for variable in self._copied() if variables is None else variables:
             for number, copy in enumerate(variable.copies):
                 copy.assign(self._first_value(variable, number))
 
     def _copied(self) -> list[tf.Variable]:
-        """Returns what learners have copies of, but for metrics."""
+        """Returns the non-metric variables of which each local model replica has a copy."""
         there = self._worker.registry.alive()
         return [v for v in there if v.copies and not adapter.is_sync_on_read(v)]
 
@@ -201,14 +200,14 @@ class Learners:
         if number and adapter.is_sync_on_read(variable):
             return tf.zeros_like(value)
         if number and vars_lib.is_random_state(variable):
-            # Numbers that no other learner of the job has.
+            # Give each learner in the job a distinct random state.
             role = self._worker.role
             return other_state(value.numpy(), role.task_index + role.num_workers * number)
         return value
 
 
 class Mixer(NamedTuple):
-    """What a strategy does around the steps of its learners; see `MixingStrategy`."""
+    """The model averaging that a strategy adds around its learners' steps."""
 
     mix: Callable[[LearnerStep, Callable[[], Any]], Any]
     before_use: Callable[[tf.Variable], None]
@@ -230,11 +229,11 @@ class _LearnerUpdates(UpdateSequence):
 
 
 class LearnerTracer(StepTracer):
-    """Runs of learners, with mixing around their steps, which the strategy emits.
+    """Traces the steps of all learners, together with the strategy's model averaging.
 
     Attributes:
-        tried: What was traced while this worker tries numbers of learners for itself, as if it were
-            the only one: what does for one number does for others. `None` otherwise.
+        tried: Traces that are reused while this worker measures numbers of learners without
+            communicating; otherwise `None`.
     """
 
     has_learners = True
@@ -249,7 +248,7 @@ class LearnerTracer(StepTracer):
         self.tried: dict[Any, LearnerStep] | None = None
 
     def emit(self, call: Callable, args: tuple, kwargs: dict) -> Any:
-        """Emits one run, and returns what `call` does, in PerReplica values of learners.
+        """Builds one step for all local model replicas; returns their outputs as `PerReplica`.
 
         `call` executes the user's function for one replica. Of a PerReplica value among the
         arguments, each learner takes its part.
@@ -298,7 +297,7 @@ class LearnerTracer(StepTracer):
     def _trace(
         self, call: Callable, given: tuple, tensors: Sequence[Sequence[tf.Tensor]]
     ) -> LearnerStep:
-        """Traces a function for what is `given` to a learner; others have `tensors` like these."""
+        """Traces the step function once, with one local replica's arguments, for all to reuse."""
         specs = []
         for same in zip(*tensors, strict=True):
             shapes = [tensor.shape for tensor in same]
@@ -340,7 +339,7 @@ class LearnerTracer(StepTracer):
     # Hooks.
 
     def leaves_worker(self) -> bool:
-        # A learner's step is its own; what leaves the worker is emitted by `mix`.
+        # A learner's step is local; only `mix` communicates.
         return False
 
     def on_older_optimizer(self, optimizer: object) -> None:
@@ -356,7 +355,7 @@ class LearnerTracer(StepTracer):
         self.registry.add(variable)
 
     def on_update(self, variable: tf.Variable, by: Any) -> None:
-        # Keras' optimizers overwrite a model with its average over time like this, too.
+        # Keras' optimizers also use this path to overwrite weights with their EMA.
         if self.site is None:
             after = [by] if tf.is_symbolic_tensor(by) or isinstance(by, tf.Operation) else []
             with tf.control_dependencies(after):

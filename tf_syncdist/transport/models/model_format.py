@@ -1,4 +1,4 @@
-"""How partners show and hand over their models: those of one training, each in one piece."""
+"""The wire format for gossip: peers send each other whole models of the same training."""
 
 import contextlib
 import threading
@@ -14,13 +14,13 @@ from tf_syncdist.transport.session.state_transfer import Spec
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.message_socket import MessageSocket
 
-# What stands before the values, or is said without any, is smaller.
+# Size limit for a message header, and for a message without values.
 MOST_HEADER_BYTES = 2**13
 
-# A model may take as long as if a second brought so many bytes of it.
+# The minimum transfer rate that timeouts assume.
 _LEAST_BYTES_PER_SECOND = 10 * 2**20
 
-# What is said without a model.
+# Replies that carry no model.
 ABSENT, DONE = (
     messages.encode(pb.ToWorker(center_value=pb.CenterValue(verdict=verdict)))
     for verdict in (pb.CENTER_ABSENT, pb.CENTER_DONE)
@@ -28,25 +28,25 @@ ABSENT, DONE = (
 
 
 class ModelFormat:
-    """Which models workers exchange: those of one job, and of one training of it."""
+    """The wire format of the models that gossip peers exchange in one training of a job."""
 
     def __init__(
         self, variables: Sequence[Spec], job_seed: int, worker: int, key: tuple[int, int] = (0, 0)
     ) -> None:
         self._tensors = [(int(np.prod(shape)), np.dtype(dtype)) for _, dtype, shape in variables]
         self._nbytes = sum(size * dtype.itemsize for size, dtype in self._tensors)
-        # That all train the same variables, the service has seen to.
+        # The service has already checked that all workers train the same variables.
         self._about = pb.CenterRequest(
             worker=worker, job_seed=job_seed, fit=key[0], revision=key[1]
         )
 
     @property
     def nothing(self) -> Model:
-        """That to which no model was added."""
+        """The empty sum of models, to which the models that peers push are added."""
         return Model(0, [np.zeros(1, dtype) for _, dtype in self._tensors])
 
     def seconds(self, patience: float) -> float:
-        """Returns how long a model may take to come from a worker that answers in time."""
+        """Returns the timeout for receiving a model: `patience` plus its transfer time."""
         return patience + self._nbytes / _LEAST_BYTES_PER_SECOND
 
     def request(self, action: pb.CenterAction, serial: int = 0) -> bytes:
@@ -55,7 +55,10 @@ class ModelFormat:
         return messages.encode(pb.ToAggregator(center_request=request))
 
     def is_asked_for(self, request: pb.CenterRequest) -> bool:
-        """Returns whether a request is about this training, and not an earlier or later one."""
+        """Returns whether a peer's request belongs to the current training run.
+
+        Compares the `fit` and weight revision. Raises a `WireError` if it is from another job.
+        """
         ours = self._about
         if request.job_seed != ours.job_seed:
             raise messages.WireError(
@@ -65,9 +68,9 @@ class ModelFormat:
         return (request.fit, request.revision) == (ours.fit, ours.revision)
 
     def receive(self, connected: MessageSocket, with_values: bool = True) -> Model | None:
-        """Returns the model that comes next, or `None` if the other worker has none.
+        """Reads a model from a peer's connection; returns `None` if the peer has no model.
 
-        Raises a `WireError` if something else comes, or the other worker refuses what was said.
+        Raises a `WireError` on an unexpected message, or if the peer rejects the request.
         """
         nbytes = self._nbytes if with_values else 0
         found = connected.receive(None, nbytes + MOST_HEADER_BYTES)
@@ -94,11 +97,11 @@ class ModelFormat:
 
 @contextlib.contextmanager
 def deadline(connected: MessageSocket, seconds: float) -> Iterator[None]:
-    """Closes a connection if what is done with it takes too long, which is a `TimeoutError`."""
+    """Closes the connection and raises `TimeoutError` if the block takes over `seconds`."""
     give_up_at = time.monotonic() + seconds
     timer = threading.Timer(seconds, connected.close)
     timer.daemon = True
-    # Python starts no more threads while it ends. Sockets have deadlines of their own, later ones.
+    # No thread can start during shutdown; the sockets' longer timeouts apply then.
     with contextlib.suppress(RuntimeError):
         timer.start()
     try:

@@ -1,7 +1,6 @@
-"""A worker's view of the others whose models it mixes with its own: who answers, and who does not.
+"""A worker's client for its gossip peers, which tracks whether each one is responsive.
 
-A partner that fails costs one deadline and is silent from then on: it is left alone until it
-answers a thread that asks all silent ones again and again.
+A failed peer costs one timeout. It is then skipped until it answers a background thread's probe.
 """
 
 import secrets
@@ -21,9 +20,9 @@ _GREET_SECONDS = 1.0
 
 
 class Partners:
-    """Asks the other workers, one at a time.
+    """Sends model requests to gossip peers, one at a time.
 
-    Each may take `timeout_seconds` to answer, besides the time of its bytes.
+    A peer has `timeout_seconds` to reply, plus the transfer time.
     """
 
     def __init__(
@@ -40,13 +39,13 @@ class Partners:
         self._models: ModelFormat | None = None
         self._lock = threading.Lock()
         self._addresses: dict[int, str] = {}
-        # Only the greeter asks them.
+        # Unresponsive peers, which only the background thread contacts.
         self._silent: set[int] = set()
-        # Why each was given up last: the same is not said again.
+        # Each peer's last failure, to avoid duplicate log lines.
         self._said: dict[int, str] = {}
-        # By worker, with its address. They stay open.
+        # Persistent connections by worker, each with its address.
         self._connections: dict[int, tuple[str, MessageSocket]] = {}
-        # Names what is pushed, so that it is taken once; another process has other names.
+        # Serial number that deduplicates pushes; random, so that it differs after a restart.
         self._serial = secrets.randbits(62)
         self._ended = threading.Event()
         greet = self._greet_silent
@@ -56,41 +55,41 @@ class Partners:
         self._models = models
 
     def update(self, addresses: Mapping[int, str]) -> None:
-        """Says where the workers are that take part, as far as the service knows."""
+        """Updates the gossip peers' addresses from the service's membership list."""
         with self._lock:
             self._addresses = {w: a for w, a in addresses.items() if a}
 
     def present(self) -> set[int]:
-        """Returns this worker and those with whom an exchange can be tried."""
+        """Returns this worker and the gossip peers that are not marked as unresponsive."""
         with self._lock:
             return {self._worker, *(self._addresses.keys() - self._silent)}
 
     def step_of(self, worker: int) -> int | None:
         """Returns how many steps another worker has taken in this training.
 
-        It is `None` if that has no model of this training, or is silent.
+        Returns `None` if that worker is unresponsive or has no model of this training.
         """
         _, model = self._ask(worker, pb.CENTER_DESCRIBE)
         return None if model is None else model.version
 
     def pull(self, worker: int) -> Model | None:
-        """Returns another worker's model; `None` as for `step_of`."""
+        """Fetches a peer's model; returns `None` if the peer has none or is unresponsive."""
         return self._ask(worker, pb.CENTER_READ)[1]
 
     def push(self, worker: int, model: Model) -> bool:
-        """Hands a model over to another worker; returns whether it has answered."""
+        """Sends a model to a peer; returns whether the peer replied."""
         self._serial += 1
         return self._ask(worker, pb.CENTER_MIX, model)[0]
 
     def close(self) -> None:
-        """Ends what is in progress, on any thread, and asks no more. May be called twice."""
+        """Aborts pending peer requests and prevents new ones. Thread-safe and idempotent."""
         self._ended.set()
         with self._lock:
             connections = list(self._connections.values())
         for _, connected in connections:
             connected.close()
 
-    # How.
+    # Helpers.
 
     def _ask(
         self,
@@ -99,7 +98,7 @@ class Partners:
         pushed: Model | None = None,
         patience: float | None = None,
     ) -> tuple[bool, Model | None]:
-        """Returns whether another worker has answered, and which model it has shown."""
+        """Sends a request to a peer; returns whether it replied, and any model in the reply."""
         with self._lock:
             address, models = self._addresses.get(worker), self._models
         if address is None or models is None or self._ended.is_set():
@@ -122,10 +121,10 @@ class Partners:
             if not isinstance(e, OSError | WireError | CredentialsError):
                 raise
             if is_kept and isinstance(e, ConnectionError):
-                # The other side may have ended it just when this one began to use it again.
+                # The peer may have closed the idle connection just as it was reused.
                 return self._ask(worker, action, pushed, patience)
             if not self._ended.is_set():
-                # So a worker refuses who begins with another token.
+                # A peer rejects a wrong token by closing the connection.
                 is_refused = isinstance(e, ConnectionResetError | BrokenPipeError)
                 hint = "; every task of the job needs the same token" if is_refused else ""
                 self._give_up(worker, address, (str(e) or type(e).__name__) + hint)

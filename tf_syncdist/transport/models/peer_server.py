@@ -1,7 +1,7 @@
-"""What a worker serves to others that mix their models with its own.
+"""Serves a worker's model to its gossip peers.
 
-Nobody waits for the training: what is read is the last model that was published, and what is handed
-over is added up until the training takes it.
+Requests never wait for training: reads return the last published model, and pushed models are
+summed until training consumes them.
 """
 
 import contextlib
@@ -25,21 +25,21 @@ from tf_syncdist.transport.wire.malloc import keep_freed_memory
 from tf_syncdist.transport.wire.message_socket import MessageSocket
 from tf_syncdist.transport.wire.socket_port import SocketPort
 
-# Each has a thread. If another one comes, the one that has been quiet for longest is ended; its
-# worker connects again when it has something to say.
+# Each connection takes a thread. Above this limit, the least recently used one is closed; its
+# worker reconnects when necessary.
 _MOST_CONNECTIONS = 64
-# Each holds a model until it is whole.
+# Limit on concurrent pushes, each of which buffers a whole model.
 _PUSHES = 2
-# How long a worker may take to hand over a model, besides the time of its bytes.
+# Timeout for a push, in addition to its transfer time.
 _PUSH_SECONDS = 10.0
 
 
 class PeerServer:
-    """Serves the model that one worker has `shown` last, if it has.
+    """Serves this worker's last published model (`shown`) to its gossip peers.
 
     Raises:
         CredentialsError: If the credentials cannot be used, or would be exposed.
-        OSError: If the port cannot be had.
+        OSError: If the port is unavailable.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class PeerServer:
         self._format: ModelFormat | None = None
         self.shown: Model | None = None
         self._pushed = ModelHolder(Model(0, []), AsyncCenter())
-        # The one that was used last stands last.
+        # Ordered from least to most recently used.
         self._connections: dict[MessageSocket, None] = {}
         tls = credentials.tls_context(serves=True)
         self._sockets = SocketPort(host, tls, self._refusals, port)
@@ -61,18 +61,18 @@ class PeerServer:
         self._sockets.serve(credentials.partner_key(), self._serve)
 
     def begin(self, models: ModelFormat) -> None:
-        """Names the training. What was shown and handed over before is of another one."""
+        """Starts a new training run, discarding previously published and received models."""
         with self._lock:
             self._format, self.shown = models, None
             self._pushed = ModelHolder(models.nothing, AsyncCenter())
 
     def publish(self, model: Model) -> Model:
-        """Shows a copy of a model from now on, in place of the one before; returns the copy."""
+        """Replaces the model that peers can fetch with a copy of `model`; returns the copy."""
         self.shown = Model(model.version, [value.copy() for value in model.values])
         return self.shown
 
     def take_pushed(self) -> Model:
-        """Returns the sum of what was pushed since the last call; its version says how many."""
+        """Returns the sum of the models pushed since the last call; `version` is their count."""
         return self._pushed.replace(cast(ModelFormat, self._format).nothing)
 
     def close(self) -> None:
@@ -83,7 +83,7 @@ class PeerServer:
         for connected in connections:
             connected.close()
 
-    # How.
+    # Helpers.
 
     def _serve(self, connected: MessageSocket) -> None:
         self._use(connected)
@@ -93,7 +93,7 @@ class PeerServer:
                 header, _ = messages.decode(pb.ToAggregator, cast(memoryview, said))
                 self._answer(connected, header.center_request)
                 if not threading.main_thread().is_alive():
-                    # There are no new threads any more, so others may wait for this one.
+                    # No new threads can start, so free this one for other peers.
                     return
         except messages.WireError as e:
             refusal = pb.ToWorker(center_state=pb.CenterState(error=str(e)[:1500]))

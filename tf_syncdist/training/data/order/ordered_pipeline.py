@@ -99,7 +99,7 @@ class OrderedPipeline:
         was_read: bool,
         reader: int,
     ) -> dict[str, Any]:
-        """Returns the arguments of `nodes.copy` that a node needs in a pass."""
+        """Returns the argument overrides, such as seeds, that fix a node's order in a pass."""
         place = self._places.get(id(nodes.origin(node)))
         if place is None:
             return _for_own_rows(node, number)
@@ -158,7 +158,7 @@ class OrderedPipeline:
 
 
 def draws_for_own_rows(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Marks a `map` over a worker's own rows, so that its seeded operations change in each pass."""
+    """Marks a `map` over a worker's own examples, so that it gets new seeds in each pass."""
     vars(dataset)["_tf_syncdist_own_rows"] = True
     return dataset
 
