@@ -184,7 +184,7 @@ class Centers(JobPart):
                 self._tell_there(key)
 
     def go_on(self, snapshots: Mapping[int, pb.WorkerSnapshot] | None = None) -> None:
-        """Starts to request central model uploads; after a restart, from the newest copies."""
+        """Asks workers to upload the central models; after a restart, their newest copies."""
         if self.goes_on and snapshots is None:
             return
         for worker, snapshot in (snapshots or {}).items():

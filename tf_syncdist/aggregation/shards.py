@@ -112,7 +112,7 @@ class Shards:
         return intervals
 
     def refusal(self, worker: int) -> str:
-        """Returns why a new process of a worker must not join, if the previous one is alive."""
+        """Returns a rejection message if `worker` already has a live process; otherwise ""."""
         known = self._incarnations.get(worker, _Incarnation())
         is_alive = time.monotonic() < known.alive_until
         return f"{slot_taken(worker)} {known.introduction}" if is_alive else ""

@@ -132,7 +132,10 @@ class Ends(JobPart):
                     self._streams.tell(worker, pb.ToWorker(run_over=told))
 
     def _is_past(self, worker: int, other: pb.EnterPass) -> bool:
-        """Returns whether `worker` is in a later data pass than `other` or ran out no later."""
+        """Returns whether `worker` has left the input pass in `other`, or is out of input in it.
+
+        Running out of input counts only if it happened at or before step `other.end`.
+        """
         said = self._said.get(worker, pb.EnterPass())
         is_without = said.input_pass == other.input_pass and said.HasField("end")
         return said.input_pass > other.input_pass or (is_without and said.end <= other.end)

@@ -121,7 +121,7 @@ class LocalSums(JobPart):
             self._look_at(offered)
 
     def has_offered(self, worker: int, key: SliceKey) -> bool:
-        """Returns whether a worker offered a slice for host-local summing and was asked for it."""
+        """Returns whether a slice that `worker` offered for a host-local sum was requested."""
         return key in self._slices and worker in self._slices[key].asked
 
     def admits(self, worker: int, key: SliceKey, spec: SliceSpec, others: Collection[int]) -> bool:

@@ -80,7 +80,7 @@ class ResultMemory(JobPart):
         self._free.clear()
 
     def offer(self, worker: int, *segments: Segment) -> None:
-        """Offers segments to a worker, if it shares memory with the service."""
+        """Invites a worker to map shared-memory `segments`, if it shares the service's memory."""
         for segment in segments if self._streams[worker].opened is not None else ():
             self._streams.tell(worker, pb.ToWorker(segment=segment.offer))
 

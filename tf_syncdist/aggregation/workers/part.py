@@ -94,7 +94,7 @@ class Shard:
             raise invalid(str(e)) from e
 
     def route(self, **handlers: Callable[..., tuple[Closed, ...] | None]) -> None:
-        """Registers handlers, each under the name of its field in `ToAggregator`."""
+        """Registers handlers for worker messages, keyed by their `ToAggregator` field name."""
         self.handlers.update(handlers)
 
 
