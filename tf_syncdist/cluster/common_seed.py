@@ -54,7 +54,7 @@ class PythonGenerator:
         self._random.seed(seed)
 
     def continue_from(self, seed: int) -> None:
-        """Seeds the generator with a value that derives from the program's own seed."""
+        """Reseeds a generator that the user has seeded; `seed` must derive from the user's seed."""
         self._random.seed(seed)
 
     def follows_last_seed(self) -> bool:
@@ -109,7 +109,10 @@ class NumpyGenerator(PythonGenerator):
 
 
 def seed_of(environment: Mapping[str, str]) -> int | None:
-    """Returns the seed that the environment sets or implies; `None` unless workers may meet."""
+    """Returns the workers' common random seed; `None` unless this is a worker that may have peers.
+
+    The environment sets the seed, or implies it through the addresses of the services.
+    """
     try:
         role = role_of(environment)
     except (ClusterConfigError, ValueError, TypeError, AttributeError):
@@ -180,7 +183,7 @@ class CommonSeed:
         return spec
 
     def renew(self, seed: int) -> None:
-        """Reseeds with the service's job seed, unless this launch has a seed of its own.
+        """Reseeds the global generators with the job's `seed`, unless the environment sets one.
 
         Otherwise, every job on a cluster would start from the same initial weights.
         """

@@ -34,7 +34,7 @@ class DeferredTermination:
         self._watcher = InterruptWatcher(lambda _: None, defers=self._on_sigterm)
 
     def hold(self, save: Callable[[], None] | None) -> None:
-        """From now on, answers SIGTERM by calling `save` and exiting; `None` ends that."""
+        """Makes SIGTERM call `save` and then exit; `save=None` removes the callback."""
         with self._lock:
             self._save = save
         if self.is_pending:

@@ -152,7 +152,7 @@ def _prepend(variable: str, entries: list[str]) -> None:
 
 
 def _set_environment(variables: dict[str, str]) -> None:
-    """Applies the launcher's variables, and activates the interpreter's environment."""
+    """Sets the launcher's environment variables, and activates this Python's venv or conda env."""
     variables = dict(variables)
     python_path = variables.pop("PYTHONPATH", "").split(os.pathsep)
     python_path = [os.path.abspath(entry) for entry in python_path if entry]

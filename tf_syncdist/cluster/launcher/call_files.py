@@ -30,6 +30,9 @@ def worker_variables(index: int) -> dict[str, str]:
 
 
 def shared_files() -> dict[str, bytes]:
-    """Returns the contents of the call by its environment variable, if the launcher has one."""
+    """Returns the serialized function call for remote hosts, keyed by its environment variable.
+
+    The result is empty if the launcher was not given a function call.
+    """
     path = os.environ.get(CALL_VARIABLE)
     return {CALL_VARIABLE: Path(path).read_bytes()} if path else {}

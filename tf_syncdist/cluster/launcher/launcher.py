@@ -261,7 +261,7 @@ class LaunchedJob:
             self._send_next_signal()
 
     def _change_workers(self, signum: int) -> None:
-        """Starts another worker of an elastic job, or ends the last one."""
+        """Adds a worker to an elastic job or stops the highest-indexed one, as `signum` asks."""
         if any(task.returncode == 0 for task in self._workers):
             # The job is about to end.
             return

@@ -126,7 +126,7 @@ class Task:
 
     @property
     def departure(self) -> Departure | None:
-        """What the worker recorded when it left the job, if it left in an orderly way."""
+        """The worker's exit record; `None` unless it left the job gracefully."""
         return self._process.departure if self._process else None
 
     def describe_end(self) -> str:

@@ -84,7 +84,10 @@ def _candidates(
 
 
 def _usable(texts: Iterable[str], allow_loopback: bool = False) -> list[str]:
-    """Returns the distinct IP addresses among `texts` that mean the same on every host."""
+    """Returns the distinct IPs in `texts`, without link-local IPv6 and (by default) loopback.
+
+    Those addresses do not mean the same on every host.
+    """
     usable = []
     for text in texts:
         with contextlib.suppress(ValueError):

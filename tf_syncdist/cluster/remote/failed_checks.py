@@ -131,7 +131,10 @@ def package_differs(host: HostSpec, facts: HostFacts, local_package: str) -> Fai
 def requirements_differ(
     host: HostSpec, facts: HostFacts, expected: Mapping[str, tuple[str, str]]
 ) -> Iterator[FailedCheck]:
-    """Compares a host with the `expected` version of each requirement and the host that has it."""
+    """Yields failed checks for required packages that a host lacks or has in the wrong version.
+
+    `expected` maps each requirement to its version and the host that has that version.
+    """
     missing = [name for name in expected if name not in facts["versions"]]
     if missing:
         pinned = [

@@ -200,7 +200,7 @@ class Preflight:
         return checks
 
     def _expected_versions(self, hosts: Sequence[RemoteHost]) -> dict[str, tuple[str, str]]:
-        """Returns each requirement's version and where it is installed.
+        """Maps each required package to the version that all hosts need and a host that has it.
 
         The hosts must agree with each other. The launcher's version only decides which are wrong.
         """

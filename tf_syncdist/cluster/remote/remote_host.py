@@ -114,7 +114,7 @@ class RemoteHost:
         files: Mapping[str, bytes],
         variables: Mapping[str, str],
     ) -> None:
-        """Sends what all tasks of the job share. Tasks can start afterwards.
+        """Sends this host the job's shared files and environment, so that its tasks can start.
 
         Args:
             hosts: All hosts of the job. The caller may add to the list later.
