@@ -58,7 +58,7 @@ def check_hello(hello: pb.Hello, protocol: int) -> Rejection | None:
 
 
 def option_mismatch(hello: pb.Hello, first: pb.Hello) -> str:
-    """Describes an option in which a worker differs from the first one; empty if there is none."""
+    """Describes a job option that differs between two workers' handshakes; "" if none does."""
     for name in _JOB_OPTIONS:
         expected, received = getattr(first, name), getattr(hello, name)
         if expected != received:
@@ -135,7 +135,7 @@ class Admission:
 
 
 def check_job_state(state: pb.JobState, num_workers: int) -> Rejection | None:
-    """Checks that a coordinator can have written the job state that a worker has sent."""
+    """Returns a rejection if job metadata from a worker has impossible values; else `None`."""
     workers = (*state.members, *state.before)
     highest = max(workers, default=0)
     is_valid = (

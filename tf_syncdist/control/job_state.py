@@ -142,7 +142,7 @@ class PendingAcks:
         self._asked.discard(worker)
 
     def resolve(self, state: pb.JobState) -> list[int]:
-        """Returns the workers that have acknowledged a state which has now arrived."""
+        """Removes the acknowledgements that awaited job metadata `state`; returns their workers."""
         arrived = id_of(state)
         workers = [worker for worker, ack in self._acks.items() if ack == arrived]
         for worker in workers:

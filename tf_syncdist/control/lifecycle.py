@@ -230,7 +230,7 @@ class ShardLifecycle:
         return _rejecting(self._give_up(ShardEvent.RESUMED_AHEAD, why))
 
     def on_tick(self, now: float, has_ended_early: bool) -> Actions:
-        """Steps down if the shard cannot make progress in its current life cycle.
+        """Steps down if recovery has timed out, or lost or restarted workers block progress.
 
         Args:
             has_ended_early: Whether only lost workers have completed the current elastic step.
@@ -262,7 +262,10 @@ class ShardLifecycle:
     # The end.
 
     def on_no_workers(self, is_job_over: bool) -> Actions:
-        """Handles a shard without streams that expects no worker back."""
+        """Ends the job once all workers have left this shard, unless they may have failed over.
+
+        Call it when the shard has no streams and expects no worker back.
+        """
         if self.phase is Phase.FINISHED:
             return []
         if self._config.can_fail_over and self._quorum.members and not is_job_over:

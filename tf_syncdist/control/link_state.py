@@ -109,7 +109,10 @@ class Terms:
             self._unreachable_since = now
 
     def be_impatient(self) -> None:
-        """Skips the standby after one failed attempt: its service hangs, and is not restarting."""
+        """Makes the next failed connection attempt skip the current standby, without retries.
+
+        Use it when the standby's service hangs, and is not restarting.
+        """
         self._unreachable_since = -math.inf
 
     def _patience_seconds(self) -> float:

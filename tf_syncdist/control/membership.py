@@ -91,7 +91,10 @@ class ShardMembership:
             self._quorum.begin(connected, wall_time)
 
     def restore(self, state: pb.JobState, term: int, has_all: bool, now: float) -> None:
-        """Continues from a recovered job state; see `Quorum.restore` for `has_all`."""
+        """Restores the members and the reserved worker slots from recovered job metadata.
+
+        See `Quorum.restore` for `has_all`.
+        """
         is_coordinator = self._config.is_coordinator
         self._quorum.restore(state, term if is_coordinator else None, has_all)
         if is_coordinator:
@@ -135,7 +138,7 @@ class ShardMembership:
         self._wait_for_members()
 
     def _can_defer(self, members: frozenset[int]) -> bool:
-        """Returns whether a change only removes a few workers that have completed the job.
+        """Returns whether a membership update can wait: it only removes a few finished workers.
 
         One job state per departure would send N * N * N bytes at the end of a job.
         """

@@ -48,7 +48,9 @@ class Placement:
         return self.terms
 
     def rebalance(self, first_step: int, oldest_step: int) -> list[pb.IdleShards]:
-        """Returns the job state's new `idle_shards`, the newest last; empty if nothing changes.
+        """Returns the updated history of shards excluded from aggregation; empty if unchanged.
+
+        The result is the job metadata's new `idle_shards`, with the newest entry last.
 
         Args:
             first_step: The first step that no worker can have started.

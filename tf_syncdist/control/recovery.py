@@ -127,7 +127,7 @@ class Recovery:
         self._reported_lost.difference_update(state.members)
 
     def on_result(self, worker: int, key: ResultKey) -> bool:
-        """Returns whether a result that a worker has sent is wanted, and records it if so."""
+        """Marks an all-reduce result as fetched; returns `False` if unrequested or a duplicate."""
         if self._requested.get(key) != worker or key in self._fetched:
             return False
         self._fetched.add(key)
@@ -244,7 +244,7 @@ class Recovery:
         return max(snapshot.run for snapshot in self._valid_snapshots().values())
 
     def _completed_steps(self) -> dict[int, int]:
-        """Returns the number of all-reduces in each recent step that some worker has yet to do."""
+        """Maps each completed step that a lagging worker must replay to its all-reduce count."""
         snapshots = self._valid_snapshots().values()
         done = {held.run: held.exchanges for one in snapshots for held in one.held if held.done}
         slowest = min(snapshot.run for snapshot in snapshots)
@@ -254,7 +254,7 @@ class Recovery:
         return {step: done[step] for step in range(first, current)}
 
     def _holders(self) -> dict[ResultKey, set[int]]:
-        """Returns each result that is needed, with the workers that can be asked for it."""
+        """Maps each all-reduce result that recovery needs to the workers that can send it."""
         current, completed = self._current_step(), self._completed_steps()
         holders: dict[ResultKey, set[int]] = {}
         for worker, snapshot in self._valid_snapshots().items():

@@ -90,6 +90,9 @@ class ShardConfig:
 
     @property
     def known_workers(self) -> set[int]:
-        """The workers that may hold a job state, even if they are not members."""
+        """The indices of all workers in the cluster spec, whether or not they are members.
+
+        Any of them may hold job metadata.
+        """
         named = self.num_named_workers if self.is_elastic else 0
         return set(range(named or self.num_workers))

@@ -75,7 +75,7 @@ class ShardLocator:
         self._has_lost_coordinator = False
 
     def add_route(self, term: int, fixed_address: str = "") -> ShardRoute:
-        """Adds the link to the next shard. `fixed_address` is used if it cannot fail over."""
+        """Appends and returns the route to one more shard, at `fixed_address` without failover."""
         if self._can_fail_over:
             terms = Terms(self._standbys, term, self._connect_timeout_seconds, self._timer_scale)
             # The term comes from the cluster, a probe or the job state, so it gets a long attempt.
@@ -92,7 +92,7 @@ class ShardLocator:
         return bool(self._machine_lost_at)
 
     def may_fail_over(self, job: KnownJob) -> bool:
-        """Returns whether the worker may try the next standby; with `ps`, only once started."""
+        """Returns whether failover is allowed now; a job with `ps` tasks must have started."""
         return self._can_fail_over and (job.has_started or not self._standbys[0].is_ps)
 
     def can_replace(self, route: ShardRoute, job: KnownJob, failed: Collection[int]) -> bool:
@@ -309,7 +309,7 @@ class ShardLocator:
         return not job.has_started and term != route.terms.term
 
     def _may_be_abandoned(self, route: ShardRoute, job: KnownJob) -> bool:
-        """Returns whether the other workers may have left a service that still serves this one."""
+        """Returns whether peers may have failed over from the service that this worker uses."""
         if route.is_coordinator:
             return job.is_starting
         host = self._standbys[route.terms.standby]
