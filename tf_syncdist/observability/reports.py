@@ -194,7 +194,7 @@ def epoch_numbers(before: Report, after: Report, seconds: float) -> dict[str, fl
 
 
 def _input_share(before: WorkerReport | None, after: WorkerReport) -> float:
-    """Returns which part of the steps between two reports a worker has waited for input."""
+    """Returns the fraction of a worker's step time spent waiting for input between two reports."""
     if before is None or after.step_seconds < before.step_seconds:
         return after.input_share
     steps = after.step_seconds - before.step_seconds
