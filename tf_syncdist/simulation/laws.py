@@ -77,7 +77,7 @@ def regime_switching(
 def _several_speeds(
     rng: np.random.Generator, shape: tuple[int, int], slowest: float, nodes: int
 ) -> np.ndarray:
-    """Draws times on nodes that have one of five speeds, and another one every 33 rounds or so."""
+    """Samples step times for nodes that switch among five speeds about every 33 rounds."""
     speeds = np.geomspace(1, slowest, 5)
     factors = np.empty((shape[0], nodes))
     now = np.ones(nodes)
