@@ -67,7 +67,10 @@ def storable(logs: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def _stateful(callbacks: Iterable[Any]) -> Iterator[tuple[str, Any]]:
-    """Yields each stateful callback with a key that stays if others are added or removed."""
+    """Yields `(key, callback)` for each stateful callback; the key identifies it in a checkpoint.
+
+    A key stays the same if callbacks of other classes or monitors are added or removed.
+    """
     seen: collections.Counter[str] = collections.Counter()
     for callback in callbacks:
         if _attributes_of(callback) or hasattr(callback, "get_backup_state"):

@@ -55,7 +55,10 @@ class Checkpoint:
 
     @classmethod
     def read(cls, archive: Mapping[str, np.ndarray]) -> "Checkpoint":
-        """Reads any format. A damaged archive raises whichever error the damage leads to."""
+        """Parses a checkpoint from an archive in the current or the older file format.
+
+        A damaged archive raises whichever error the damage leads to.
+        """
         document = state_tree.document_of(archive)
         if document.get("format") == _FORMAT_1:
             return _from_format_1(document, archive)
@@ -83,7 +86,7 @@ def _is_same_path(first: str, second: str) -> bool:
 
 
 def _from_format_1(document: Mapping[str, Any], archive: Mapping[str, np.ndarray]) -> Checkpoint:
-    """Format 1 holds only the epoch and the variables of the model and its optimizer."""
+    """Parses a checkpoint in the older format: only the epoch and model and optimizer variables."""
     variables = [
         (path, archive[f"variable_{index}"].view(dtype).reshape(shape))
         for index, (path, dtype, shape) in enumerate(document["variables"])

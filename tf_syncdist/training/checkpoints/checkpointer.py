@@ -135,7 +135,10 @@ class Checkpointer:
         return StoredOrder(stored.order, stored.epoch, stored.step)
 
     def restore(self, epochs: int) -> Checkpoint | None:
-        """Restores the chief's variables, and sends the rest of its checkpoint to all workers."""
+        """Restores the chief's checkpoint across the job and returns it; `None` if there is none.
+
+        The chief assigns the variables, and sends the rest of its checkpoint to all workers.
+        """
         # This builds the optimizer, at the same point on all workers and in every start.
         self._trainee.variables({})
         if self.restored is not None:
@@ -319,7 +322,7 @@ class Checkpointer:
             self._epoch, self._step = epoch, step
 
     def after_epoch(self, is_final: bool, epochs: int, has_converged: bool = False) -> None:
-        """Saves at the end of an epoch.
+        """Saves an epoch-end checkpoint, unless it is a final one that would be deleted anyway.
 
         Args:
             is_final: Whether no other epoch follows.
@@ -381,7 +384,7 @@ class Checkpointer:
         )
 
     def _take(self, point: str, logs: Mapping[str, Any] | None) -> Callable[[], bool]:
-        """Takes a snapshot together with the other workers.
+        """Collects a checkpoint in memory with all workers; returns a function that writes it.
 
         Returns:
             A function that starts writing it, and returns whether this worker does write it.

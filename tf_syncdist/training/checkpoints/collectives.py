@@ -39,7 +39,10 @@ class Collectives:
         )
 
     def broadcast(self, data: bytes | None) -> bytes | None:
-        """Returns the data of the lowest worker that has some; `None` if no such worker is left."""
+        """Broadcasts `data` from the lowest-indexed worker that passes any, and returns it.
+
+        Returns `None` if no such worker is left.
+        """
         index = self._worker.role.task_index
         header = np.array([index, len(data or b"")])
         ((source, size),), sources, _ = self.combine([(Combination.ONE, header)], data is not None)

@@ -69,7 +69,10 @@ class WorkerState:
         }
 
     def collect(self, collectives: Collectives | None) -> Snapshot:
-        """Returns the values of all workers; all of them must call this at the same step."""
+        """Gathers all workers' local state, such as metrics and RNG states, for a checkpoint.
+
+        All workers must call this at the same step.
+        """
         if collectives is None:
             return self._collect_alone()
         snapshot, epochs = Snapshot(), self._worker.epochs
@@ -159,7 +162,10 @@ class WorkerState:
         return [known[key] for key in own] if is_within_epoch else []
 
     def restore_metrics(self, checkpoint: Checkpoint, holds_sums: bool) -> None:
-        """Assigns the combined metrics. A sum goes to one replica, if this worker `holds_sums`."""
+        """Restores the metric variables from their job-wide values in a checkpoint.
+
+        A sum goes to only one replica, and only if this worker `holds_sums`.
+        """
         for key, (total, is_sum) in checkpoint.metrics.items():
             variable = self._metrics.get(key)
             if variable is None or variable.shape != np.shape(total):
