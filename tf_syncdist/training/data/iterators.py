@@ -101,7 +101,7 @@ class WorkerDataset(_KnownToKeras):
         return FitIterator(self, begin) if self.is_for_fit else begin()
 
     def _begin(self, skipped: int) -> tf.data.Iterator:
-        """Returns a new iterator that starts after some batches."""
+        """Returns a new iterator over this worker's input, without the first `skipped` batches."""
         if self.skip_control is not None:
             self.skip_control.begin(skipped)
         source = self.dataset
@@ -122,7 +122,10 @@ class WorkerDataset(_KnownToKeras):
 
     @functools.cached_property
     def _rest(self) -> tf.data.Dataset:
-        """A dataset of the next epoch from the persistent iterator; cached to limit captures."""
+        """A dataset that reads one more epoch from the iterator that persists across epochs.
+
+        It is cached to limit captures.
+        """
         iterator: Any = self._continued
         steps = tf.data.Dataset.range(self.steps_per_iteration)
         return map_elements(steps, lambda _: iterator.get_next())

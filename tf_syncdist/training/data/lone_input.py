@@ -24,7 +24,10 @@ def lone_input(
     count_steps: Callable[[], int],
     devices: int = 1,
 ) -> WorkerDataset:
-    """Returns the input of the only worker. The arguments are those of `ReplicaInput`."""
+    """Returns a single-worker job's training input, which can resume at the position `start`.
+
+    The arguments are those of `ReplicaInput`.
+    """
     array_batches = fit.array_batches if fit else None
     batches = int(dataset.cardinality()) if array_batches is None else array_batches
     dataset = sharding.in_order(dataset if array_batches is None else dataset.repeat())

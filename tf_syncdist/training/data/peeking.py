@@ -16,7 +16,7 @@ from tf_syncdist.training.tf_internals.datasets import lifetime, nodes
 def read_first(
     dataset: tf.data.Dataset, order: InputOrder | None = None
 ) -> tuple[Any, tf.data.Dataset]:
-    """Reads the first batch of a dataset.
+    """Peeks at the first batch; returns it and a dataset that still yields all batches.
 
     Dropping an iterator after one batch can lose data: what a generator has yielded is gone, and
     TensorFlow may take a partly filled `cache()` for complete. So in such pipelines the first pass

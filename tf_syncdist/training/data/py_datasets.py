@@ -52,7 +52,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
         self._filler: Any = None
 
     def replay_epochs(self, epochs: range, batches: int | None) -> None:
-        """Lets a dataset that shuffles itself between epochs catch up with the job's."""
+        """Calls epoch hooks for missed `epochs`, so that a self-shuffling dataset catches up."""
         for epoch in epochs:
             self.begin_epoch(epoch, batches)
             self.on_epoch_begin()
@@ -80,7 +80,9 @@ class OrderedPyDataset(keras.utils.PyDataset):
         return bool(before[0] == after[0])
 
     def begin_epoch(self, epoch: int, batches: int | None = None, step: int = 0) -> None:
-        """Draws a new order if a pass begins. Must be called before the epoch reads a batch.
+        """Sets an epoch's position in the data, and reshuffles if a new data pass starts.
+
+        Call it before the epoch reads a batch.
 
         Keras continues an unfinished pass in the next epoch, and ends an epoch early if the pass
         ends.

@@ -39,7 +39,10 @@ def _policy(dataset: tf.data.Dataset) -> tf.data.experimental.AutoShardPolicy:
 
 
 def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:
-    """Overrides a program's `Options.deterministic = False`, unless the data is a worker's own."""
+    """Returns `dataset` with deterministic order forced, unless each worker reads its own data.
+
+    This overrides `Options.deterministic = False` in the user's script.
+    """
     if is_per_worker(dataset):
         return dataset
     options = tf.data.Options()
@@ -105,7 +108,7 @@ def in_pieces(dataset: tf.data.Dataset, pieces: int) -> tf.data.Dataset:
 
 
 def choose(datasets: Sequence[tf.data.Dataset], choices: tf.data.Dataset) -> tf.data.Dataset:
-    """Like `tf.data.Dataset.choose_from_datasets`, but keeps the Python functions of `choices`.
+    """Like `Dataset.choose_from_datasets`, but keeps `choices` from being garbage-collected.
 
     TensorFlow 2.22 frees a Python function together with its dataset, and the result refers to
     `datasets` but not to `choices`.

@@ -24,7 +24,10 @@ class SkippingInput(BatchChooser):
     _previous: list[np.ndarray] | None = None
 
     def watch(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """Returns a dataset that yields the next batch, repeats the previous one, or ends."""
+        """Wraps `dataset` so that replayed steps can skip input, and workers agree on its end.
+
+        For each step, the result yields the next batch, repeats the previous one, or ends.
+        """
         spec, endless = dataset.element_spec, tf.data.Dataset.counter()
 
         def remember(batch: Any) -> Any:

@@ -267,7 +267,7 @@ class ReplicaInput:
         return sharding.pieces_of_batches(opened.rules, request, layout.whole_batches)
 
     def distribute(self, on_iter: Callable[[], None], start: InputStart) -> WorkerDataset:
-        """Returns this worker's input.
+        """Returns this worker's shard of the input, split among its devices.
 
         Args:
             on_iter: Called whenever an iteration begins.

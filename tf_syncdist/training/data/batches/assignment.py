@@ -34,7 +34,9 @@ class Assignment(NamedTuple):
         return not self.is_fixed and not self.overlaps
 
     def piece_of(self, batch: Any) -> Any:
-        """Returns the index of this worker's part of a global batch; at least `pieces` for none.
+        """Returns the index of the part of global batch number `batch` that this worker takes.
+
+        An index of `self.pieces` or more means that this worker takes no part of the batch.
 
         Args:
             batch: The number of the batch, counted over all passes.

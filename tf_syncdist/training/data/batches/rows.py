@@ -67,7 +67,7 @@ def share_of(count: tf.Tensor, total: tf.Tensor) -> tf.Tensor:
 
 
 def shares_of(batches: Sequence[Any]) -> list[tf.Tensor]:
-    """Returns each batch's fraction of all their examples; nothing if the sizes are known equal."""
+    """Returns each batch's fraction of the total examples; `[]` if their static sizes are equal."""
     lengths = {t.shape[0] for t in tf.nest.flatten(batches) if has_batch_axis(t)}
     if len(lengths) < 2 and None not in lengths:
         return []

@@ -168,7 +168,9 @@ def _capacity(shuffle: tf.data.Dataset) -> int | None:
 def fit_buffer(
     deferred: Deferred, capacity: int | None, is_zipped: bool = False
 ) -> Deferred | None:
-    """Keeps postponed `map` calls from enlarging a buffer; `None` if they must run before it.
+    """Limits the extra memory that a tf.data buffer needs when `map` calls are moved after it.
+
+    Returns the adjusted pipeline, or `None` if the calls must run before the buffer.
 
     If the size of raw elements is not known in advance, as for records, each one is measured.
 

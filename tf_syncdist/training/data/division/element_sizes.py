@@ -15,7 +15,7 @@ _MEASURABLE_SPECS = (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)
 
 
 def limit(prepared_spec: Any, capacity: int | None) -> int:
-    """Returns how large a raw element in a buffer may be, in bytes.
+    """Returns the byte limit for an element that enters a tf.data buffer before preprocessing.
 
     Args:
         prepared_spec: The spec of the elements that the buffer holds in one process.

@@ -98,7 +98,9 @@ class Rules:
         return self.may_defer(node) and randomness.is_row_wise(function)
 
     def apply(self, rewrite: Callable[["Rules"], Any], result_of: Callable[[Any], Any]) -> Any:
-        """Rewrites the pipeline; retries if that moved only some of the seeded `map` calls.
+        """Returns `rewrite(self)`, ensuring that it postpones all seeded `map` calls or none.
+
+        If the first attempt leaves any of them in place, a second attempt postpones none.
 
         Args:
             rewrite: Rewrites the pipeline according to some rules.

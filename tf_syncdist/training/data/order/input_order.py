@@ -189,11 +189,14 @@ class InputOrder:
         return agreed[0] if agreed else nodes.default_cycle_length(calls)
 
     def shuffle(self, node: tf.data.Dataset) -> SharedShuffle | None:
-        """Returns the cross-worker shuffle state of a dataset node, or of its original."""
+        """Returns the workers' common shuffle state for a dataset node; `None` if it has none.
+
+        A copy of a node has the state of its original.
+        """
         return self._shuffles.get(id(nodes.origin(node)))
 
     def begin_python_pass(self, number: int, creates_own: bool) -> None:
-        """Prepares the global generators for a training pass.
+        """Seeds the global random generators for the input's Python code in data pass `number`.
 
         Args:
             number: The number of the pass.
@@ -213,7 +216,7 @@ class InputOrder:
             self.share_python_state(number)
 
     def share_python_state(self, key: int | str) -> None:
-        """Puts the global generators into a state that all workers share."""
+        """Puts the global random generators into the same state on all workers."""
         if self._generators is not None:
             self._generators.end_pass(key)
 

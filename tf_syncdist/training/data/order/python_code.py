@@ -27,7 +27,7 @@ _LIBRARIES = ("builtins", "keras", "numpy", "tensorflow", "tf_syncdist")
 
 
 def derive_seed(*values: object) -> int:
-    """Returns a positive seed that is determined by some numbers and strings."""
+    """Hashes `values`, which are numbers and strings, into a reproducible positive seed."""
     digest = hashlib.blake2b(repr(values).encode(), digest_size=8).digest()
     return 1 + int.from_bytes(digest, "little") % (LIMIT - 1)
 
@@ -92,7 +92,7 @@ class GlobalGenerators:
         self._reseed("start", includes_seeded=False)
 
     def begin_pass(self, number: int, is_per_worker: bool, includes_seeded: bool = True) -> None:
-        """Prepares the generators for a pass.
+        """Seeds the global RNGs for data pass `number`, differently by worker if `is_per_worker`.
 
         Args:
             number: The number of the pass.
@@ -181,7 +181,10 @@ def _references(value: Any) -> Iterator[Any]:
 
 
 def _named(namespace: dict[str, Any], names: list[str], depth: int = 0) -> Iterator[Any]:
-    """Yields the values that some names can refer to, also as in `package.module.name`."""
+    """Yields the values of `names` in `namespace` and, recursively, in the user modules it names.
+
+    This finds references such as `package.module.name`.
+    """
     for value in (namespace[name] for name in names if name in namespace):
         if not isinstance(value, types.ModuleType):
             yield value

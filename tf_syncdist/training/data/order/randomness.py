@@ -123,7 +123,10 @@ class Randomness:
 
 
 def _through(function: DatasetFunction, leaves: list[Labels], label: int) -> Dependencies[int]:
-    """Returns the random sources of a function's outputs; `label` stands for its own."""
+    """Traces which sources of randomness each output of a dataset function depends on.
+
+    `leaves` holds the sources of its inputs; `label` identifies the function's own randomness.
+    """
     specs = tf.nest.flatten(function.input_spec)
     arguments = [each for each, spec in zip(leaves, specs, strict=True) if not nodes.has_none(spec)]
     if len(arguments) != len(function.arguments):

@@ -20,7 +20,10 @@ _ARGUMENTS = {
 
 
 def summarize(dataset: tf.data.Dataset, is_per_worker: bool) -> pb.InputSummary:
-    """Returns the summary of a pipeline; `is_per_worker` if each worker reads its own data."""
+    """Fingerprints a pipeline's seeds, data and arguments, for comparison across workers.
+
+    `is_per_worker` says whether each worker reads its own data.
+    """
     pipeline = list(nodes.walk(dataset))
     shuffles = [node for node in pipeline if nodes.kind(node) in SHUFFLES]
     data = [t for node in pipeline for t in nodes.source_tensors(node) if t.dtype != tf.variant]
