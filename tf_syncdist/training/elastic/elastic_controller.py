@@ -82,7 +82,9 @@ class Pieces:
         self.expected = (own[0], own[-1] + 1, self._usual) if own else (0, 0, self._usual)
 
     def give(self, pieces: Iterable[int], seconds: float, waited: float = 0.0) -> np.ndarray:
-        """Updates this worker's speed estimate and returns the record to send with its gradients.
+        """Returns this worker's finished batch parts and speed, encoded for the all-reduce.
+
+        It first updates the speed estimate. The record is sent with the gradients.
 
         Args:
             pieces: The pieces that this worker has computed.

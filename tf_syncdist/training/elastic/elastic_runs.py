@@ -200,7 +200,10 @@ class ElasticTracer(StepTracer):
     def _emit_stage(
         self, stage: PieceStage, batch: PiecesOfBatch, known: Known, is_last: bool
     ) -> tuple[Known, tf.Tensor]:
-        """Builds a loop over this worker's batch parts; returns its outputs and a done tensor."""
+        """Builds a loop that runs `stage` on this worker's batch parts and all-reduces the sums.
+
+        Returns the stage's outputs, and a tensor that is computed once the stage is done.
+        """
         sums = [tf.TensorSpec(s.spec.shape, _summed_as(s)) for s in stage.summands]
         is_sized = all(summand.is_sized for summand in stage.summands)
         tables = {n: s.table_rows for n, s in enumerate(stage.summands) if s.is_indices}

@@ -43,7 +43,7 @@ def scaled(sums: Sequence[np.ndarray], factor: float, tables: Tables) -> list[np
 def added(
     first: Sequence[np.ndarray], second: Sequence[np.ndarray], tables: Tables
 ) -> list[np.ndarray]:
-    """Adds two lists of sums; no row occurs twice in a sparse result."""
+    """Adds two lists of partial sums pairwise, merging duplicate rows of sparse tensors."""
     total: list[np.ndarray] = []
     for place in range(len(first)):
         if place in tables:

@@ -62,7 +62,10 @@ class Summand(NamedTuple):
 def add_up(
     values: Sequence[Any], shapes: Sequence[tf.TensorShape], keeps_sparse: bool = False
 ) -> tuple[list[Summand], list]:
-    """Marks traced values for summing over the batch; returns their records and placeholders."""
+    """Marks traced values for summing over the global batch, with placeholders for their totals.
+
+    Returns the `Summand` records and the placeholders.
+    """
     summands: list[Summand] = []
     totals = []
     for value, shape in zip(values, shapes, strict=True):
