@@ -89,7 +89,7 @@ class RowAnalysis:
 
 
 def _of_draw(op: tf.Operation, kinds: list[TensorKind]) -> TensorKind:
-    """Returns `PerExample` if every example gets random numbers of its own.
+    """Classifies a random op: `PerExample` if each example gets its own numbers, else unknown.
 
     A number that is drawn once for the batch is unknown, because each part would draw another. So
     are numbers from a key that no generator advances: they depend on the position in the batch.

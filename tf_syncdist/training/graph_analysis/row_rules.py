@@ -87,7 +87,7 @@ def _axis(kind: TensorKind) -> int:
 
 
 def _only_input(kinds: Kinds, place: int = 0) -> int:
-    """Returns the batch axis of one input, and requires all other inputs to be invariant."""
+    """Returns the batch axis of input `place`, requiring all others not to depend on the batch."""
     _require(all(kind == INVARIANT for number, kind in enumerate(kinds) if number != place))
     return _axis(kinds[place])
 
