@@ -40,7 +40,10 @@ class DividedLoop(ShardResults):
         """Returns why the inference step cannot be sharded, or "", and describes its outputs."""
 
     def _replace(self, function: Callable, **others: Callable) -> None:
-        """Replaces the model's step function and other attributes until `_replacements` closes."""
+        """Temporarily sets the model's step function to `function`, and attributes to `others`.
+
+        Closing `_replacements` restores them.
+        """
         self._function = getattr(self._model, self.function_name)
         attributes = {self.function_name: function, **others}
         self._replacements.enter_context(adapter.changed(self._model, attributes))
@@ -58,7 +61,10 @@ class DividedLoop(ShardResults):
         return False
 
     def _begin(self, batches: list[Any]) -> None:
-        """Compares the workers' models, now that callbacks may have swapped their weights."""
+        """Starts sharded inference if the step allows it and all workers have the same model.
+
+        The models are compared this late because callbacks may have swapped their weights.
+        """
         why_not, results = self._inspect(batches)
         if why_not:
             self._exchange.withdraw(why_not)

@@ -74,7 +74,7 @@ class DividedPrediction(DividedLoop):
         )
 
     def _predict_slices(self, call: KerasCall) -> bool:
-        """Predicts without tf.data; returns `False` if the call is not divided.
+        """Runs sharded `predict` on NumPy slices, without tf.data; `False` if it cannot shard.
 
         Keras would trace a new pipeline and copy all arrays in each call, on every worker.
         """

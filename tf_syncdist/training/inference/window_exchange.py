@@ -60,7 +60,7 @@ class WindowExchange:
         self.is_open = True
 
     def exchange(self, checksum: int, own: bytes = b"", is_last: bool = False) -> dict[int, bytes]:
-        """All-gathers inference results by worker; returns none if the checksums differ.
+        """All-gathers inference results by worker; returns `{}` if the workers' checksums differ.
 
         Args:
             checksum: Of the model in the first exchange, and of the window's batches afterwards.
@@ -111,7 +111,7 @@ class WindowExchange:
         return results, "" if agrees else differs
 
     def _all_gather(self, sizes: dict[int, int], own: bytes, is_valid: bool) -> dict[int, bytes]:
-        """Returns the bytes of each worker that has contributed to all chunks.
+        """All-gathers `own` in chunks; returns the bytes by worker, omitting incomplete ones.
 
         Each worker fills its own range of one buffer, and sends zeros for the rest.
         """
