@@ -43,7 +43,10 @@ class CommonRates:
         self._session.rates = 0
 
     def after_batch(self) -> None:
-        """Synchronizes the learning rates or records their hash. Call it after all callbacks."""
+        """Hashes changed learning rates to detect divergence; once diverged, copies worker 0's.
+
+        Call it after all callbacks.
+        """
         begin = self._session.job_state.run_of(pb.RATES_AGREED, self._fit)
         if begin is not None and self._controller.run >= begin:
             self._agree(self._rates, not self._has_met)

@@ -118,7 +118,10 @@ class FitFailures:
 
 
 def _is_of_program(error: Exception) -> bool:
-    """Returns whether an error must be forwarded; job errors reach affected workers anyway."""
+    """Returns whether an error stems from the user's script, so peers must be notified of it.
+
+    Non-finite gradients count as such an error. Job errors reach affected workers anyway.
+    """
     return not isinstance(error, SyncDistError) or isinstance(error, NonFiniteGradientError)
 
 

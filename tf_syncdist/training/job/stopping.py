@@ -30,7 +30,7 @@ class Stopping:
 
     @property
     def stopped(self) -> bool:
-        """Whether all workers stop now."""
+        """Whether this worker has reached the step at which all workers agreed to stop `fit`."""
         self._session.check()
         step = self._session.job_state.run_of(pb.FIT_STOPS, self.fit)
         return self._is_agreed or (step is not None and self._controller.run >= step)
@@ -51,7 +51,11 @@ class Stopping:
         self._send(waits=True)
 
     def after_epoch(self, hashes: Sequence[int] = ()) -> Gathered | None:
-        """Asks whether any worker wants to stop here; `hashes` are passed to the gather."""
+        """Agrees with the other workers on whether `fit` stops after this epoch.
+
+        `hashes` are passed to the gather. Returns the gather's result, or `None` if no step has run
+        since the previous call.
+        """
         step = self._controller.run
         if step == self._asked_at:
             # Nothing was trained, so workers need not agree.

@@ -80,7 +80,10 @@ class Worker:
         make_controller: Callable[..., RunController] = RunController,
         **options: Any,
     ) -> None:
-        """Creates what a worker needs for synchronous steps; `options` go to the controller."""
+        """Sets up synchronous training: the step controller, and metric and stop coordination.
+
+        `options` go to the controller.
+        """
         session, workers = self.session, self.role.num_workers
         cut = cutter(propagation, bucket_bytes, session.spread, workers, session.config.on_hosts)
         self.controller = make_controller(session, state, cut, self._before_step, say, **options)
