@@ -75,7 +75,10 @@ class CommonWarnings:
 
 
 def install(holds_back: bool) -> CommonWarnings:
-    """Returns the process' `CommonWarnings`; `holds_back` is for workers other than worker 0."""
+    """Installs and returns the hook that deduplicates Python warnings across workers.
+
+    There is one hook per process. Workers other than worker 0 set `holds_back`.
+    """
     show = warnings.showwarning
     found = show if isinstance(show, CommonWarnings) else CommonWarnings(show)
     warnings.showwarning, found.holds_back = found, holds_back

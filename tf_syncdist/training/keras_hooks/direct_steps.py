@@ -34,7 +34,10 @@ class _Streak:
 def make_train_function(
     _: Any, original: Callable, model: keras.Model, /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Replaces `Model.make_train_function`, and wraps each new function that Keras creates."""
+    """Patches `Model.make_train_function` so that steps bypass `tf.function` dispatch overhead.
+
+    It wraps each new function that Keras creates.
+    """
     previous = model.train_function
     result = original(model, *args, **kwargs)
     if model.train_function is not previous:
@@ -45,7 +48,10 @@ def make_train_function(
 
 
 def _with_direct_calls(train_function: Callable, step: Any) -> Callable:
-    """Wraps Keras' `train_function`, which reads a batch and passes it to the function `step`."""
+    """Wraps `train_function` to call the graph of `step` directly while batch shapes repeat.
+
+    Keras' `train_function` reads a batch and passes it to the function `step`.
+    """
     streaks: weakref.WeakKeyDictionary[FitIterator, _Streak] = weakref.WeakKeyDictionary()
     calls_since_trace = 0
 

@@ -20,9 +20,9 @@ class FitEvents(Protocol):
     """What `FitCallback` reports; see `FitHooks`."""
 
     def begin_fit(self, call: KerasCall, epochs: int, steps_per_epoch: int | None) -> int | None:
-        """Starts a `fit`; returns its first epoch, `ONE_BATCH` to only resync, or `None`.
+        """Starts a `fit`; returns the epoch to start at, or `None` to leave that to Keras.
 
-        With `None`, training starts where Keras would start it.
+        It returns `ONE_BATCH` if the worker must only resync.
         """
 
     def begin_epoch(self, call: KerasCall, epoch: int) -> None: ...
@@ -77,7 +77,7 @@ def added(
     first: Sequence[keras.callbacks.Callback],
     last: Sequence[keras.callbacks.Callback],
 ) -> Iterator[None]:
-    """Puts some callbacks before and after those of a `fit`."""
+    """Returns a context that adds callbacks to a `fit`: `first` before the user's, `last` after."""
     model, callbacks = call.model, call.arguments.get("callbacks")
     if not isinstance(callbacks, keras.callbacks.CallbackList):
         call.arguments["callbacks"] = [*first, *tf.nest.flatten(callbacks or []), *last]

@@ -128,7 +128,7 @@ class FitHooks:
         """Called before all weights of a model are read, as by `save`."""
 
     def end_fit(self) -> None:
-        """Called after the last epoch, before the program's callbacks are."""
+        """Hook that is called after the last epoch, before the user's `on_train_end` callbacks."""
 
     # Around a method.
 
@@ -151,7 +151,10 @@ class FitHooks:
                 worker.controller.settle()
 
     def testing(self, call: KerasCall) -> contextlib.AbstractContextManager:
-        """Prepares `evaluate`, `predict` or their `_on_batch` forms."""
+        """Prepares weights and metrics for inference; returns the context to run `call` in.
+
+        `call` is `evaluate`, `predict` or one of their `_on_batch` forms.
+        """
         self.worker.controller.settle()
         is_validation = epoch_iterators.is_validation(call.arguments)
         if is_validation:
@@ -197,7 +200,7 @@ class FitHooks:
 
     @contextlib.contextmanager
     def _fitting(self, call: KerasCall, member: Membership) -> Iterator[None]:
-        """Returns the context of a `fit` in a job of several workers."""
+        """Wraps a multi-worker `fit` to coordinate data order, backups, stopping and failures."""
         worker = self.worker
         worker.seeds.fold()
         worker.stopping.begin_fit()
@@ -231,7 +234,7 @@ class FitHooks:
 
     @contextlib.contextmanager
     def _fitting_alone(self, call: KerasCall) -> Iterator[None]:
-        """Returns the context of a `fit` in a job of one worker."""
+        """Wraps a single-worker `fit` to set up backups and resumable input, if requested."""
         with call.cleanup, self._backing_up(call) as last:
             has_one_device = len(self.tracer.strategy.extended.worker_devices) == 1
             if last and self.setting.is_data_parallel and has_one_device:
@@ -291,7 +294,7 @@ class FitHooks:
 
     @contextlib.contextmanager
     def _explaining_errors(self, call: KerasCall, member: Membership) -> Iterator[None]:
-        """Replaces the errors in which TensorFlow wraps an interrupt or an error of the job."""
+        """Returns a context that re-raises the interrupt or job error behind a TensorFlow error."""
         earlier_signal = member.interrupted
         try:
             yield
@@ -404,7 +407,10 @@ class FitHooks:
         return int(started.epoch.epoch)
 
     def _begin_together(self, call: KerasCall, difference: str) -> int:
-        """Copies worker 0's first epoch and statistics, and agrees on whether to use XLA."""
+        """Adopts worker 0's first epoch and `Normalization` statistics; returns that epoch.
+
+        The workers also agree on whether to use XLA.
+        """
         worker, model = self.worker, call.model
         worker.epochs.lacks_callback_state = False
         # All workers compile or none does. The lowest worker that cannot gives its reason.

@@ -123,7 +123,7 @@ class KerasCall:
         )
 
     def fit_input(self) -> FitInput:
-        """Returns how a `fit` reads its training input."""
+        """Returns the input settings of this `fit`, such as batch count and `steps_per_epoch`."""
         data = self.arguments.get("x")
         return FitInput(
             array_batches=None if self.batch_size is None else self.batches,
@@ -146,7 +146,10 @@ class KerasCall:
         return True
 
     def complete(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """Limits a `PyDataset` to one epoch, or peeks at a batch if the model needs one."""
+        """Returns `dataset` ready to distribute, peeking at a batch if needed to build the model.
+
+        A `PyDataset` is limited to one epoch instead.
+        """
         if self.has_input or self.is_legacy:
             return dataset
         dataset = sharding.without_optionals(dataset)
@@ -171,14 +174,17 @@ def current() -> KerasCall | None:
 
 
 def is_local() -> bool:
-    """Returns whether a method is in progress that involves no other worker, as `evaluate`."""
+    """Returns whether a non-training Keras call, such as `evaluate`, is in progress.
+
+    Its steps involve no other worker.
+    """
     call = _current.get()
     return call is not None and not call.trains
 
 
 @contextlib.contextmanager
 def in_progress(call: KerasCall) -> Iterator[None]:
-    """Makes a call the current one."""
+    """Returns a context that records `call` as the running Keras call, which `current` returns."""
     token = _current.set(call)
     try:
         yield

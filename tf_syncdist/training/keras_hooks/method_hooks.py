@@ -32,9 +32,9 @@ _in_wrapper: contextvars.ContextVar[KerasCall | None] = contextvars.ContextVar(
 
 
 def for_our_models(replacement: Callable) -> Callable:
-    """Decorates a Keras patch so that it applies only under this package's strategies.
+    """Decorates a Keras patch to get `FitHooks` as first argument; other strategies bypass it.
 
-    The patch receives the strategy's `FitHooks` as an additional first argument.
+    The patch applies only under this package's strategies; otherwise Keras' original runs.
     """
 
     @functools.wraps(replacement)
@@ -131,7 +131,7 @@ def save(hooks: FitHooks, original: Callable, /, *args: Any, **kwargs: Any) -> A
 
 @for_our_models
 def final_logs(hooks: FitHooks, original: Callable, model: keras.Model, logs: Any) -> Any:
-    """Replaces the method with which Keras reads the logs at the end of an epoch."""
+    """Patches Keras' reading of epoch-end logs, so that they are combined over all workers."""
     validated = hooks.validation_results(model)
     if validated is not None:
         return validated
@@ -210,7 +210,10 @@ def _with_rows(spec: Any) -> Any:
 
 @for_our_models
 def swap_exactly(_: FitHooks, original: Callable, callback: Any, optimizer: Any) -> None:
-    """Replaces the swap of `SwapEMAWeights` by the one that Keras uses with other backends."""
+    """Patches `SwapEMAWeights` to swap weights and their averages without rounding errors.
+
+    It uses the swap that Keras uses with other backends.
+    """
     adapter.swap_exactly(original, callback, optimizer)
 
 
@@ -228,7 +231,10 @@ def apply(
     trainable_variables: Any = None,
     **kwargs: Any,
 ) -> Any:
-    """Replaces `Optimizer.apply`. AutoGraph converts the original as if the program called it."""
+    """Patches `Optimizer.apply`, so that the strategy checks and prepares the update first.
+
+    AutoGraph converts the original as if the user's script called it.
+    """
     variables = None if trainable_variables is None else list(trainable_variables)
     gradients = _begin_update(optimizer, list(grads), variables)
     return original(optimizer, gradients, variables, **kwargs)
@@ -251,14 +257,14 @@ def _begin_update(
 
 @adapter.own_code
 def clip(original: Callable, optimizer: keras.optimizers.Optimizer, /, grads: Any) -> Any:
-    """Replaces an optimizer's clipping of one replica's gradients."""
+    """Patches an optimizer to skip per-replica clipping if clipping follows the all-reduce."""
     hooks = hooks_of(adapter.strategy_of(optimizer))
     is_postponed = hooks is not None and hooks.tracer.updates.clips_later(optimizer)
     return grads if is_postponed else original(optimizer, grads)
 
 
 def check_scope(strategy: tf.distribute.Strategy, what: str, always: bool = True) -> None:
-    """Raises a `ValueError` if a job is open, and something outside its scope is being trained.
+    """Raises a `ValueError` if a multi-worker job trains an object built outside of any scope.
 
     Args:
         strategy: The strategy of what is being trained.

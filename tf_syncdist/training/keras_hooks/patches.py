@@ -188,7 +188,7 @@ def install() -> None:
 
 
 def install_for_legacy_keras() -> None:
-    """Patches the models of `tf_keras` in the same way, if the program uses that package."""
+    """Patches `fit` and related methods of `tf_keras.Model`, if the script uses `tf_keras`."""
     model = legacy_keras.model_class()
     if model is not None:
         for method in _METHODS:
