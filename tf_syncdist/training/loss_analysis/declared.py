@@ -35,7 +35,10 @@ class DeclarationRules:
     def apply(
         self, declaration: step_trace.Declaration, tensor: tf.Tensor, found: TensorValue
     ) -> TensorValue:
-        """Classifies a tensor from its trace-time annotation and the inferred result `found`."""
+        """Returns how a tensor relates to its single-process value, from a trace-time annotation.
+
+        `found` is the classification that the analysis has inferred without the annotation.
+        """
         match declaration:
             case step_trace.GivenValue():
                 return declaration.value
@@ -138,7 +141,7 @@ def summed(target: TensorValue) -> TensorValue:
 
 
 def _without_guesses(history: History) -> History:
-    """Clears an "unproven" mark whose only cause is an operation unknown to the analysis."""
+    """Returns a tensor's provenance without any doubt that only an unrecognized op has caused."""
     if history.doubt is None or history.doubt.obstacle is not Obstacle.UNKNOWN_OPERATION:
         return history
     return dataclasses.replace(history, doubt=None)

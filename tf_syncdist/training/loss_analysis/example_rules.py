@@ -89,7 +89,7 @@ def _row_wise(operands: Operands) -> list[TensorValue]:
 
 
 def _obstacle(operands: Operands) -> Obstacle:
-    """Returns why an operation is unproven: it visibly mixes examples, or it is unknown."""
+    """Returns why no per-example rule fits an op: it visibly mixes examples, or it is unknown."""
     op, rows = operands.op, operands.indices(Form.ROWS)
     if any(op.inputs[index].shape.rank is None for index in rows):
         return Obstacle.UNKNOWN_OPERATION
@@ -231,7 +231,10 @@ def _split(operands: Operands) -> TensorValue | None:
 
 @_rule("StridedSlice")
 def _slice_rows(operands: Operands) -> TensorValue | None:
-    """Handles `rows[:n]` and `rows[n:]`, where n is a number of rows."""
+    """Classifies `x[:n]` or `x[n:]` that splits two concatenated batches of n examples each.
+
+    Returns `None` if no bound of the slice is a number of examples.
+    """
     op, (rows, *bounds) = operands.op, operands.values
     counts = [bound for bound in bounds if bound.form is Form.SIZES]
     if not counts:

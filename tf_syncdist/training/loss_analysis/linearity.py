@@ -29,7 +29,9 @@ _QUOTIENTS = ("DivNoNan", "RealDiv")
 
 
 def prepare(operands: Operands) -> ScaleFactor:
-    """Plans global values for an op's nonlinear inputs; returns its output's scale factor.
+    """Plans to all-reduce or rescale the inputs in which an op is nonlinear, where needed.
+
+    Returns the scale factor of the op's output.
 
     Afterwards, the result is linear in all inputs that are still partial, and none is partial if
     another one has rows.

@@ -42,7 +42,10 @@ def classify(operands: Operands, varying_axes: VaryingAxes) -> list[TensorValue]
 
 
 def guess(operands: Operands, obstacle: Obstacle, varying_axes: VaryingAxes) -> list[TensorValue]:
-    """Classifies an unproven op's outputs: per-example if batched, otherwise replicated."""
+    """Guesses for an op that no rule covers: batched outputs are per-example, others replicated.
+
+    The outputs are marked as unproven.
+    """
     op, history = operands.op, operands.history
     if history.doubt is not None and not _has_ragged_features(operands):
         # The inputs were guessed, so this operation is not known to be at fault.

@@ -117,6 +117,6 @@ class LossPlan:
 
     @property
     def redraws(self) -> bool:
-        """Whether the replicas need a common seed."""
+        """Whether the step has random draws that must use the same seed on all replicas."""
         edits = (edit for group in self.edits.values() for edit in group)
         return any(edit.treatment is Treatment.REDRAW for edit in edits)

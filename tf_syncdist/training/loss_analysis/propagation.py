@@ -111,7 +111,7 @@ class ValuePropagation:
         return operations.classify(operands, self._constants.varying_axes)
 
     def _assign(self, operands: Operands) -> None:
-        """Handles an operation that writes a variable."""
+        """Records a variable write; plans an all-reduce if layer state needs the global value."""
         operands.note_draws()
         op, states = operands.op, operands.values[0].history.states
         if states and op.type in _ASSIGNMENTS and not operands.history.gradients:
@@ -128,7 +128,10 @@ class ValuePropagation:
     def _call(
         self, graph: tf.Graph, arguments: Sequence[TensorValue], given: Sequence[tf.Tensor] = ()
     ) -> list[TensorValue]:
-        """Classifies the tensors of a called function; `given` are its fixed arguments, if any."""
+        """Classifies the tensors of a called function; returns the classes of its outputs.
+
+        `given` are its fixed arguments, if any.
+        """
         self._values.update(zip(map(id, graph.inputs), arguments, strict=True))
         outer = self._state.outer_tensors
         pairs = list(zip(graph.inputs, given, strict=False))

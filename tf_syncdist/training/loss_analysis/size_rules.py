@@ -101,7 +101,10 @@ def convert_counts(operands: Operands, is_draw: bool) -> None:
 
 
 def _require_number(operands: Operands, index: int) -> None:
-    """Keeps the size of a ragged or sparse component local, unless it only counts values."""
+    """Raises `NoRuleApplies` unless a ragged or sparse size is used only as a count of values.
+
+    Any other size of a ragged or sparse component stays local to the replica.
+    """
     size, uses = operands.values[index], ragged.uses_as_number(operands.op)
     # Row splits and indices are in doubt: their lengths need not add up over the replicas.
     is_number = uses == {True} and size.history.doubt is None
