@@ -9,7 +9,7 @@ _ANALYZED = ("CutMix", "Lambda", "MixUp", "TFSMLayer")
 
 
 def is_builtin(layer: keras.Layer) -> bool:
-    """Returns whether a layer and all layers in it are row-wise code of Keras without losses."""
+    """Returns whether a layer and its sublayers are stock Keras, per-example, and add no loss."""
     return all(map(_is_builtin_itself, adapter.all_layers(layer)))
 
 

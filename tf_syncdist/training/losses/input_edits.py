@@ -35,7 +35,7 @@ class ReplicaGroup(Protocol):
         """Returns the multiplier that rescales a replica's value to single-process scale."""
 
     def all_sum(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
-        """Returns the sums of float64 tensors over the replicas, with the right gradient."""
+        """Sums float64 tensors over the replicas with a differentiable all-reduce."""
 
     def all_rows(self, rows: tf.Tensor) -> tf.Tensor:
         """All-gathers a tensor from all replicas along the batch axis."""
@@ -113,7 +113,7 @@ class InputEditor:
     def _results_of_all(
         self, op_type: str, rows: tf.Tensor, axes: tf.Tensor, batch_axis: int
     ) -> tf.Tensor:
-        """Reduces this replica's examples, as by a maximum, and all-gathers the results."""
+        """Applies reduction `op_type`, such as "Max", to local examples; all-gathers results."""
         own = _REDUCTIONS[op_type](rows, axes, keepdims=True)
         if own.shape.rank is None:
             return self._group.all_rows(tf.reshape(own, [1]))

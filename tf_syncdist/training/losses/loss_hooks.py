@@ -59,12 +59,12 @@ def add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
 
 
 def leave_unscaled(original: Callable, value: Any) -> Any:
-    """Replaces Keras' division of a loss by the number of replicas."""
+    """Skips Keras' division of a loss by the replica count in steps that this package scales."""
     return original(value) if current_scale() is None else value
 
 
 def logged_loss(original: Callable, value: Any) -> Any:
-    """Replaces the Keras function that multiplies a logged loss by the number of replicas."""
+    """Keeps Keras from multiplying a logged loss by the replica count if this package scales it."""
     if current_scale() is None:
         return original(value)
     # Keras logs the mean of a loss that is not reduced. Only a scalar is corrected.

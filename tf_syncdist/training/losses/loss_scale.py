@@ -114,7 +114,7 @@ class LossScale:
         return times(values, self.share if share is None else share)
 
     def weight(self, values: Any, given: Any) -> Any:
-        """Returns the sample weight of values in a `keras.metrics.Mean`."""
+        """Returns the `sample_weight` for a `Mean` metric, adjusted for uneven replica batches."""
         given = self.default_weight if given is None else given
         if not self.shares:
             return given
@@ -264,7 +264,7 @@ class LossScale:
         return tf.nest.pack_sequence_as(gradients, widened)
 
     def _reduced(self, gradients: Any, sources: Any) -> Any:
-        """Returns the global gradients."""
+        """All-reduces this replica's gradients; returns the gradients of the global batch."""
         tracer, flat = current_tracer(), tf.nest.flatten(gradients)
         pairs = enumerate(zip(flat, tf.nest.flatten(sources), strict=True))
         indices = [index for index, pair in pairs if not _is_no_gradient(*pair)]
@@ -330,7 +330,7 @@ class LossScale:
         return position
 
     def _check_reductions(self) -> None:
-        """Notices that Python has changed the loss of an eager step since the first one."""
+        """Warns of a changed loss if the number of reduce ops varies between eager steps."""
         if not tf.executing_eagerly() or self._counter.counts[positions.GRADIENT]:
             return
         counts = self._counter.counts.items()

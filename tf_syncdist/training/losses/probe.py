@@ -97,7 +97,10 @@ class StepProbe:
         *args: Any,
         **kwargs: Any,
     ) -> Any:
-        """Returns placeholders for gradients, which are not traced."""
+        """Replaces `GradientTape.gradient` in the probe trace; returns placeholders as gradients.
+
+        The backward pass is not traced.
+        """
         if not self._counter.is_counting:
             return original(tape, target, sources, output_gradients, *args, **kwargs)
         targets = tf.nest.flatten(target)
@@ -231,7 +234,7 @@ class StepProbe:
 
 
 def is_update(tape: tf.GradientTape, sources: Any) -> bool:
-    """Returns whether a gradient is for an update, and not itself a part of a loss."""
+    """Returns whether a `tape.gradient` call is for a weight update, not for a term of a loss."""
     are_variables = all(hasattr(source, "assign") for source in tf.nest.flatten(sources))
     return are_variables and not adapter.is_watched_by_another(tape)
 

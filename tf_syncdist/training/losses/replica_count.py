@@ -44,7 +44,10 @@ class _PerReplica(float):
 
 
 def counting(replicas: Callable[[], int], original_count: int) -> contextlib.AbstractContextManager:
-    """Returns a context that rescales `num_replicas_in_sync`-derived numbers to `replicas()`."""
+    """Returns a context in which numbers derived from `num_replicas_in_sync` use `replicas()`.
+
+    They are rescaled from `original_count` when they are converted to tensors.
+    """
 
     def convert(original: Callable, value: Any, *args: Any, **kwargs: Any) -> Any:
         if type(value) is ReplicaCount:

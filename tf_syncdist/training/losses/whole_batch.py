@@ -11,7 +11,7 @@ from tf_syncdist.training.tf_internals.replicas import current_tracer
 
 
 def gather_batch(values: Any) -> Any:
-    """Returns the rows of all workers, in the order of the workers.
+    """All-gathers `values` along the batch axis: returns all workers' examples, in worker order.
 
     Each worker computes its part of the global batch. A loss that compares examples, such as a
     contrastive loss, needs the rows of all workers to equal that of one process. Gradients flow
@@ -35,7 +35,10 @@ def gather_batch(values: Any) -> Any:
 
 
 def gather_with_masks(values: Any, is_explicit: bool) -> Any:
-    """Gathers tensors with their masks and logits; `is_explicit` if the program asked."""
+    """All-gathers tensors along the batch axis, with their attached Keras masks and logits.
+
+    `is_explicit` says whether the user's script asked for the all-gather.
+    """
     tracer, context = current_tracer(), tf.distribute.get_replica_context()
     if tracer is None or context is None or tracer.has_learners or adapter.in_symbolic_scope():
         return values
