@@ -104,7 +104,10 @@ def doubt(variable: tf.Variable, rule: UpdateRule | None) -> str:
 
 
 def check_rows_stay(variables: Iterable[tf.Variable], why_not: str) -> None:
-    """Raises a `ValueError` if a layer keeps per-example state and `why_not` rules that out."""
+    """Raises a `ValueError` for a stateful RNN if a worker's batch positions vary between steps.
+
+    `why_not` says why they vary; it is empty if they do not.
+    """
     found = next((v for v in variables if vars_lib.is_recurrent_state(v)), None)
     if why_not and found is not None:
         raise ValueError(
@@ -131,7 +134,7 @@ def gather(
     weight: float = 1.0,
     **others: Any,
 ) -> tuple[list[np.ndarray], float, Gathered]:
-    """Reduces values across workers; returns the results, the total weight and the reply.
+    """Reduces values across workers; returns the results, summed `weight` and service's reply.
 
     The values are sent as one float64 vector: first sums, then element-wise maxima, then values
     that are copied exactly from one worker. That worker has a nonzero `weight` if any has.

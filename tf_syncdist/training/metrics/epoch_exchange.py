@@ -73,7 +73,7 @@ class EpochExchange:
         rules: dict[int, UpdateRule],
         averages: list[tf.Variable],
     ) -> None:
-        """Registers the variables of a training step.
+        """Registers a step's metrics and layer state, to combine across workers after an epoch.
 
         `rules` maps the `id` of a variable's first per-device copy to the way the step updates it.
         """
@@ -192,7 +192,7 @@ class EpochExchange:
 
     @property
     def present(self) -> Sequence[int]:
-        """The workers that took part in the last exchange."""
+        """The workers that took part in the last epoch-end synchronization."""
         return self._present
 
     def forget_steps(self) -> None:

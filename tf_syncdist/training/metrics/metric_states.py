@@ -64,7 +64,10 @@ class MetricStates:
         return [value + start if how is Combination.SUM else value for how, value, start in each]
 
     def inspect(self, model: keras.Model) -> str:
-        """Finds the variables; returns why the layers or metrics prevent sharding, or ""."""
+        """Collects the metric variables; returns why evaluation cannot be sharded, or "".
+
+        It checks the model's layers and metrics.
+        """
         if why := why_stateful(model):
             return why
         metrics = [*own_logs.each_metric(model.metrics)]

@@ -67,7 +67,9 @@ def has_explicit_aggregation(metric: keras.metrics.Metric) -> bool:
 def is_separable(
     metric: keras.metrics.Metric, update: Callable, args: tuple, kwargs: dict
 ) -> bool | None:
-    """Traces an update for batches of any size, and returns whether it is provably separable.
+    """Returns whether updating a metric per worker and merging provably equals a global update.
+
+    It traces the update for batches of any size.
 
     Returns:
         `None` if the update cannot be traced, for example because it needs a static batch size.
@@ -107,7 +109,11 @@ def _with_any_batch_size(value: Any) -> Any:
 def _record(
     calls: list, owner: type, original: Callable, metric: Any, /, *args: Any, **kwargs: Any
 ) -> None:
-    """Records a call of a built-in `update_state`, which is separable if its arguments are."""
+    """Replaces a built-in `update_state`, appending its arguments to `calls` for later analysis.
+
+    Such a call is separable if its arguments are. A `MeanMetricWrapper` of a custom function is
+    traced instead.
+    """
     if owner is keras.metrics.MeanMetricWrapper and not _has_builtin_function(metric):
         adapter.convert(original)(metric, *args, **kwargs)
     else:
@@ -142,7 +148,7 @@ class _UpdateGraph:
         self._kind_of = RowAnalysis(graph, list(map(kind_of_input, graph.inputs))).kind_of
 
     def keeps_state_separable(self, op: tf.Operation) -> bool:
-        """Returns whether an operation writes no variable, or writes one in a separable way."""
+        """Returns whether an op's variable write, if any, can be merged exactly across workers."""
         handles = [t for t in op.inputs if t.dtype == tf.resource and t.name not in self._explicit]
         if not handles or op.type in _READS:
             return True

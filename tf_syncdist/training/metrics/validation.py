@@ -195,7 +195,7 @@ class Validation:
         return LocalInput(self._strategy.extended.read_alone(dataset))
 
     def _probe(self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None) -> tf.Tensor:
-        """Emits the fingerprinting of the first batch."""
+        """Adds graph ops that fingerprint the first validation batch, to compare across workers."""
         sampler = prepared or raw
         return tf.cond(number == 0, lambda: python_int(self._see, *sampler()), lambda: number)
 

@@ -23,7 +23,10 @@ from tf_syncdist.training.tf_internals import adapter
 
 @contextlib.contextmanager
 def with_whole_batches(model: keras.Model, tracer: StepTracer) -> Iterator[None]:
-    """Intercepts the updates of a model's metrics while a step is traced or executed."""
+    """Returns a context in which the metrics that need it are updated with the global batch.
+
+    It intercepts the updates of the model's metrics while a step is traced or executed.
+    """
     is_eager = bool(model.run_eagerly) or tf.config.functions_run_eagerly()
     with contextlib.ExitStack() as stack:
         for metric in own_logs.each_metric(model.metrics):
@@ -41,7 +44,7 @@ def _unconverted(function: Callable) -> Callable:
 def _update(
     tracer: StepTracer, is_eager: bool, metric: Any, update: Callable, /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Updates a metric, with the whole batch unless the update is separable."""
+    """Updates a metric, with the global batch unless per-worker updates can be merged exactly."""
     scale: object = tracer.loss_scale
     update = adapter.convert(update)
     if scale is None or (isinstance(scale, LossScale) and scale.replicas < 2):
