@@ -46,7 +46,7 @@ class Exchanger:
         self.ends: tuple[Callable[[], None], ...] = ()
 
     def start(self, variables: Sequence[Spec], values: Values, key: Key) -> tuple[Values, Key]:
-        """Returns the worker's initial weights, and the key of the training that it joins.
+        """Joins model averaging; returns the initial weights and the ID of the training joined.
 
         `values` are the weights that the user's script has created. A new `key` invalidates earlier
         averaging. A late worker joins the other workers' training, whatever its `key`.
