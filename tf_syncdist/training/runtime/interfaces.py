@@ -41,7 +41,7 @@ class VariableStore(Protocol):
         """Returns the values of the variables that await their initial broadcast."""
 
     def assign_new(self, values: Sequence[np.ndarray | None]) -> None:
-        """Overwrites the new variables, except where a value is `None`."""
+        """Overwrites the variables that await their initial broadcast, skipping `None` values."""
 
     def rename_new(self, names: Sequence[str]) -> None:
         """Gives the new variables the names that they have on worker 0."""
