@@ -82,9 +82,9 @@ class EagerRuns:
             site.unlike_replay = "the optimizer has not applied an update yet"
 
     def _outputs_without_exchange(self, fn: Callable[[], Any]) -> list[Any]:
-        """Calls `fn` and returns `[result]`, unless it turns out to be a training step.
+        """Returns `[fn()]`, or `[]` if `fn` turns out to be a training step.
 
-        In that case, it restores the variables and returns an empty list.
+        In that case, it restores the variables.
         """
         probe = TracedStep(is_probe=True)
         self._runs.was_outside = False

@@ -45,7 +45,7 @@ def update(
 
 
 def supports(optimizer: Any) -> bool:
-    """Returns whether `update` applies an optimizer's sparse gradients as they are."""
+    """Returns whether an optimizer's sparse gradients can be applied without making them dense."""
     return _rule_of(optimizer) is not None
 
 

@@ -335,7 +335,7 @@ class StepTracer:
         self.registry.add(variable)
 
     def _apply_deferred_update(self, variable: tf.Variable) -> None:
-        """Brings a variable up to date before the program uses it outside of a step."""
+        """Applies any deferred optimizer update before `variable` is used outside of a step."""
         if self.site is not None or self.controller is None:
             return
         if self.context.is_probe and not tf.executing_eagerly():
@@ -352,7 +352,7 @@ class StepTracer:
                 )
 
     def on_update(self, variable: tf.Variable, by: Any) -> None:
-        """Called with what `strategy.extended.update` has returned for a variable."""
+        """Hook that is called after `strategy.extended.update` of `variable`, with result `by`."""
 
     def on_older_optimizer(self, optimizer: object) -> None:
         if self.site is not None:

@@ -25,7 +25,7 @@ def to_parts(values: Iterable[Any]) -> list[tf.Tensor]:
 
 
 def part_specs(specs: Iterable[TensorSpec]) -> list[tf.TensorSpec]:
-    """Returns the shape and dtype of each part of an all-reduce's results."""
+    """Returns flat specs for all-reduce results: one if dense, indices and values if sparse."""
     parts = []
     for dtype, shape, is_sparse in specs:
         if is_sparse:

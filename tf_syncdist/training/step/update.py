@@ -39,7 +39,7 @@ class UpdateHost(Protocol):
         """Whether an update combines the gradients of several workers."""
 
     def leaves_worker(self) -> bool:
-        """Returns whether a reduction now covers all workers."""
+        """Returns whether a reduction issued now spans all workers, not only local devices."""
 
     def count_if_alone(self) -> None:
         """Counts a step locally if there is no aggregation service to count it."""
@@ -104,7 +104,10 @@ class UpdateSequence:
         return id(variable) in self._overwritten
 
     def begin(self, optimizer: Any, gradients: list, variables: Sequence[Any] = ()) -> list:
-        """Starts an update; returns the gradients that the optimizer is to be given."""
+        """Starts an optimizer update; returns the gradients, reweighted if they are accumulated.
+
+        They are reweighted only if the replicas may have unequal fractions of the batch.
+        """
         progress, scale = self._progress, self._context.loss_scale
         progress.awaits_all_reduce = True
         progress.were_sparse = table_rows.which_are_rows(gradients)
@@ -137,7 +140,10 @@ class UpdateSequence:
         return clipping.clips(optimizer) and not (optimizer.global_clipnorm and host.defers_updates)
 
     def all_reduce(self, reduce_op: Any, values: Any, reduce: Callable[[Any], Any]) -> Any:
-        """Handles any all-reduce of a replica; `reduce` performs it."""
+        """Runs an all-reduce through `reduce`, weighting gradients by the replica's batch share.
+
+        It handles every all-reduce of a replica, including those that the user's step calls.
+        """
         progress, scale = self._progress, self._context.loss_scale
         are_gradients, progress.awaits_all_reduce = progress.awaits_all_reduce, False
         if not are_gradients:
@@ -191,7 +197,7 @@ class UpdateSequence:
     def _schedule(
         self, optimizer: Any, variables: list, gradients: list, learning_rate: Any, apply: Callable
     ) -> Any:
-        """Records an update in its step, and emits it now or defers it to the next step."""
+        """Records an optimizer update, and adds it to the graph or defers it to the next step."""
         site = self._context.site
         self._host.count_if_alone()
         if site is None:
