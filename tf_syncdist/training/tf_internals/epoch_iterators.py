@@ -112,7 +112,7 @@ def replace_dataset(iterator: Any, dataset: Any) -> None:
 
 
 def count_batches(original: Callable, iterator: Any, /, *args: Any, **kwargs: Any) -> None:
-    """Replaces the constructor of Keras' iterator, and asks the dataset for the epoch's length.
+    """Patches the constructor of Keras' epoch iterator to use the sharded dataset's step count.
 
     If a step takes several of the program's batches, an epoch has fewer steps than batches. A
     distributed dataset says so with `batches_per_epoch`, or with `batches_per_run` if only Keras

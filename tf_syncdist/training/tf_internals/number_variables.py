@@ -108,7 +108,9 @@ class MetricNumber(_Number, adapter.SyncOnReadVariable):
         return np.asarray(0 if self._assigned is None else self._assigned.numpy(), np.float64)
 
     def mark_as_extreme(self, reduce: Callable) -> None:
-        """Makes this the minimum or maximum over devices, which all start from the same value.
+        """Makes reads of this variable take the minimum or maximum over devices, not the sum.
+
+        All devices start from the same value.
 
         Args:
             reduce: `tf.reduce_min` or `tf.reduce_max`.
@@ -122,7 +124,7 @@ class MetricNumber(_Number, adapter.SyncOnReadVariable):
     def assign(
         self, value: Any, use_locking: bool = False, name: Any = None, read_value: bool = True
     ) -> Any:
-        """Assigns a value; outside of a step, a read then returns that value.
+        """Assigns a value without dividing it among replicas, so a read outside a step returns it.
 
         TensorFlow would divide it by the replicas of all workers, although a read adds up those of
         this worker only.

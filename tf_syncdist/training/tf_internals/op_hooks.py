@@ -19,7 +19,7 @@ GraphHook = Callable[[str, list[tf.Tensor], Callable], tf.Operation]
 
 
 def in_graphs(hook: GraphHook) -> contextlib.AbstractContextManager:
-    """Returns a context in which a hook creates each operation that is added to a function."""
+    """Returns a context in which `hook` intercepts the creation of each op in a `tf.function`."""
 
     def create(
         original: Callable, graph: tf.Graph, op_type: str, inputs: Any, *args: Any, **kwargs: Any

@@ -53,7 +53,7 @@ class Patch:
 
 
 def aliases(owner: Any, name: str, function: Callable) -> list[types.ModuleType]:
-    """Returns the modules of Keras that have imported a function of another one by its name."""
+    """Returns Keras modules in which `name` is `function`, as after `from owner import name`."""
     if not (isinstance(owner, types.ModuleType) and owner.__name__.startswith("keras.")):
         return []
     modules = (module for key, module in list(sys.modules.items()) if key.startswith("keras."))

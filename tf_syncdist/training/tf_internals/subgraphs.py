@@ -37,7 +37,7 @@ def operations_of(operation: tf.Operation) -> Iterator[tf.Operation]:
 def cheap_cond(
     condition: tf.Tensor, if_true: Callable[[], Any], if_false: Callable[[], Any]
 ) -> Any:
-    """Like `tf.cond`, for a function that tf.data calls for every example.
+    """Like `tf.cond`, but with less overhead in a function that tf.data calls for every example.
 
     TensorFlow normally replaces a condition by Switch and Merge operations, which makes a small
     function slower to call, and logs a warning if the branches return different optionals. Only

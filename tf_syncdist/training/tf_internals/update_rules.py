@@ -94,7 +94,10 @@ def come_apart(
 def unreduced_state(
     function: Any, registry: VariableRegistry, rules: dict[int, UpdateRule]
 ) -> list[tf.Variable]:
-    """Returns layer state that depends on a worker's examples, and is worker 0's by default."""
+    """Returns layer variables that depend on local examples but have no cross-worker reduction.
+
+    By default, they take worker 0's value.
+    """
     used = registry.containers(function.graph.variables)
     candidates = [
         v
@@ -161,7 +164,10 @@ def _read(
 def of_kept(
     function: Any, registry: VariableRegistry, owned: Iterable[tf.Variable]
 ) -> dict[int, UpdateRule]:
-    """Returns how a step updates metrics and layer state, keyed by each variable's first copy."""
+    """Returns the rule, such as a sum, by which a step updates each metric or layer statistic.
+
+    The keys are the ids of each variable's first per-device copy.
+    """
     owned_ids, used = {id(v) for v in owned}, registry.containers(function.graph.variables)
     metrics = [adapter.components(v)[0] for v in used if adapter.is_sync_on_read(v)]
     kept = [adapter.components(v)[0] for v in used if is_kept(v) and id(v) not in owned_ids]

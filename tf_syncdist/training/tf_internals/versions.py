@@ -23,7 +23,7 @@ TESTED = {"Keras": ((3, 10), (3, 16)), "TensorFlow": ((2, 18), (2, 22))}
 
 @functools.cache
 def check() -> None:
-    """Warns once about untested versions.
+    """Warns once if the installed Keras or TensorFlow version is untested with this package.
 
     Raises:
         UnsupportedVersionError: If a private name that this package relies on has gone.

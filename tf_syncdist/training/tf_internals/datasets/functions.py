@@ -109,7 +109,10 @@ class DatasetFunction:
 
     @property
     def is_seeded(self) -> bool:
-        """Whether it draws a reproducible sequence of numbers, which another function may share."""
+        """Whether the function uses seeded random ops or a random generator's state.
+
+        It then draws a reproducible sequence of numbers, which another function may share.
+        """
         return self.has_seeded_ops or bool(self.generator_states)
 
     @property
@@ -133,7 +136,7 @@ class DatasetFunction:
         return any("GetNext" in op.type or "Dequeue" in op.type for op in self.operations)
 
     def edited(self, edit: Edit, states: Sequence[tf.Variable] = ()) -> "DatasetFunction":
-        """Returns a copy of the function.
+        """Returns a copy of the function with `edit` applied to each of its graph nodes.
 
         Args:
             edit: Called with each definition and each of its nodes, in a reproducible order.

@@ -316,7 +316,7 @@ def rewrite(
     dataset: tf.data.Dataset,
     change: Callable[[tf.data.Dataset], dict[str, Any]],
 ) -> tf.data.Dataset:
-    """Returns a pipeline in which some nodes have other arguments.
+    """Rebuilds a pipeline with the argument overrides that `change` returns for each node.
 
     Nodes that neither change nor read a changed node are reused. So is a node that cannot be
     copied, together with everything that it reads.
