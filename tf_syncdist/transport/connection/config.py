@@ -77,7 +77,10 @@ class SessionConfig(NamedTuple):
 
     @property
     def waits_for_all(self) -> bool:
-        """Whether rounds wait for all workers. The service, not this, rejects invalid policies."""
+        """Whether the straggler policy makes rounds wait for all workers; `False` if invalid.
+
+        The service, not this property, rejects invalid policies.
+        """
         with contextlib.suppress(ValueError):
             return waits_for_all(deserialize(self.cutoff))
         return False

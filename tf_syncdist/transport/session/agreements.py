@@ -116,7 +116,7 @@ class EndsClient(SessionPart):
         self._said = pb.EnterPass()
 
     def wish_stop(self, fit: int, run: int, waits: bool = False) -> None:
-        """Requests that a `fit` stops; the service decides where, and tells every worker.
+        """Asks the service to choose the step at which a `fit` stops, and to notify all workers.
 
         Args:
             fit: The number of the `fit`.
