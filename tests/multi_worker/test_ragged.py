@@ -20,12 +20,18 @@ EXACT = (
     "fixed_width",
     "ragged_text",
     "flat_token_labels",
+    "token_mean",
+    "sparse_row_sums",
+    "lstm",
 )
 WARNED = {
     "padded": "pads to the longest example",
     "padded_text": "pads to the longest example",
     "token_labels": "the loss may differ",
     "batch_softmax": "combines different examples",
+    "position_mean": "the loss may differ",
+    "centered": "the loss may differ",
+    "sparse_column_sums": "the loss may differ",
     "row_count": "combines different examples",
 }
 

@@ -55,6 +55,20 @@ def segments(table: Any, ids: Any) -> tf.Tensor:
     return tf.math.unsorted_segment_sum(vectors, ids.value_rowids(), ids.nrows())
 
 
+def sparse_sums(axis: int) -> keras.Model:
+    def centered(_: Any, x: tf.SparseTensor) -> tf.Tensor:
+        sums = tf.sparse.reduce_sum(x, axis, keepdims=True)
+        return tf.ensure_shape(tf.sparse.to_dense(x) - sums, [None, 5])
+
+    return Pooled(centered)
+
+
+def recurrent() -> keras.Model:
+    pad = layers.Lambda(lambda ids: ids.to_tensor(shape=[None, 5]), output_shape=(5,))
+    head = [layers.Embedding(12, 4, mask_zero=True), layers.LSTM(3), layers.Dense(1)]
+    return keras.Sequential([keras.Input((None,), dtype="int32", ragged=True), pad, *head])
+
+
 def root_mean_square(y: Any, y_pred: Any) -> tf.Tensor:
     return tf.sqrt(tf.reduce_mean(tf.square(y - y_pred)))
 
@@ -73,34 +87,41 @@ def padded_text() -> keras.Model:
     return keras.Sequential([keras.Input((), dtype="string"), vectorizer(), *head])
 
 
-def fit(model: keras.Model, x: Any = IDS, y: Any = LABELS, loss: Any = "mse") -> list:
-    model.compile(keras.optimizers.SGD(0.1), loss)
-    model.fit(tf.data.Dataset.from_tensor_slices((x, y)).batch(8), shuffle=False, verbose=0)
-    return [weight.tolist() for weight in model.get_weights()]
+def setup(model: keras.Model, x: Any = IDS, y: Any = LABELS, loss: Any = "mse") -> tuple:
+    model.compile(keras.optimizers.SGD(0.1, momentum=0.5), loss)
+    return model, tf.data.Dataset.from_tensor_slices((x, y)).batch(8)
 
 
 CASES = {
-    "mean": lambda: fit(Pooled(mean)),
-    "nonlinear_loss": lambda: fit(Pooled(mean), loss=root_mean_square),
-    "segments": lambda: fit(Pooled(segments)),
-    "sparse_lookup": lambda: fit(Pooled(tf.nn.safe_embedding_lookup_sparse), IDS.to_sparse()),
-    "sparse_features": lambda: fit(keras.Sequential([layers.Dense(1)]), (IDS / 9).to_sparse()),
-    "fixed_width": lambda: fit(Pooled(lambda t, x: mean(t, x.to_tensor(shape=[None, 5])))),
-    "ragged_text": lambda: fit(ragged_text(), TEXT),
-    "token_labels": lambda: fit(
+    "mean": lambda: setup(Pooled(mean)),
+    "nonlinear_loss": lambda: setup(Pooled(mean), loss=root_mean_square),
+    "segments": lambda: setup(Pooled(segments)),
+    "sparse_lookup": lambda: setup(Pooled(tf.nn.safe_embedding_lookup_sparse), IDS.to_sparse()),
+    "sparse_features": lambda: setup(keras.Sequential([layers.Dense(1)]), (IDS / 9).to_sparse()),
+    "fixed_width": lambda: setup(Pooled(lambda t, x: mean(t, x.to_tensor(shape=[None, 5])))),
+    "ragged_text": lambda: setup(ragged_text(), TEXT),
+    "token_labels": lambda: setup(
         Tagger(lambda y, y_pred: tf.reduce_mean(tf.square(y - y_pred))),
         y=tf.cast(IDS, "float32"),
         loss=None,
     ),
-    "flat_token_labels": lambda: fit(
+    "flat_token_labels": lambda: setup(
         Tagger(lambda y, y_pred: tf.reduce_mean(tf.square(y.values - y_pred.values))),
         y=tf.cast(IDS, "float32"),
         loss=None,
     ),
-    "batch_softmax": lambda: fit(Pooled(lambda t, x: tf.nn.softmax(mean(t, x), axis=0))),
-    "padded": lambda: fit(Pooled(lambda t, x: mean(t, x.to_tensor()))),
-    "padded_text": lambda: fit(padded_text(), TEXT),
-    "row_count": lambda: fit(Pooled(lambda t, x: mean(t, x) / tf.cast(x.nrows(), "float32"))),
+    "batch_softmax": lambda: setup(Pooled(lambda t, x: tf.nn.softmax(mean(t, x), axis=0))),
+    "position_mean": lambda: setup(
+        Pooled(lambda t, x: mean(t, x) - tf.reduce_mean(tf.gather(t, x), 0)[0])
+    ),
+    "token_mean": lambda: setup(Pooled(lambda t, x: mean(t, x) - tf.reduce_mean(tf.gather(t, x)))),
+    "centered": lambda: setup(Pooled(lambda t, x: mean(t, x) - tf.reduce_mean(mean(t, x), 0))),
+    "sparse_row_sums": lambda: setup(sparse_sums(1), (IDS / 9).to_sparse()),
+    "sparse_column_sums": lambda: setup(sparse_sums(0), (IDS / 9).to_sparse()),
+    "lstm": lambda: setup(recurrent()),
+    "padded": lambda: setup(Pooled(lambda t, x: mean(t, x.to_tensor()))),
+    "padded_text": lambda: setup(padded_text(), TEXT),
+    "row_count": lambda: setup(Pooled(lambda t, x: mean(t, x) / tf.cast(x.nrows(), "float32"))),
 }
 
 
@@ -114,7 +135,9 @@ def main() -> None:
         log.flush()
         try:
             with strategy.scope() if strategy else contextlib.nullcontext():
-                results[name] = {"weights": case(), "error": None}
+                model, dataset = case()
+            model.fit(dataset, shuffle=False, verbose=0)
+            results[name] = {"weights": [w.tolist() for w in model.get_weights()], "error": None}
         except Exception:  # noqa: BLE001 - the test of this case reports it
             results[name] = {"error": traceback.format_exc()}
         messages = (record.getMessage() for record in log.buffer)

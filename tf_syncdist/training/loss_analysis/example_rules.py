@@ -13,7 +13,7 @@ import tensorflow as tf
 from tf_syncdist.training.graph_analysis import row_rules
 from tf_syncdist.training.graph_analysis.constant_folding import known_entries
 from tf_syncdist.training.graph_analysis.tensor_kinds import PerExample
-from tf_syncdist.training.loss_analysis import contractions
+from tf_syncdist.training.loss_analysis import contractions, ragged
 from tf_syncdist.training.loss_analysis.operands import Operands
 from tf_syncdist.training.loss_analysis.plan import SUMMED, UNSCALED, Treatment
 from tf_syncdist.training.loss_analysis.size_rules import kind_of
@@ -93,7 +93,7 @@ def _obstacle(operands: Operands) -> Obstacle:
     op, rows = operands.op, operands.indices(Form.ROWS)
     if any(op.inputs[index].shape.rank is None for index in rows):
         return Obstacle.UNKNOWN_OPERATION
-    mixes = op.type in _ALONG_AN_AXIS
+    mixes = op.type in _ALONG_AN_AXIS or ragged.reduces_sparse_rows(op)
     if op.type == "GatherV2":
         mixes = 0 in rows and _reads_batch_axis(operands, 2)
     elif op.type in _ALONG_LAST_AXIS:

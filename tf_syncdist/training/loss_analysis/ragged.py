@@ -24,6 +24,15 @@ def sizes_row_ids(op: tf.Operation) -> bool:
     return op.type == "Max" and "RaggedSplitsToSegmentIds" in op.name
 
 
+def reduces_sparse_rows(op: tf.Operation) -> bool:
+    """Returns whether an operation may reduce a sparse tensor over its first axis."""
+    if not op.type.startswith("SparseReduce"):
+        return False
+    _, _, dense_shape, axes = op.inputs
+    rank, known = dense_shape.shape.num_elements(), tf.get_static_value(axes)
+    return not rank or known is None or not (known % rank).all()
+
+
 def padding_to_longest(graph: tf.Graph) -> tf.Operation | None:
     """Returns an operation that pads ragged rows to the longest one of the replica, if any."""
     operations = list(subgraphs.operations_in(graph))

@@ -66,8 +66,9 @@ def build_model(model: keras.Model, data_batch: Any) -> None:
             model._compute_loss(x, y, y_pred, sample_weight=sample_weight, training=False)
 
     parts = (*model._flatten_layers(), model._compile_metrics, model._compile_loss)
-    if any(map(is_unbuilt, parts)):
-        backend.compute_output_spec(trace)
-    if is_unbuilt(model.optimizer):
-        model.optimizer.build(model.trainable_variables)
-    model._post_build()
+    with model.distribute_strategy.scope():
+        if any(map(is_unbuilt, parts)):
+            backend.compute_output_spec(trace)
+        if is_unbuilt(model.optimizer):
+            model.optimizer.build(model.trainable_variables)
+        model._post_build()
