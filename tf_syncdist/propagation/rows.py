@@ -93,7 +93,7 @@ def unpack(data: np.ndarray, dtype: np.dtype, row_elements: int, num_rows: int) 
     if not in_order or (count and not 0 <= indices[0] <= indices[-1] < num_rows):
         raise ValueError(
             f"Expected row indices in ascending order, from 0 to {num_rows - 1}. Received: {count} "
-            "indices that violate this rule."
+            "indices, at least one of which is repeated, out of order or out of range."
         )
     values = np.frombuffer(data[split:], dtype).reshape(count, row_elements)
     return Rows(indices, values)
@@ -111,9 +111,9 @@ def add(parts: Sequence[Rows], num_rows: int) -> Rows | np.ndarray:
     row_bytes = first.shape[1] * first.itemsize
     whole = where.size * (_INDEX_BYTES + row_bytes) >= num_rows * row_bytes
     total = np.zeros((num_rows if whole else where.size, first.shape[1]), first.dtype)
-    for part in parts:
+    for number, part in enumerate(parts):
         at = part.indices if whole else np.searchsorted(where, part.indices)
         # Several workers may overflow to infinity together; the training program sees the value.
         with np.errstate(over="ignore", invalid="ignore"):
-            total[at] = total.take(at, axis=0) + part.values
+            total[at] = total.take(at, axis=0) + part.values if number else part.values
     return total if whole else Rows(where, total)

@@ -78,21 +78,24 @@ def _adagrad(
     optimizer: Any, variable: tf.Variable, gradient: tf.IndexedSlices, learning_rate: tf.Tensor
 ) -> tf.Tensor:
     accumulator = adapter.slot_of(optimizer, variable, "accumulator")
-    _add_to_rows(accumulator, gradient.indices, tf.square(gradient.values))
-    accumulated = tf.gather(accumulator.read_value(), gradient.indices)
+    accumulated = _add_to_rows(accumulator, gradient.indices, tf.square(gradient.values))
     return learning_rate * gradient.values / tf.sqrt(accumulated + optimizer.epsilon)
 
 
-def _add_to_rows(variable: tf.Variable, indices: tf.Tensor, values: tf.Tensor) -> None:
+def _add_to_rows(variable: tf.Variable, indices: tf.Tensor, values: tf.Tensor) -> tf.Tensor:
+    """Adds values to distinct rows of a variable, and returns the new rows."""
     (table,) = adapter.components(variable)
     adapter.mark_as_used(table)
 
-    # In one function, the two operations stay together when an elastic step is split into stages.
+    # In one function, the operations stay together when an elastic step is split into stages.
     @tf.function(autograph=False)
-    def scatter() -> None:
-        tf.raw_ops.ResourceScatterAdd(resource=table.handle, indices=indices, updates=values)
+    def scatter() -> tf.Tensor:
+        # A gather overlaps the cache misses in a large table, while a scatter-add waits for each.
+        rows = tf.gather(table.read_value(), indices) + values
+        tf.raw_ops.ResourceScatterUpdate(resource=table.handle, indices=indices, updates=rows)
         # A scatter makes every later read copy the variable, and Keras reads a table before it
         # gathers from it. With that undone, a scatter copies only if a reader holds the old value.
         tf.raw_ops.DisableCopyOnRead(resource=table.handle)
+        return rows
 
-    scatter.get_concrete_function()()
+    return scatter.get_concrete_function()()
