@@ -110,7 +110,7 @@ class Leadership(JobPart):
 
     @property
     def history(self) -> ShardHistory:
-        """The state that this shard keeps when it is reset in the same process."""
+        """The start times and awaited workers that this shard keeps across an in-process reset."""
         return ShardHistory(self._standby_since, self.lifecycle.awaited, self._arbiter.newest_start)
 
     @property

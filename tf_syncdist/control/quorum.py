@@ -21,7 +21,7 @@ Group = Mapping[int, int]
 
 
 def may_go_on(there: Collection[int], members: Collection[int], half: bool | None = None) -> bool:
-    """Returns whether the workers in `there` are a majority of `members`.
+    """Returns whether `there` has over half of `members`, or half and wins the tie-break.
 
     Args:
         half: Whether exactly half is enough. By default, the half with the lowest member wins.

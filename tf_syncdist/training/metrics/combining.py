@@ -89,7 +89,7 @@ def of_state(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
 
 
 def doubt(variable: tf.Variable, rule: UpdateRule | None) -> str:
-    """Returns a warning if the inferred cross-worker reduction of a metric may be wrong."""
+    """Returns a warning if a metric's inferred cross-worker reduction may be wrong, else ""."""
     is_sum = variable.aggregation is tf.VariableAggregation.SUM
     is_exact = getattr(variable, "covers_whole_batches", False)
     if is_exact or not is_sum or rule not in (UpdateRule.AVERAGED, UpdateRule.OTHER):

@@ -110,7 +110,7 @@ class GossipExchanger(Exchanger):
         self._random: np.random.Generator
 
     def start(self, variables: Sequence[Spec], values: Values, key: Key) -> tuple[Values, Key]:
-        """Returns initial weights from the worker with the most steps, if any; see `Exchanger`.
+        """Returns the weights of the peer with the most steps, or else `values`, and the key.
 
         Logs a message if the job is in progress but no worker has its model any more.
         """
