@@ -141,6 +141,8 @@ ArrayDataAdapter = _private(f"{_DATA_ADAPTERS}.array_data_adapter", "ArrayDataAd
 
 # Keras builds models of a strategy from a first batch, which it reads and throws away.
 BUILD = _seam(keras.Model, "_maybe_symbolic_build")
+# Traces a function as that build does, without changing any variable.
+compute_output_spec = _private("keras.src.backend", "compute_output_spec")
 
 # Whether a graph is one that XLA compiles; it has no clock.
 _in_xla = _private("tensorflow.python.ops.control_flow_util", "GraphOrParentsInXlaContext")

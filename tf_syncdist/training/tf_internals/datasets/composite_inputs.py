@@ -4,7 +4,8 @@ from typing import Any
 
 import keras
 import tensorflow as tf
-from keras.src import backend
+
+from tf_syncdist.training.tf_internals import adapter
 
 _COMPOSITE = (tf.RaggedTensor, tf.RaggedTensorSpec, tf.SparseTensor, tf.SparseTensorSpec)
 
@@ -68,7 +69,7 @@ def build_model(model: keras.Model, data_batch: Any) -> None:
     parts = (*model._flatten_layers(), model._compile_metrics, model._compile_loss)
     with model.distribute_strategy.scope():
         if any(map(is_unbuilt, parts)):
-            backend.compute_output_spec(trace)
+            adapter.compute_output_spec(trace)
         if is_unbuilt(model.optimizer):
             model.optimizer.build(model.trainable_variables)
         model._post_build()
