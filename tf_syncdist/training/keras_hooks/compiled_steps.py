@@ -19,12 +19,12 @@ import tensorflow as tf
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.losses.counts_ahead import CountsAhead
 from tf_syncdist.training.tf_internals import adapter, graph_effects
+from tf_syncdist.training.tf_internals.datasets import composite_inputs
 from tf_syncdist.training.tf_internals.variables import optimizers_of
 
 # Replaces unknown dimensions in the trial compilation, whose success does not depend on sizes.
 _SOME_SIZE = 64
 _MOST_TEXT = 200
-_COMPOSITE = (tf.RaggedTensor, tf.RaggedTensorSpec, tf.SparseTensor, tf.SparseTensorSpec)
 # How TensorFlow names an operation in its errors.
 _NODE = re.compile(r"\{\{node ([^}]+)\}\}")
 _OPERATION = re.compile(r"(\w+) \(No registered")
@@ -220,7 +220,7 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
 def _example(spec: Any) -> tf.Tensor | None:
     if spec is None:
         return None
-    if isinstance(spec, _COMPOSITE):
+    if composite_inputs.has_composites(spec):
         raise NotDivisibleError("it cannot compile ragged or sparse input")
     return tf.zeros([size or _SOME_SIZE for size in spec.shape], spec.dtype)
 

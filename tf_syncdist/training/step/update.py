@@ -164,7 +164,7 @@ class UpdateSequence:
         It must be called on the replica's thread; the result runs in cross-replica context.
         """
         clips = self.clips_later(optimizer)
-        # Sparse gradients that have not come from the service may contain a row several times.
+        # Only the all-reduce merges repeated rows; other sparse gradients may still have them.
         is_from_service = self._host.exchanges_gradients and self._host.leaves_worker()
         has_unique_rows = is_from_service or self._progress.has_unique_rows
 
