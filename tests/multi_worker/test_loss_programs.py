@@ -1,5 +1,7 @@
 """Ordinary programs with nonlinear losses or changed gradients train as in one process."""
 
+import re
+
 import numpy as np
 import pytest
 
@@ -18,8 +20,30 @@ EXACT = (
     "moving_sum",
     "python_counter",
     "functions_eagerly",
+    "scaled_loss",
+    "ctc",
 )
-JOBS = {"workers": {"workers": 2, "arguments": {"cases": (*EXACT, "untraceable", "noise")}}}
+# Steps that change the scale of their gradients, or compute them without `tape.gradient`.
+EXACT_SOURCES = (
+    "divided_afterwards",
+    "divided_afterwards_eager",
+    "by_hand",
+    "signs_by_hand",
+    "symbolic",
+    "contractive",
+    "clipped_per_example",
+    "summed_jacobian",
+    "summed_jacobian_eager",
+    "normalized_jacobian",
+)
+MAPPED = ("vectorized_map", "map_fn")
+JOBS = {
+    "workers": {"workers": 2, "arguments": {"cases": (*EXACT, "untraceable", "noise")}},
+    "sources": {
+        "workers": 2,
+        "arguments": {"cases": (*EXACT_SOURCES, *MAPPED, "jacobian_of_root", "private_sgd")},
+    },
+}
 
 
 def assert_equals_plain_keras(result):
@@ -47,7 +71,28 @@ def test_a_step_that_cannot_be_traced_gives_its_loss_the_global_batch(jobs):
     assert chief["messages"].count("cannot be traced") == 1
 
 
-def test_gradient_noise_keeps_its_variance_and_is_the_same_on_all_workers(jobs):
-    change = jobs["workers"].common("noise", "change")
+@pytest.mark.parametrize("case", EXACT_SOURCES)
+def test_gradients_from_any_source_are_those_of_plain_keras(jobs, case):
+    chief, other = jobs["sources"].each(case)
+    assert_equals_plain_keras(chief)
+    assert chief["change"] == other["change"]
+    assert "docs/keras.md" not in chief["messages"]
+
+
+@pytest.mark.parametrize("case", MAPPED)
+def test_gradients_in_a_map_over_uneven_parts_need_no_communication(jobs, case):
+    chief, _ = jobs["sources"].each(case)
+    assert_equals_plain_keras(chief)
+    assert chief["exchanges"] == 1
+
+
+def test_a_jacobian_through_a_batch_reduction_gets_a_warning_with_its_line(jobs):
+    chief, _ = jobs["sources"].each("jacobian_of_root")
+    assert re.search(r"may differ .* derivative at \S+gradient_sources.py:\d+", chief["messages"])
+
+
+@pytest.mark.parametrize(("job", "case"), [("workers", "noise"), ("sources", "private_sgd")])
+def test_gradient_noise_keeps_its_variance_and_is_the_same_on_all_workers(jobs, job, case):
+    change = jobs[job].common(case, "change")
     # The mean of two workers' noise would have 0.14.
     assert np.std(change) == pytest.approx(0.2, rel=0.1)

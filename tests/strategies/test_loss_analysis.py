@@ -67,6 +67,21 @@ def mse(y, p):
     return tf.reduce_mean(tf.square(y - p))
 
 
+def group_means(y, p):
+    groups = tf.argmax(y, 1)
+    return tf.reduce_max(tf.math.unsorted_segment_mean(tf.square(y - p), groups, 3))
+
+
+def test_sums_by_group_are_all_reduced(analyze):
+    plan, warnings = analyze(own_step(group_means))
+    assert set(treatments(plan)) == {"ALL_REDUCE"} and not warnings
+
+
+def test_keras_one_hot_keeps_examples_apart(analyze):
+    plan, warnings = analyze(own_step(lambda y, p: mse(ops.one_hot(ops.argmax(y, 1), 3), p)))
+    assert not plan.positions and not warnings
+
+
 MEANS = """BinaryCrossentropy BinaryFocalCrossentropy CategoricalCrossentropy CategoricalHinge
     CategoricalFocalCrossentropy CosineSimilarity Huber KLDivergence LogCosh MeanAbsoluteError
     MeanAbsolutePercentageError MeanSquaredError MeanSquaredLogarithmicError Poisson

@@ -47,6 +47,7 @@ from tf_syncdist.training.step.eager_runs import EagerRuns
 from tf_syncdist.training.step.partial_runs import PartialController, PartialTracer
 from tf_syncdist.training.step.step_graph import run_in_graph
 from tf_syncdist.training.step.step_tracing import StepTracer
+from tf_syncdist.training.step.stock_optimizers import sums_gradients_first
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.devices import local_devices
 from tf_syncdist.training.tf_internals.variables import is_batch_statistic, optimizers_of
@@ -431,6 +432,10 @@ class SyncReplicasStrategy(KerasStrategy):
         )
         scale = LossScale(count, in_update, planned)
         scale.is_narrow = _has_narrow_gradients(call.model)
+        # Only in Keras' own step is it certain that no other code sees the weighted gradients.
+        if call.is_standard and planned.plan.has_one_update and not self._pieces:
+            is_direct = sums_gradients_first(call.model.optimizer)
+            scale.may_weight_loss = is_direct and not scale.is_narrow
         return scale
 
     def _as_part(self, args: tuple) -> tuple:

@@ -141,6 +141,10 @@ def chosen_action(y, p):
     return tf.reduce_sum(tf.square(values - 1)) / BATCH_SIZE
 
 
+def worst_group(y, p):
+    return tf.reduce_max(tf.math.unsorted_segment_mean(errors(y, p), tf.argmax(y, 1), OUTPUTS))
+
+
 def flattened(y, p):
     y, p = tf.reshape(y, [-1]), tf.reshape(p, [-1])
     return tf.norm(y - p) / tf.cast(tf.size(p), p.dtype)
@@ -212,6 +216,7 @@ LOSSES = {
     "real and fake": real_and_fake,
     "chosen action": chosen_action,
     "norm / size": flattened,
+    "worst group": worst_group,
 }
 # Losses that need the rows of the global batch, which only those of `compile` are given.
 WHOLE_BATCH_LOSSES = {"pairs": pairs, "hardest examples": hardest}

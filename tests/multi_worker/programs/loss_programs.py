@@ -1,8 +1,10 @@
 """Trains ordinary programs with nonlinear losses or changed gradients, alone and in the job."""
 
 import contextlib
+import functools
 import io
 
+import gradient_sources
 import keras
 import numpy as np
 import task
@@ -26,6 +28,10 @@ def network(*middle, kind=keras.Sequential):
 def tagger(kind=keras.Sequential):
     embedding = layers.Embedding(9, 4, mask_zero=True)
     return kind([keras.Input((6,), dtype="int32"), embedding, layers.Dense(9, "softmax")])
+
+
+def transcriber():
+    return keras.Sequential([keras.Input((6,), dtype="int32"), layers.Embedding(9, 9)])
 
 
 class CustomStep(keras.Sequential):
@@ -133,13 +139,25 @@ CASES = {
     "untraceable": (lambda: network(kind=ReadsValues), root, (X, Y), True),
     "python_counter": (lambda: network(kind=CountsInPython), None, (X, Y), True),
     "functions_eagerly": (network, root, (X, Y), False),
+    "ctc": (transcriber, keras.losses.CTC(), (TOKENS, TOKENS[:, :2]), False),
+    "scaled_loss": (network, root, (X, Y), False),
     "noise": (
         lambda: network(layers.Dense(400), kind=Noisy),
         "mse",
         (X[:7], Y[:7]),
         False,
     ),
+    "private_sgd": (
+        lambda: gradient_sources.model_with(gradient_sources.private_sgd, units=200),
+        None,
+        (X[:7], Y[:7]),
+        False,
+    ),
 }
+for source, gradients in gradient_sources.SOURCES.items():
+    builder = functools.partial(gradient_sources.model_with, gradients)
+    CASES[source] = (builder, None, (X, Y), False)
+    CASES[f"{source}_eager"] = (builder, None, (X, Y), True)
 
 
 def train(name, scope):
@@ -147,7 +165,10 @@ def train(name, scope):
     keras.utils.set_random_seed(1)
     with scope():
         model = build()
-        model.compile(keras.optimizers.SGD(0.2), loss, run_eagerly=eagerly)
+        optimizer = keras.optimizers.SGD(0.2)
+        if name == "scaled_loss":
+            optimizer = keras.optimizers.LossScaleOptimizer(optimizer)
+        model.compile(optimizer, loss, run_eagerly=eagerly)
         model.optimizer.build(model.trainable_variables)
     before = model.get_weights()
     tf.config.run_functions_eagerly(name == "functions_eagerly")

@@ -200,7 +200,8 @@ def _bitcast(op: tf.Operation, kinds: Kinds) -> TensorKind:
 
 @_rule("OneHot")
 def _one_hot(op: tf.Operation, kinds: Kinds) -> TensorKind:
-    _require(op.get_attr("axis") == -1)
+    # Keras converts -1 to the number of the last axis.
+    _require(op.get_attr("axis") in (-1, op.inputs[0].shape.rank))
     return PerExample(_only_input(kinds))
 
 

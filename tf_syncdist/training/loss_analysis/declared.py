@@ -7,7 +7,13 @@ import tensorflow as tf
 
 from tf_syncdist.training.loss_analysis import step_trace
 from tf_syncdist.training.loss_analysis.operations import VaryingAxes
-from tf_syncdist.training.loss_analysis.plan import SUMMED, UNSCALED, ScaleFactor, StepPosition
+from tf_syncdist.training.loss_analysis.plan import (
+    SUMMED,
+    UNSCALED,
+    ScaleFactor,
+    StepPosition,
+    Treatment,
+)
 from tf_syncdist.training.loss_analysis.values import (
     Form,
     History,
@@ -52,6 +58,10 @@ class DeclarationRules:
                 return TensorValue(Form.REPLICATED if is_reduced else Form.PARTIAL, history=history)
             case step_trace.InnerGradient():
                 return self._of_inner_gradient(declaration, tensor)
+            case step_trace.Jacobian():
+                return self._of_jacobian(declaration, tensor)
+            case step_trace.MappedGradient():
+                return TensorValue().doubted(Obstacle.UNKNOWN_DERIVATIVE, tensor.op)
             case step_trace.ExchangeResult():
                 return self._of_exchange(declaration)
             case step_trace.GatheredRows():
@@ -115,6 +125,27 @@ class DeclarationRules:
         if len(factors) == 1 and source.form is not Form.PARTIAL:
             return result
         return result.doubted(Obstacle.UNKNOWN_OPERATION, tensor.op)
+
+    def _of_jacobian(self, jacobian: step_trace.Jacobian, tensor: tf.Tensor) -> TensorValue:
+        """Classifies a Jacobian, whose leading axes are those of its target."""
+        target = self.value_of(jacobian.target)
+        source = TensorValue() if jacobian.source is None else self.value_of(jacobian.source)
+        # Noise in the forward pass stays independent, as it does for `tape.gradient`.
+        history = dataclasses.replace(merged([target.history, source.history]), redraws=frozenset())
+        factor = target.factor.times(source.factor.power(-1))
+        if target.form is Form.ROWS:
+            result = TensorValue(Form.ROWS, factor, history, target.axis, target.layout)
+        else:
+            result = TensorValue(Form.PARTIAL, factor, history)
+        if jacobian.is_batched:
+            is_exact = all(v.form is Form.ROWS and v.axis == 0 for v in (target, source))
+        else:
+            is_exact = source.form is Form.REPLICATED
+        # Each row has a backward pass of its own, which the other replicas take no part in.
+        communicates = any(edit.treatment is not Treatment.RESCALE for edit in history.edits)
+        if is_exact and not (communicates and target.form is Form.ROWS):
+            return result
+        return result.doubted(Obstacle.UNKNOWN_DERIVATIVE, tensor.op)
 
     def _of_exchange(self, exchange: step_trace.ExchangeResult) -> TensorValue:
         """Classifies the result of an all-reduce.

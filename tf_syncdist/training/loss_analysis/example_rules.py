@@ -138,6 +138,17 @@ def _sum_of_squares(operands: Operands) -> TensorValue:
     return _SUM
 
 
+@_rule("UnsortedSegmentSum")
+def _sums_by_group(operands: Operands) -> TensorValue:
+    rows, groups, count = operands.values
+    require(all(value.form is Form.ROWS and value.axis == 0 for value in (rows, groups)))
+    require(count.form is Form.REPLICATED and count.factor == UNSCALED)
+    # TensorFlow also pools ragged values in this way, with one group for each example.
+    require(not _common_rows(operands).layout.is_selected and operands.history.doubt is None)
+    require(groups.positions_in is None)
+    return _SUM
+
+
 @_rule("Mean")
 def _mean(operands: Operands) -> TensorValue | None:
     if not _reduces_batch(operands):

@@ -2,7 +2,7 @@
 
 import dataclasses
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 
@@ -83,6 +83,7 @@ class LossPlan:
     Attributes:
         edits: The changes to inputs, by operation.
         factors: The factors to remove from values that the step differentiates or logs.
+        update_factors: The factors to remove from the gradients that `optimizer.apply` receives.
         reduced_gradients: Calls of `tape.gradient` whose results are all-reduced at once.
         reduced_updates: Calls of `optimizer.apply` that receive identical gradients on all
             replicas, and so need no all-reduce.
@@ -92,28 +93,34 @@ class LossPlan:
         gathers: Whether the losses of `compile` are given the global batch.
         exchanges_in_step: Whether something must be exchanged that cannot be computed from the
             batch ahead of the step. XLA cannot compile such a step.
+        has_one_update: Whether the step differentiates one loss, and calls an optimizer once.
     """
 
     edits: Mapping[StepPosition, tuple[InputEdit, ...]] = dataclasses.field(default_factory=dict)
     factors: Mapping[StepPosition, ScaleFactor] = dataclasses.field(default_factory=dict)
+    update_factors: Mapping[StepPosition, Sequence[ScaleFactor]] = dataclasses.field(
+        default_factory=dict
+    )
     reduced_gradients: frozenset[StepPosition] = frozenset()
     reduced_updates: frozenset[StepPosition] = frozenset()
     gradient_exchanges: frozenset[StepPosition] = frozenset()
     counts: Mapping[StepPosition, Mapping[tuple, int]] = dataclasses.field(default_factory=dict)
     gathers: bool = False
     exchanges_in_step: bool = False
+    has_one_update: bool = False
 
     @property
     def positions(self) -> frozenset[StepPosition]:
         """The identifiers of all operations and calls in the step that need a correction."""
         changed = (self.reduced_gradients, self.reduced_updates, self.gradient_exchanges)
-        return frozenset(self.edits).union(self.factors, *changed)
+        return frozenset(self.edits).union(self.factors, self.update_factors, *changed)
 
     @property
     def rescales(self) -> bool:
         """Whether the step has sums over examples, or divides by the number of replicas."""
         edits = (edit for group in self.edits.values() for edit in group)
-        return bool(self.factors) or any(edit.treatment is Treatment.RESCALE for edit in edits)
+        has_factors = bool(self.factors or self.update_factors)
+        return has_factors or any(edit.treatment is Treatment.RESCALE for edit in edits)
 
     @property
     def redraws(self) -> bool:

@@ -14,6 +14,7 @@ from tf_syncdist.training.loss_analysis.plan import (
     UNSCALED,
     InputEdit,
     LossPlan,
+    ScaleFactor,
     StepPosition,
     Treatment,
 )
@@ -23,6 +24,7 @@ from tf_syncdist.training.loss_analysis.values import (
     Doubt,
     Form,
     History,
+    Obstacle,
     TensorValue,
     merged,
 )
@@ -55,6 +57,7 @@ class PlannedStep(NamedTuple):
         plan: The plan.
         loss_doubt: Why the loss may differ from that of one process.
         gradient_doubt: The same for what the step does with its gradients.
+        own_gradient_doubt: The same for gradients that the step computes without `tape.gradient`.
         log_doubt: The same for a logged value.
         assumes_batch_size: See `AnalysisState`.
         padding: An operation that pads ragged rows to a width that depends on the replica.
@@ -63,6 +66,7 @@ class PlannedStep(NamedTuple):
     plan: LossPlan
     loss_doubt: Doubt | None = None
     gradient_doubt: Doubt | None = None
+    own_gradient_doubt: Doubt | None = None
     log_doubt: Doubt | None = None
     assumes_batch_size: bool = False
     padding: tf.Operation | None = None
@@ -82,7 +86,7 @@ def plan_step(
         losses = [values.value_of(target) for target, _ in trace.targets.values()]
         read = merged(value.history for value in (*losses, *values.loss_states)).states
         if reduced.issuperset(needed) and (read <= states or not values.assigned):
-            return _collect(trace, values, state, reduced)
+            return _collect(trace, values, state, reduced, conditions.may_reduce_gradients)
         reduced, states = reduced.union(needed), states | read
 
 
@@ -126,26 +130,39 @@ def _collect(
     values: ValuePropagation,
     state: AnalysisState,
     reduced: frozenset[StepPosition],
+    may_share_noise: bool,
 ) -> PlannedStep:
     losses = {
         position: _differentiated(values, *target) for position, target in trace.targets.items()
     }
     logs = {position: values.value_of(tensor) for position, tensor in trace.logged.items()}
     applied = [v for v in (*_updates(trace, values), *values.assigned) if v.history.gradients]
-    of_losses, of_gradients, of_logs = histories = [
+    own = [value for value in _updates(trace, values) if not value.history.gradients]
+    of_losses, of_gradients, of_own, of_logs = histories = [
         merged(value.history for value in group)
-        for group in ((*losses.values(), *values.loss_states), applied, logs.values())
+        for group in ((*losses.values(), *values.loss_states), applied, own, logs.values())
     ]
     dropped = (history.doubt.edits for history in histories if history.doubt is not None)
-    edits = merged(histories).edits.difference(*dropped)
+    # Unproven gradients are left as they are, which is right for any mean over the examples.
+    needed = histories if of_own.doubt is None else [of_losses, of_gradients, of_logs]
+    edits = merged(needed).edits.difference(*dropped)
     edits = edits.union(*(v.history.edits for v in values.other_states if not v.history.doubt))
     if reduced:
         edits |= of_gradients.redraws
+    # The mean of independent noise would have less variance than the program asks for.
+    own_doubt = of_own.doubt
+    if may_share_noise:
+        edits |= of_own.redraws
+    elif of_own.redraws and own_doubt is None:
+        noisy = _operations_of(trace)[next(iter(of_own.redraws)).position]
+        own_doubt = Doubt(Obstacle.NEEDS_EXCHANGE, noisy)
+    update_factors = _update_factors(trace, values, state)
     factors = {position: state.factor_to_remove(v) for position, v in (losses | logs).items()}
     signatures = {edit.position.signature for edit in edits}
     plan = LossPlan(
         edits=_by_position(edits),
         factors={position: factor for position, factor in factors.items() if factor != UNSCALED},
+        update_factors=update_factors,
         reduced_gradients=reduced,
         reduced_updates=frozenset(
             position
@@ -161,12 +178,32 @@ def _collect(
             position: {signature: counts.get(signature, 0) for signature in signatures}
             for position, counts in trace.counts.items()
         },
-        exchanges_in_step=bool(reduced) or not _can_exchange_ahead(trace, edits),
+        # An XLA-compiled step calls the optimizer outside of the plan.
+        exchanges_in_step=bool(reduced or update_factors) or not _can_exchange_ahead(trace, edits),
+        has_one_update=len(trace.targets) == len(trace.updates) == 1,
     )
-    padding = ragged.padding_to_longest(trace.graph)
     return PlannedStep(
-        plan, of_losses.doubt, of_gradients.doubt, of_logs.doubt, state.assumes_batch_size, padding
+        plan,
+        loss_doubt=of_losses.doubt,
+        gradient_doubt=of_gradients.doubt,
+        own_gradient_doubt=own_doubt,
+        log_doubt=of_logs.doubt,
+        assumes_batch_size=state.assumes_batch_size,
+        padding=ragged.padding_to_longest(trace.graph),
     )
+
+
+def _update_factors(
+    trace: StepTrace, values: ValuePropagation, state: AnalysisState
+) -> dict[StepPosition, list[ScaleFactor]]:
+    """Returns the factors of an update's gradients, for each update in which one has a factor."""
+
+    def factor_of(tensor: tf.Tensor) -> ScaleFactor:
+        value = values.value_of(tensor)
+        return UNSCALED if value.history.doubt else state.factor_to_remove(value)
+
+    found = {position: list(map(factor_of, given)) for position, given in trace.updates.items()}
+    return {position: factors for position, factors in found.items() if set(factors) - {UNSCALED}}
 
 
 def _differentiated(
@@ -183,7 +220,8 @@ def _are_identical(gradients: list[TensorValue]) -> bool:
     """Returns whether gradients have been all-reduced, and changed equally on all replicas."""
     history = merged(value.history for value in gradients)
     is_common = not (history.is_local or history.is_random_key or history.doubt)
-    are_replicated = all(value.form is Form.REPLICATED for value in gradients)
+    # Removing a power of the share rounds differently on each replica.
+    are_replicated = all(v.form is Form.REPLICATED and not v.factor.rows for v in gradients)
     return bool(history.gradients) and is_common and are_replicated
 
 
@@ -200,14 +238,18 @@ def _can_exchange_ahead(trace: StepTrace, edits: Collection[InputEdit]) -> bool:
     exchanges = [edit for edit in edits if edit.treatment is not Treatment.RESCALE]
     if not exchanges:
         return True
-    operations = subgraphs.operations_in(trace.graph)
-    edited = {trace.positions[id(op)]: op for op in operations if id(op) in trace.positions}
+    edited = _operations_of(trace)
     for edit in exchanges:
         count = edited[edit.position].inputs[edit.operand]
         is_count = edit.treatment is Treatment.ALL_REDUCE and edit.factor == SUMMED
         if not (is_count and count.shape.rank == 0 and _follows_from_batch(trace, count, edits)):
             return False
     return True
+
+
+def _operations_of(trace: StepTrace) -> dict[StepPosition, tf.Operation]:
+    operations = subgraphs.operations_in(trace.graph)
+    return {trace.positions[id(op)]: op for op in operations if id(op) in trace.positions}
 
 
 def _follows_from_batch(trace: StepTrace, tensor: tf.Tensor, edits: Collection[InputEdit]) -> bool:

@@ -45,6 +45,21 @@ class InnerGradient(NamedTuple):
     source: tf.Tensor | None
 
 
+class Jacobian(NamedTuple):
+    """The result of `tape.jacobian`, or of `tape.batch_jacobian` if `is_batched` is set.
+
+    `source` is `None` for a variable.
+    """
+
+    target: tf.Tensor
+    source: tf.Tensor | None
+    is_batched: bool
+
+
+class MappedGradient(NamedTuple):
+    """A gradient with respect to a variable, computed in `tf.map_fn` or `tf.vectorized_map`."""
+
+
 class ExchangeResult(NamedTuple):
     """The result of an all-reduce that the step makes itself."""
 
@@ -59,7 +74,14 @@ class GatheredRows(NamedTuple):
 
 
 Declaration = (
-    GivenValue | LayerOutput | UpdateGradient | InnerGradient | ExchangeResult | GatheredRows
+    GivenValue
+    | LayerOutput
+    | UpdateGradient
+    | InnerGradient
+    | Jacobian
+    | MappedGradient
+    | ExchangeResult
+    | GatheredRows
 )
 
 
@@ -74,7 +96,7 @@ class StepTrace:
         declarations: What Python knew about some tensors, from the innermost call outwards.
         targets: What the step differentiates for an update, with the output gradient if any.
         logged: The numbers that it returns or passes to a `keras.metrics.Mean`.
-        updates: The gradients that it passes to each `optimizer.apply`.
+        updates: The gradients that it passes to each `optimizer.apply`; of sparse ones, the values.
         exchanges: What it passes to each of its own all-reduces.
         counts: See `LossPlan`; for all signatures.
         knows_positions: Whether it calls `gather_batch` itself, and so knows that row numbers

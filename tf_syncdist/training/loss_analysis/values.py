@@ -49,6 +49,7 @@ class Obstacle(enum.Enum):
     MIXES_EXAMPLES = enum.auto()
     NEEDS_EXCHANGE = enum.auto()
     PADS_TO_LONGEST = enum.auto()
+    UNKNOWN_DERIVATIVE = enum.auto()
 
 
 class Doubt(NamedTuple):

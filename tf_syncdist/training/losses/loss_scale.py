@@ -12,12 +12,12 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.training.loss_analysis.plan import UNSCALED, ScaleFactor, StepPosition
-from tf_syncdist.training.losses import loss_warnings, positions
+from tf_syncdist.training.losses import derivatives, loss_warnings, positions
 from tf_syncdist.training.losses.all_gather import gather_rows
 from tf_syncdist.training.losses.counts_ahead import CountsAhead
 from tf_syncdist.training.losses.input_edits import InputEditor
 from tf_syncdist.training.losses.planning import StepPlan
-from tf_syncdist.training.losses.probe import is_float_scalar, is_sum, is_update
+from tf_syncdist.training.losses.probe import is_float_scalar, is_sum
 from tf_syncdist.training.losses.weighting import times, with_gradient_times
 from tf_syncdist.training.tf_internals import adapter, op_hooks
 from tf_syncdist.training.tf_internals.replacing import replaced_here
@@ -39,6 +39,9 @@ class LossScale:
         shares: The fraction of the global batch that each device of this worker has; empty if all
             replicas have the same. A device with the share 0 computes a copy of an example.
         is_narrow: Whether gradients are computed in float16 or float8, and scaled to fit.
+        may_weight_loss: Whether the step passes its gradients straight to their all-reduce.
+        weights_loss: Whether the backward pass has started from the replica's share instead of 1.
+            The gradients then need no pass of their own to be weighted.
         graph: The graph of the replica's step, once the step has begun.
         counts: If XLA compiles the step, the counts that are exchanged ahead of it.
         static_rows: The replica's batch size, if it is known while the step is traced.
@@ -54,7 +57,11 @@ class LossScale:
         self.counts: CountsAhead | None = None
         self.static_rows: int | None = None
         self.default_weight: int | None = None
-        self.uses, self.is_narrow = 0, False
+        self.uses = 0
+        self.is_narrow = self.may_weight_loss = self.weights_loss = False
+        self._parent: LossScale | None = None
+        # The gradient of an all-reduce needs all replicas to start from the same output gradient.
+        self._has_exchanged = False
         self.gathers = self.planned.plan.gathers
         self._plan = self.planned.plan
         self._counter = positions.PositionCounter(self._is_current)
@@ -67,7 +74,8 @@ class LossScale:
         """Returns a copy for a replica that begins its step."""
         scale = LossScale(self.replicas, self.in_update, self.planned)
         scale.shares, scale.graph = self.shares, tf.compat.v1.get_default_graph()
-        scale.is_narrow, scale.counts = self.is_narrow, self.counts
+        scale.is_narrow, scale.may_weight_loss = self.is_narrow, self.may_weight_loss
+        scale.counts, scale._parent = self.counts, self
         return scale
 
     @contextlib.contextmanager
@@ -75,6 +83,8 @@ class LossScale:
         """Returns a context that applies the planned loss corrections to the replica's step."""
         planned, is_eager = self._plan.positions, tf.executing_eagerly()
         with contextlib.ExitStack() as stack:
+            if self.replicas > 1:
+                stack.enter_context(derivatives.intercepted(self.gradient, self._jacobian))
             if planned:
                 stack.enter_context(self._counter.following())
                 for optimizer in (keras.optimizers.Optimizer, keras.optimizers.LossScaleOptimizer):
@@ -150,11 +160,15 @@ class LossScale:
         **kwargs: Any,
     ) -> Any:
         """Differentiates so that the weighted mean over the replicas is the global gradient."""
-        if self.replicas < 2 or not is_update(tape, sources):
+        if self.replicas < 2 or not derivatives.is_update(tape, sources):
             with self.suspended():
                 return original(tape, target, sources, output_gradients, *args, **kwargs)
         self._check_reductions()
         found = [self._checked_position(positions.GRADIENT) for _ in tf.nest.flatten(target)]
+        self.weights_loss = self.may_weight_loss and not self._has_exchanged
+        if self._parent is not None:
+            # An XLA-compiled step calls its optimizer with the scale that this one is a copy of.
+            self._parent.weights_loss = self.weights_loss
         with self.suspended():
             starts = self._output_gradients(target, output_gradients, found)
             gradients = original(tape, target, sources, starts, *args, **kwargs)
@@ -184,6 +198,7 @@ class LossScale:
     def exchanged(self, reduce_op: Any, values: Any, reduce: Callable[[Any], Any]) -> Any:
         """Performs an all-reduce that the user's step calls explicitly."""
         self.uses += 1
+        self._has_exchanged = True
         has_gradients = self._position(positions.EXCHANGE) in self._plan.gradient_exchanges
         with self.suspended():
             if not has_gradients:
@@ -208,6 +223,7 @@ class LossScale:
         """
         if not self.shares:
             return reduce(values)
+        self._has_exchanged = True
 
         def if_counted(value: Any) -> Any:
             if isinstance(value, tf.IndexedSlices):
@@ -245,22 +261,30 @@ class LossScale:
     def _output_gradients(self, target: Any, given: Any, found: list[StepPosition]) -> Any:
         factors = [self._plan.factors.get(position, UNSCALED) for position in found]
         if self.is_narrow:
-            # In float16, each example's gradient must be as small as in the global batch.
-            # Otherwise it would overflow where that of one process does not.
-            factors = [factor._replace(rows=factor.rows - 1) for factor in factors]
-        if all(factor == UNSCALED for factor in factors):
+            factors = [factor.times(self._narrowing) for factor in factors]
+        if all(factor == UNSCALED for factor in factors) and not self.weights_loss:
             return given
         targets = tf.nest.flatten(target)
         starts = [None] * len(targets) if given is None else tf.nest.flatten(given)
-        return [
+        corrected = [
             times(tf.ones_like(tensor) if start is None else start, self.correction(factor))
             for tensor, start, factor in zip(targets, starts, factors, strict=True)
         ]
+        return self.parts(corrected) if self.weights_loss else corrected
+
+    @property
+    def _narrowing(self) -> ScaleFactor:
+        """The factor whose correction makes each example's gradient as small as in one process.
+
+        Otherwise a float16 gradient would overflow where that of one process does not.
+        """
+        return ScaleFactor(replicas=1) if self._has_exchanged else ScaleFactor(rows=-1)
 
     def _widened(self, gradients: Any, sources: Any) -> Any:
         """Undoes the scaling that keeps float16 and float8 gradients from overflowing."""
         pairs = zip(tf.nest.flatten(gradients), tf.nest.flatten(sources), strict=True)
-        widened = [g if _is_no_gradient(g, v) else times(g, self._num_parts()) for g, v in pairs]
+        factor = self.correction(self._narrowing.power(-1))
+        widened = [g if _is_no_gradient(g, v) else times(g, factor) for g, v in pairs]
         return tf.nest.pack_sequence_as(gradients, widened)
 
     def _reduced(self, gradients: Any, sources: Any) -> Any:
@@ -288,15 +312,33 @@ class LossScale:
         rows = gather_rows(own, lambda padded, reduce: reduce(padded), self.share > 0)
         return tf.IndexedSlices(*rows, gradient.dense_shape)
 
-    def _apply(self, original: Callable, optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def _jacobian(self, differentiate: Callable[[], Any], *_: Any) -> Any:
+        """Computes a Jacobian, whose own calls of `tape.gradient` are not for an update."""
+        with current_tracer().scaling(None):
+            return differentiate()
+
+    def _apply(
+        self, original: Callable, optimizer: Any, /, grads: Any, *args: Any, **kwargs: Any
+    ) -> Any:
         """Replaces `Optimizer.apply`, and skips its all-reduce if the gradients have had one."""
-        tracer = current_tracer()
-        is_reduced = self._checked_position(positions.UPDATE) in self._plan.reduced_updates
+        tracer, position = current_tracer(), self._checked_position(positions.UPDATE)
+        is_reduced = position in self._plan.reduced_updates
         with contextlib.ExitStack() as stack:
             stack.enter_context(self.suspended())
+            if position in self._plan.update_factors:
+                grads = self._without_factors(grads, self._plan.update_factors[position])
             if is_reduced and self._follows_plan and tracer.can_skip_all_reduce(optimizer):
                 stack.enter_context(tracer.applying_reduced_gradients())
-            return original(optimizer, *args, **kwargs)
+            return original(optimizer, grads, *args, **kwargs)
+
+    def _without_factors(self, gradients: Sequence[Any], factors: Sequence[ScaleFactor]) -> Any:
+        if len(gradients) != len(factors):
+            self._report_change()
+            return gradients
+        return [
+            g if g is None or factor == UNSCALED else times(g, self.correction(factor))
+            for g, factor in zip(gradients, factors, strict=True)
+        ]
 
     # Positions.
 

@@ -92,6 +92,14 @@ def inexact_gradients(doubt: Doubt) -> str:
     )
 
 
+def inexact_own_gradients(doubt: Doubt) -> str:
+    return (
+        "the gradients that the step computes itself may differ from those of one process: "
+        f"{_describe(doubt)}. They are assumed to be a mean over the examples. For per-example "
+        f"gradients, use `tape.jacobian` and `tf.reduce_mean`. {_SEE}"
+    )
+
+
 def untraceable(error: Exception, gathers: bool) -> str:
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
     cause = f"{type(error).__name__}: {lines[0] if lines else ''}"
@@ -108,6 +116,8 @@ def untraceable(error: Exception, gathers: bool) -> str:
 
 
 def _describe(doubt: Doubt) -> str:
+    if doubt.obstacle is Obstacle.UNKNOWN_DERIVATIVE:
+        return f"the derivative{_source_line(doubt.op)} is not known to keep the examples apart"
     return f"the operation {doubt.op.type}{_source_line(doubt.op)} {_OBSTACLES[doubt.obstacle]}"
 
 

@@ -131,13 +131,14 @@ class _Planner:
             return self._analyze(_STATIC_SIZES, gathers), False
         # Eager execution has static shapes, and so executes the operations of a static trace.
         needs_static = self.is_eager and bool(dynamic.plan.edits)
-        doubt = self._loss_doubt(dynamic)
+        doubt = self._loss_doubt(dynamic) or dynamic.own_gradient_doubt
         # Only a static trace knows the rank after a `tf.squeeze`, for example.
         if needs_static or (doubt is not None and doubt.obstacle is Obstacle.UNKNOWN_OPERATION):
             with contextlib.suppress(Exception):
                 static = self._analyze(_STATIC_SIZES, gathers)
                 is_usable = self.is_static or not static.plan.edits
-                if needs_static or (is_usable and self._loss_doubt(static) is None):
+                is_proven = not (self._loss_doubt(static) or static.own_gradient_doubt)
+                if needs_static or (is_usable and is_proven):
                     return static, False
         return dynamic, True
 
@@ -185,6 +186,8 @@ class _Planner:
             yield loss_warnings.inexact_log(planned.log_doubt)
         if planned.gradient_doubt is not None:
             yield loss_warnings.inexact_gradients(planned.gradient_doubt)
+        if planned.own_gradient_doubt is not None:
+            yield loss_warnings.inexact_own_gradients(planned.own_gradient_doubt)
         if planned.padding is not None:
             yield loss_warnings.local_padding(planned.padding)
         if planned.assumes_batch_size:

@@ -11,7 +11,7 @@ import tensorflow as tf
 from tf_syncdist.training.loss_analysis import step_trace
 from tf_syncdist.training.loss_analysis.plan import StepPosition
 from tf_syncdist.training.loss_analysis.values import Form, Obstacle, RowLayout, TensorValue
-from tf_syncdist.training.losses import builtin_layers, positions, stand_ins
+from tf_syncdist.training.losses import builtin_layers, derivatives, positions, stand_ins
 from tf_syncdist.training.losses.replica_count import counting
 from tf_syncdist.training.tf_internals import adapter, op_hooks
 from tf_syncdist.training.tf_internals.datasets import composite_inputs
@@ -74,6 +74,7 @@ class StepProbe:
         with (
             self._counter.following(self._call_layer),
             op_hooks.in_graphs(self._create_operation),
+            derivatives.intercepted(self.gradient, self._jacobian),
             replaced_here(keras.optimizers.Optimizer, "apply", self._apply),
             replaced_here(keras.optimizers.LossScaleOptimizer, "apply", self._apply),
             # An eager step may ask for it.
@@ -104,7 +105,12 @@ class StepProbe:
         if not self._counter.is_counting:
             return original(tape, target, sources, output_gradients, *args, **kwargs)
         targets = tf.nest.flatten(target)
-        if not is_update(tape, sources):
+        if derivatives.is_per_example(sources):
+            mapped = step_trace.MappedGradient()
+            return tf.nest.map_structure(
+                lambda source: self._placeholder(source.shape, _dtype_of(source), mapped), sources
+            )
+        if not derivatives.is_update(tape, sources):
             return tf.nest.map_structure(lambda s: self._inner_gradient(targets, s), sources)
         weights = [None] * len(targets)
         if output_gradients is not None:
@@ -162,8 +168,23 @@ class StepProbe:
 
     def _apply(self, original: Callable, optimizer: Any, /, grads: Any, *_: Any, **__: Any) -> None:
         position = self._checked_position(positions.UPDATE)
-        parts = (g.values if isinstance(g, tf.IndexedSlices) else g for g in grads)
-        self.trace.updates[position] = [part for part in parts if tf.is_symbolic_tensor(part)]
+        self.trace.updates[position] = [
+            g.values if isinstance(g, tf.IndexedSlices) else g for g in grads
+        ]
+
+    def _jacobian(
+        self, differentiate: Callable[[], Any], target: tf.Tensor, sources: Any, is_batched: bool
+    ) -> Any:
+        if not self._counter.is_counting:
+            return differentiate()
+
+        def placeholder(source: Any) -> tf.Tensor:
+            shape = target.shape.concatenate(tf.TensorShape(source.shape)[int(is_batched) :])
+            given = source if tf.is_symbolic_tensor(source) else None
+            declaration = step_trace.Jacobian(target, given, is_batched)
+            return self._placeholder(shape, _dtype_of(source), declaration)
+
+        return tf.nest.map_structure(placeholder, sources)
 
     def _call_layer(self, original: Callable, layer: Any, /, *args: Any, **kwargs: Any) -> Any:
         inputs = [tensor for tensor, _ in _tensors_in((args, kwargs))]
@@ -231,12 +252,6 @@ class StepProbe:
             raise ValueError("it updates weights inside a Keras layer")
         self.trace.counts[position] = dict(self._counter.counts)
         return position
-
-
-def is_update(tape: tf.GradientTape, sources: Any) -> bool:
-    """Returns whether a `tape.gradient` call is for a weight update, not for a term of a loss."""
-    are_variables = all(hasattr(source, "assign") for source in tf.nest.flatten(sources))
-    return are_variables and not adapter.is_watched_by_another(tape)
 
 
 def is_float_scalar(value: Any) -> bool:

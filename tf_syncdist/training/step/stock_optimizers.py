@@ -4,6 +4,8 @@ from typing import Any
 
 import keras
 
+from tf_syncdist.training.step import clipping
+
 _UPDATE_METHODS = ("update_step", "assign", "assign_add", "assign_sub")
 
 
@@ -12,6 +14,15 @@ def stock_class(optimizer: keras.optimizers.Optimizer) -> type | None:
     methods = (getattr(optimizer, name, None) for name in _UPDATE_METHODS)
     is_stock = all(_is_keras_method(m, optimizer) for m in methods if m is not None)
     return type(optimizer) if is_stock else None
+
+
+def sums_gradients_first(optimizer: Any) -> bool:
+    """Returns whether an optimizer all-reduces gradients without clipping or accumulating them."""
+    is_builtin = type(optimizer).__module__.startswith("keras.")
+    if not is_builtin or isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
+        return False
+    is_replaced = "apply" in vars(optimizer) or "apply_gradients" in vars(optimizer)
+    return not (is_replaced or optimizer.gradient_accumulation_steps or clipping.clips(optimizer))
 
 
 def _is_keras_method(method: Any, optimizer: keras.optimizers.Optimizer) -> bool:

@@ -5,8 +5,8 @@ Keras' `Optimizer.apply` drives the update, and reaches this module four times, 
 1. `begin`, before Keras does anything: gradients that will be accumulated are weighed by this
    replica's share of the batch.
 2. `clips_later`, where Keras would clip this replica's gradients: it leaves them as they are.
-3. `all_reduce`, where Keras sums the gradients: they are weighed, unless step 1 did so, and summed
-   over all workers.
+3. `all_reduce`, where Keras sums the gradients: they are weighed, unless step 1 or the backward
+   pass did so, and summed over all workers.
 4. `applier`, where Keras writes the variables: the sums are clipped and applied, now or at the
    start of the next step.
 """
@@ -148,7 +148,7 @@ class UpdateSequence:
         are_gradients, progress.awaits_all_reduce = progress.awaits_all_reduce, False
         if not are_gradients:
             return reduce(values) if scale is None else scale.exchanged(reduce_op, values, reduce)
-        if scale is not None:
+        if scale is not None and not scale.weights_loss:
             values = scale.parts(values, 1 / scale.replicas if progress.is_weighed else None)
         with progress.changed(reduces_gradients=True):
             return reduce(values)

@@ -7,6 +7,7 @@ Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.2
 import contextlib
 import inspect
 import sys
+import traceback
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -183,6 +184,11 @@ FUNCTION = type(tf.function(lambda: None))
 # A graph that is not to become a function as a whole.
 FuncGraph = _private("tensorflow.python.framework.func_graph", "FuncGraph")
 
+# The graph of a function of which only the definition is known; see `subgraphs.py`.
+function_def_to_graph = _private(
+    "tensorflow.python.framework.function_def_to_graph", "function_def_to_graph"
+)
+
 # Where operations are created or executed; see `op_hooks.py`.
 CREATE_OP = _seam(FuncGraph, "_create_op_internal")
 EAGER_BINDINGS = _private("tensorflow.python", "pywrap_tfe")
@@ -205,6 +211,12 @@ if _NN not in sys.modules:
 # A gradient that another tape records is a part of what is learnt. Tapes tell nobody.
 _is_recorded = _private("tensorflow.python.eager.record", "could_possibly_record")
 _IS_RECORDING = _seam(tf.GradientTape(), "_recording")
+
+# `tf.map_fn` and `tf.vectorized_map` do not tell the function that they call for each example.
+_MAP_FUNCTIONS = (
+    inspect.unwrap(_private("tensorflow.python.ops.map_fn", "map_fn")).__code__,
+    _private("tensorflow.python.ops.parallel_for.control_flow_ops", "_pfor_impl").__code__,
+)
 
 # Keras divides by the number of replicas what it has reduced itself, and nothing else.
 LOSSES = _private("keras.src.losses", "loss")
@@ -359,6 +371,12 @@ def number_sums_over_gpus_while_tracing() -> None:
 def is_watched_by_another(tape: tf.GradientTape) -> bool:
     """Returns whether what is computed now is recorded, and not only by this tape."""
     return _is_recorded() and not getattr(tape, _IS_RECORDING)
+
+
+def is_mapping() -> bool:
+    """Returns whether the caller runs inside of `tf.map_fn` or `tf.vectorized_map`."""
+    frames = traceback.walk_stack(inspect.currentframe())
+    return any(frame.f_code is code for frame, _ in frames for code in _MAP_FUNCTIONS)
 
 
 def is_tf_function(fn: Callable) -> bool:

@@ -17,8 +17,17 @@ def called_by(operation: tf.Operation) -> list[tf.Graph]:
     """Returns the graphs of the functions in an operation's attributes, ordered by attribute."""
     attributes = [a.name for a in operation.op_def.attr if a.type in ("func", "list(func)")]
     called = [f for name in sorted(attributes) for f in tf.nest.flatten(operation.get_attr(name))]
+    return [_graph_of(function.name, operation.graph) for function in called]
+
+
+def _graph_of(name: str, caller: tf.Graph) -> tf.Graph:
     # A graph has no public way to look up a function by its name.
-    return [operation.graph._get_function(function.name).graph for function in called]
+    function = caller._get_function(name)
+    if hasattr(function, "graph"):
+        return function.graph
+    # A function in the style of TensorFlow 1, as in `tf.nn.ctc_loss`, keeps only its definition.
+    with caller.as_default():
+        return adapter.function_def_to_graph(function.definition)
 
 
 def operations_in(graph: tf.Graph) -> Iterator[tf.Operation]:
