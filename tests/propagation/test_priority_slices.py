@@ -126,13 +126,13 @@ def test_a_bias_shares_a_slice_with_its_neighbours_of_the_forward_pass() -> None
 
 
 def test_a_table_is_alone_and_cut_between_rows_where_it_is_very_long() -> None:
-    table = TensorSpec("float32", (3 * 2**20, 16), True)
+    table = TensorSpec("float32", (9 * 2**20, 16), True)
     small = TensorSpec("float32", (3,))
     way = plan_by_priority([small, table, small], [0, 1, 2], 50_000, 2)
     assert [b.tensors for b in way.buckets] == [(2,), (1,), (0,)]
     parts = way.buckets[1].slices
     assert [s.row_elements for s in parts] == [16] * 3
     assert all(s.elements % 16 == 0 and s.priority == 1 for s in parts)
-    assert [s.nbytes for s in parts] == [64 * 2**20] * 3
+    assert [s.nbytes for s in parts] == [192 * 2**20] * 3
     # What travels by rows lies in no buffer.
     assert sum(way.nbytes) == 2 * 64

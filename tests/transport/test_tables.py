@@ -121,3 +121,11 @@ def test_the_history_counts_rows_instead_of_tables(serve):
         assert slow.receive(step, 0, way, out) is not None
         np.testing.assert_array_equal(received(out)[1], whole(mine(0, step, 10))[1])
         slow.finish(step, 1, Outcome.REPLAYED)
+
+
+def test_a_table_is_cut_only_where_a_message_could_not_hold_all_of_its_rows() -> None:
+    max_rows = messages.MAX_PAYLOAD_BYTES // 128
+    for num_rows, num_slices in ((max_rows, 1), (max_rows + 1, 2), (10 * max_rows, 10)):
+        found = plan([TensorSpec("float32", (num_rows, 32), by_rows=True)], None, 1).slices
+        assert len(found) == num_slices
+        assert max(part.nbytes for part in found) <= messages.MAX_PAYLOAD_BYTES

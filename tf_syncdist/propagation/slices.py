@@ -114,8 +114,9 @@ _LEAST_EVEN_SLICE_BYTES = 2**18
 # A bucket of this size is spread over all shards, however many there are.
 _FULLY_SPREAD_BYTES = 2**22
 
-# Rows of a table are cut only where the whole table would be too long for a message.
-_TABLE_BYTES = 64 * 2**20
+# Each slice of a table costs a message in every step, so a table is cut only where all of its rows
+# would exceed the largest payload (`messages.MAX_PAYLOAD_BYTES`).
+_TABLE_BYTES = 248 * 2**20
 
 
 def layout_of(items: Sequence[object]) -> int:
