@@ -265,7 +265,8 @@ MENTIONED = {
     "tensorflow.python.trackable.base": "_serialize_to_tensors _restore_from_tensors",
     # Attributes of datasets; see `datasets/`.
     f"{_OPS}.dataset_ops": "_inputs _functions _input_dataset _flat_structure _options_attr",
-    f"{_OPS}.iterator_ops": "_next_internal _serialize_to_tensors",
+    f"{_OPS}.iterator_ops": """_next_internal _serialize_to_tensors _iterator_resource
+        _flat_output_types _flat_output_shapes""",
     f"{_OPS}.structured_function": "_input_structure",
     f"{_OPS}.batch_op": "_BatchDataset _batch_size _drop_remainder",
     f"{_OPS}.cache_op": "CacheDataset _filename",
@@ -467,7 +468,11 @@ def direct_call(function: Any, example: Any) -> Callable[[list], Any] | None:
     order = [positions[id(tensor)] for tensor in inputs if id(tensor) in positions]
     if len(set(order)) != len(inputs):
         return None
-    return lambda leaves: call_with(traced, [leaves[i] for i in order], traced.captured_inputs)
+    # Collecting the captured tensors is slow, and only deferred ones can change between calls.
+    fixed = None if traced.graph.deferred_external_captures else traced.captured_inputs
+    return lambda leaves: call_with(
+        traced, [leaves[i] for i in order], fixed or traced.captured_inputs
+    )
 
 
 def per_replica(values: Sequence[Any]) -> Any:

@@ -19,6 +19,7 @@ _END_SECONDS = 0.2
 _EXIT_SECONDS = 70.0
 _THREAD_NAME = "tf_syncdist_input"
 
+_NoneSpec = type(tf.type_spec_from_value(None))
 _alive: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
 
@@ -61,13 +62,34 @@ class _ObservedIterator(adapter.OwnedIterator):  # type: ignore[name-defined]
     on_exhausted: Callable[[], None]
     on_dropped: Callable[[], None]
     why_no_checkpoint: str
+    # For each leaf of an element, whether it is a tensor rather than `None`. Empty if an element
+    # has other leaves, such as ragged tensors.
+    dense_leaves: list[bool]
 
     def _next_internal(self) -> Any:
+        is_synchronous = tf.config.experimental.get_synchronous_execution()
         try:
+            if self.dense_leaves and tf.executing_eagerly() and is_synchronous:
+                return self._next_dense()
             return super()._next_internal()
         except tf.errors.OutOfRangeError:
             self.on_exhausted()
             raise
+
+    def _next_dense(self) -> Any:
+        """Reads an element without the executor and the type checks that TensorFlow adds.
+
+        They take longer than reading a batch from memory.
+        """
+        tensors = iter(
+            tf.raw_ops.IteratorGetNext(
+                iterator=self._iterator_resource,
+                output_types=self._flat_output_types,
+                output_shapes=self._flat_output_shapes,
+            )
+        )
+        leaves = [next(tensors) if is_tensor else None for is_tensor in self.dense_leaves]
+        return tf.nest.pack_sequence_as(self.element_spec, leaves)
 
     def _serialize_to_tensors(self) -> Any:
         if self.why_no_checkpoint:
@@ -105,10 +127,18 @@ def iterate(
     if tf.executing_eagerly():
         iterator.on_exhausted, iterator.on_dropped = on_exhausted, on_dropped
         iterator.why_no_checkpoint = why_no_checkpoint
+        iterator.dense_leaves = _dense_leaves(dataset.element_spec)
         iterator.source = dataset
         iterator.__class__ = _ObservedIterator
         _alive[id(iterator)] = iterator
     return iterator
+
+
+def _dense_leaves(spec: Any) -> list[bool]:
+    leaves = tf.nest.flatten(spec)
+    if any(type(leaf) not in (tf.TensorSpec, _NoneSpec) for leaf in leaves):
+        return []
+    return [type(leaf) is tf.TensorSpec for leaf in leaves]
 
 
 class LocalInput:
