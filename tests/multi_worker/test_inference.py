@@ -88,6 +88,8 @@ def test_backup_and_elastic_workers_take_batches(jobs: Jobs, name: str, case: st
         ("sync", "evaluate last value", "the variable"),
         *(("sync", case, "the workers read different batches") for case in both("shuffled")),
         *(("sync", case, "the workers' models differ") for case in both("other weights")),
+        ("sync", "predict other setting", "the workers' models differ"),
+        ("sync", "evaluate other loss", "the workers' models differ"),
         *(("averaging", case, "only `SyncReplicasStrategy`") for case in both("arrays")),
     ],
 )

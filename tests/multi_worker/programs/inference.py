@@ -204,6 +204,16 @@ def undivided() -> None:
     both("other weights", X, Y)
     MODELS[0].set_weights(weights)
 
+    def scaled() -> keras.Model:
+        return keras.Sequential([keras.Input((4,)), Counted(), keras.layers.Rescaling(1 + WORKER)])
+
+    predict("other setting", pair(scaled), X, batch_size=8)
+    models = pair(classifier)
+    for model in models:
+        with model.distribute_strategy.scope():
+            model.compile(loss=keras.losses.Huber(delta=0.1 + WORKER))
+    evaluate("other loss", models, X, y=Y, batch_size=8)
+
 
 def errors() -> None:
     model, plain = MODELS

@@ -69,8 +69,8 @@ class DividedLoop(ShardResults):
         if why_not:
             self._exchange.withdraw(why_not)
             return
-        weights = encoding.model_checksum(self._model)
-        self._exchange.exchange(layout_of([self.function_name, results, weights]))
+        model = encoding.model_checksum(self._model, self.function_name == "test_function")
+        self._exchange.exchange(layout_of([self.function_name, results, model]))
         if self._exchange.is_open:
             self._windows = Windows(self._exchange, self)
 

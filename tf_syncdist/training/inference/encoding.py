@@ -10,6 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.propagation.slices import layout_of
+from tf_syncdist.training.keras_hooks import training_settings
 from tf_syncdist.training.tf_internals import adapter
 
 _LENGTH_BYTES = 8
@@ -39,15 +40,13 @@ def checksum(values: Any) -> tuple[int, int]:
     return layout_of(hashes), size
 
 
-def model_checksum(model: keras.Model) -> int:
-    """Returns a checksum of a model's layer types, weights and vocabularies."""
-    layers = [*adapter.all_layers(model)]
-    lookups = (keras.layers.StringLookup, keras.layers.IntegerLookup)
+def model_checksum(model: keras.Model, evaluates: bool) -> int:
+    """Returns a checksum of a model's weights, layers and, if it `evaluates`, losses."""
     return layout_of(
         [
-            [type(layer).__name__ for layer in layers],
+            [type(layer).__name__ for layer in adapter.all_layers(model)],
             [checksum(adapter.components(v.value)[0].read_value()) for v in model.weights],
-            [layer.get_vocabulary() for layer in layers if isinstance(layer, lookups)],
+            list(training_settings.of_inference(model, evaluates).values()),
         ]
     )
 

@@ -19,8 +19,8 @@ _CHUNK_WORDS = 2**20
 _WORD_BYTES = 4
 
 _OTHER_MODEL = (
-    "the workers' models differ in their weights, layers or metrics. Load the same weights on "
-    "every worker; after a custom training loop, call `strategy.synchronize()`"
+    "the workers' models differ in their weights, layers, losses or metrics. Build the same model "
+    "on every worker; after a custom training loop, call `strategy.synchronize()`"
 )
 _OTHER_INPUT = (
     "the workers read different batches. Pass the same data and batch size on every worker, "

@@ -66,6 +66,33 @@ def settings_of(model: Any, **arguments: Any) -> dict[str, Any]:
         if type(layer).__module__.startswith("keras.")
         and not isinstance(layer, keras.Model | keras.layers.Identity)
     ]
+    return found | _of_layers(layers)
+
+
+def of_inference(model: keras.Model, evaluates: bool) -> dict[str, Any]:
+    """Returns the settings of all layers and, if the model `evaluates`, of its losses and metrics.
+
+    Custom layers are included, because a difference only makes each worker compute alone.
+    """
+    # The configuration of a built-in model repeats those of its layers.
+    layers = [
+        layer
+        for layer in adapter.all_layers(model)
+        if not isinstance(layer, keras.Sequential | keras.Function)
+    ]
+    found = _of_layers(layers)
+    if evaluates:
+        with warnings.catch_warnings(), contextlib.suppress(Exception):
+            # As for `get_config` in `_flat`.
+            warnings.simplefilter("ignore")
+            compiled = model.get_compile_config()
+            for name in ("loss", "loss_weights", "metrics", "weighted_metrics"):
+                found |= _flat(compiled[name], name)
+    return found
+
+
+def _of_layers(layers: Sequence[keras.Layer]) -> dict[str, Any]:
+    found: dict[str, Any] = {}
     for layer, name in zip(layers, renumbered(layer.name for layer in layers), strict=True):
         found |= _flat(layer, name)
         if isinstance(layer, _TABLES):
