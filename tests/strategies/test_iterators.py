@@ -1,5 +1,6 @@
 """What a worker's iterator over its input is to TensorFlow."""
 
+import collections
 import gc
 import threading
 from pathlib import Path
@@ -33,6 +34,23 @@ def test_it_reads_as_many_elements_as_it_has_parts_and_leaves_a_rest_out() -> No
     endless = numbers(100, 2, runs=2)
     assert [values(e) for e in endless] == [[0, 1], [2, 3]]
     assert [values(e) for e in endless] == [[4, 5], [6, 7]]
+
+
+Pair = collections.namedtuple("Pair", "second first")
+
+
+@pytest.mark.parametrize(
+    "structure",
+    [
+        lambda n: n,
+        lambda n: ({"b": n, "a": tf.fill([n], "text")}, None, Pair(n + 1, n + 2)),
+        lambda n: collections.OrderedDict(z=n, a=n + 1),
+        lambda n: (n, tf.ragged.range([n])),
+    ],
+)
+def test_elements_are_those_of_tensorflows_own_iterator(structure) -> None:
+    dataset = tf.data.Dataset.range(3).map(structure)
+    assert repr(list(iterate(dataset))) == repr(list(dataset))
 
 
 def test_an_input_without_end_is_read_for_any_number_of_epochs() -> None:

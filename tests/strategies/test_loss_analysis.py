@@ -77,6 +77,17 @@ def test_sums_by_group_are_all_reduced(analyze):
     assert set(treatments(plan)) == {"ALL_REDUCE"} and not warnings
 
 
+def test_summed_gradients_may_be_divided_by_a_batch_size_that_counts_the_replicas(analyze):
+    def divided(gradients):
+        return [g / (6 * tf.distribute.get_strategy().num_replicas_in_sync) for g in gradients]
+
+    plan, warnings = analyze(own_step(lambda y, p: tf.reduce_sum(tf.square(y - p)), divided))
+    assert not plan.update_factors
+    assert len(warnings) == 1 and "assumed to be the global batch size" in warnings[0]
+    plan, warnings = analyze(own_step(mse, divided))
+    assert plan.update_factors and not warnings
+
+
 def test_keras_one_hot_keeps_examples_apart(analyze):
     plan, warnings = analyze(own_step(lambda y, p: mse(ops.one_hot(ops.argmax(y, 1), 3), p)))
     assert not plan.positions and not warnings

@@ -156,8 +156,8 @@ def _collect(
     elif of_own.redraws and own_doubt is None:
         noisy = _operations_of(trace)[next(iter(of_own.redraws)).position]
         own_doubt = Doubt(Obstacle.NEEDS_EXCHANGE, noisy)
-    update_factors = _update_factors(trace, values, state)
     factors = {position: state.factor_to_remove(v) for position, v in (losses | logs).items()}
+    update_factors = _update_factors(trace, values, state, factors)
     signatures = {edit.position.signature for edit in edits}
     plan = LossPlan(
         edits=_by_position(edits),
@@ -194,13 +194,23 @@ def _collect(
 
 
 def _update_factors(
-    trace: StepTrace, values: ValuePropagation, state: AnalysisState
+    trace: StepTrace,
+    values: ValuePropagation,
+    state: AnalysisState,
+    loss_factors: Mapping[StepPosition, ScaleFactor],
 ) -> dict[StepPosition, list[ScaleFactor]]:
     """Returns the factors of an update's gradients, for each update in which one has a factor."""
 
     def factor_of(tensor: tf.Tensor) -> ScaleFactor:
         value = values.value_of(tensor)
-        return UNSCALED if value.history.doubt else state.factor_to_remove(value)
+        if value.history.doubt is not None:
+            return UNSCALED
+        is_of_sum = any(loss_factors[position].rows > 0 for position in value.history.gradients)
+        if is_of_sum and value.factor.rows == 0 > value.factor.replicas:
+            # As for a loss, a sum is divided by `per_replica_batch_size * num_replicas_in_sync`.
+            state.assumes_batch_size = True
+            return UNSCALED
+        return state.factor_to_remove(value)
 
     found = {position: list(map(factor_of, given)) for position, given in trace.updates.items()}
     return {position: factors for position, factors in found.items() if set(factors) - {UNSCALED}}
