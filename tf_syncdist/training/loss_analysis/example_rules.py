@@ -139,14 +139,16 @@ def _sum_of_squares(operands: Operands) -> TensorValue:
 
 
 @_rule("UnsortedSegmentSum")
-def _sums_by_group(operands: Operands) -> TensorValue:
+def _sums_by_group(operands: Operands) -> TensorValue | None:
     rows, groups, count = operands.values
-    require(all(value.form is Form.ROWS and value.axis == 0 for value in (rows, groups)))
-    require(count.form is Form.REPLICATED and count.factor == UNSCALED)
     # TensorFlow also pools ragged values in this way, with one group for each example.
-    require(not _common_rows(operands).layout.is_selected and operands.history.doubt is None)
-    require(groups.positions_in is None)
-    return _SUM
+    are_examples = all(
+        value.form is Form.ROWS and value.axis == 0 and value.layout == RowLayout()
+        for value in (rows, groups)
+    )
+    has_common_groups = count.form is Form.REPLICATED and count.factor == UNSCALED
+    is_proven = operands.history.doubt is None and groups.positions_in is None
+    return _SUM if are_examples and has_common_groups and is_proven else None
 
 
 @_rule("Mean")
