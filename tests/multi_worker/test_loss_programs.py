@@ -52,9 +52,9 @@ def assert_equals_plain_keras(result):
         np.testing.assert_allclose(result["history"][name], values, rtol=1e-3, atol=1e-6)
 
 
-@pytest.mark.parametrize("case", EXACT)
+@pytest.mark.parametrize("case", [*EXACT, *EXACT_SOURCES])
 def test_the_result_is_that_of_plain_keras_without_a_warning(jobs, case):
-    chief, other = jobs["workers"].each(case)
+    chief, other = jobs["workers" if case in EXACT else "sources"].each(case)
     assert_equals_plain_keras(chief)
     assert chief["change"] == other["change"]
     assert "docs/keras.md" not in chief["messages"]
@@ -71,19 +71,12 @@ def test_a_step_that_cannot_be_traced_gives_its_loss_the_global_batch(jobs):
     assert chief["messages"].count("cannot be traced") == 1
 
 
-@pytest.mark.parametrize("case", EXACT_SOURCES)
-def test_gradients_from_any_source_are_those_of_plain_keras(jobs, case):
-    chief, other = jobs["sources"].each(case)
-    assert_equals_plain_keras(chief)
-    assert chief["change"] == other["change"]
-    assert "docs/keras.md" not in chief["messages"]
-
-
 @pytest.mark.parametrize("case", MAPPED)
 def test_gradients_in_a_map_over_uneven_parts_need_no_communication(jobs, case):
     chief, _ = jobs["sources"].each(case)
     assert_equals_plain_keras(chief)
     assert chief["exchanges"] == 1
+    assert "the gradients that the step computes itself may differ" in chief["messages"]
 
 
 def test_a_jacobian_through_a_batch_reduction_gets_a_warning_with_its_line(jobs):

@@ -157,7 +157,8 @@ CASES = {
 for source, gradients in gradient_sources.SOURCES.items():
     builder = functools.partial(gradient_sources.model_with, gradients)
     CASES[source] = (builder, None, (X, Y), False)
-    CASES[f"{source}_eager"] = (builder, None, (X, Y), True)
+for source in ("divided_afterwards", "summed_jacobian"):
+    CASES[f"{source}_eager"] = (*CASES[source][:-1], True)
 
 
 def train(name, scope):
