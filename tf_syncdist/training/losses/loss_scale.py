@@ -276,7 +276,9 @@ class LossScale:
     def _narrowing(self) -> ScaleFactor:
         """The factor whose correction makes each example's gradient as small as in one process.
 
-        Otherwise a float16 gradient would overflow where that of one process does not.
+        Otherwise a float16 gradient would overflow where that of one process does not. The
+        correction is the replica's share, or 1/N after an all-reduce, whose gradient needs the
+        same correction on all replicas.
         """
         return ScaleFactor(replicas=1) if self._has_exchanged else ScaleFactor(rows=-1)
 
