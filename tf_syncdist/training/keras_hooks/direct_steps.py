@@ -67,6 +67,9 @@ def _with_direct_calls(train_function: Callable, step: Any, keys: TraceKeys | No
     streaks: weakref.WeakKeyDictionary[FitIterator, _Streak] = weakref.WeakKeyDictionary()
     calls_since_trace = 0
 
+    def with_key(batch: Any) -> Any:
+        return keys.for_part(batch) if keys and isinstance(batch, Part) else batch
+
     def call_through_keras(batch: Any) -> Any:
         nonlocal calls_since_trace
         traces = step.experimental_get_tracing_count()
@@ -85,17 +88,17 @@ def _with_direct_calls(train_function: Callable, step: Any, keys: TraceKeys | No
                 iterator = (keys.for_batch(batch, call.global_batch_size) for batch in iterator)
             return train_function(iterator)
         batch = next(iterator)
-        shapes = _shapes_of(tf.nest.flatten(batch))
-        if keys and isinstance(batch, Part):
-            batch = keys.for_part(batch)
+        leaves = tf.nest.flatten(batch)
+        shapes = _shapes_of(leaves)
         streak = streaks.get(iterator)
         if streak is None or shapes is None or shapes != streak.shapes:
             streak = streaks[iterator] = _Streak(shapes)
         elif not streak.is_resolved and calls_since_trace >= _CALLS_AFTER_TRACE:
-            streak.call, streak.is_resolved = adapter.direct_call(step, batch), True
+            streak.call = adapter.direct_call(step, with_key(batch), leaves)
+            streak.is_resolved = True
         if streak.call is None:
-            return call_through_keras(batch)
-        return streak.call(tf.nest.flatten(batch))
+            return call_through_keras(with_key(batch))
+        return streak.call(leaves)
 
     return train
 

@@ -492,23 +492,25 @@ def step_function_of(train_function: Callable) -> Any:
     return step if isinstance(step, FUNCTION) else None
 
 
-def direct_call(function: Any, example: Any) -> Callable[[list], Any] | None:
+def direct_call(function: Any, example: Any, leaves: list) -> Callable[[list], Any] | None:
     """Returns a call of the trace of `function(example)` that skips all checks of its argument.
 
-    The call takes the `tf.nest.flatten` of a value with the same structure, dtypes and shapes.
+    `leaves` contains the example's tensors. The call takes a list with the same order, dtypes and
+    shapes.
+
     Returns `None` if the inputs of the trace cannot be matched with the example's tensors.
     """
     traced = function.get_concrete_function(example)
     # TensorFlow may order the entries of a dictionary differently from `tf.nest`.
     inputs = traced.function_type.unpack_inputs(traced.function_type.bind(example))
-    positions = {id(leaf): index for index, leaf in enumerate(tf.nest.flatten(example))}
+    positions = {id(leaf): index for index, leaf in enumerate(leaves)}
     order = [positions[id(tensor)] for tensor in inputs if id(tensor) in positions]
     if len(set(order)) != len(inputs):
         return None
     # Collecting the captured tensors is slow, and only deferred ones can change between calls.
     fixed = None if traced.graph.deferred_external_captures else traced.captured_inputs
-    return lambda leaves: call_with(
-        traced, [leaves[i] for i in order], fixed or traced.captured_inputs
+    return lambda values: call_with(
+        traced, [values[i] for i in order], fixed or traced.captured_inputs
     )
 
 
