@@ -10,7 +10,8 @@ a custom loop. For a given seed, all systems have the same initial weights and b
 * slow_links: two workers, each with one core and a network namespace (needs root). The link rate
   makes a dense all-reduce take five times as long as Keras' forward and backward passes.
   `one_worker` is plain Keras with the whole global batch on one core.
-* equal_compute: the step times of low-rank compression and DDP's PowerSGD on the same links, with
+* larger_models: three of these systems, with models of twice the width and longer schedules.
+* equal_compute: the step times of low-rank compression and DDP's PowerSGD as in slow_links, with
   the faster framework padded by sleeping.
 * stragglers: workers compute true gradients of narrower models, then sleep until their step time
   from --trace has passed. Communication and updates take additional, real time. The jobs are too
@@ -82,7 +83,7 @@ _JSON_OUT = flags.DEFINE_string("json_out", None, "Result file; an existing one 
 _RERUN = flags.DEFINE_boolean(
     "rerun", False, "Discard the selected systems' results and tuning, for all seeds."
 )
-_PLOT = flags.DEFINE_string("plot", None, "Image file for the plot of slow_links.")
+_PLOT = flags.DEFINE_string("plot", None, "Image file for the plot of larger_models.")
 
 
 def _selected_systems(part: str) -> list[systems.System]:
@@ -93,14 +94,14 @@ def _selected_systems(part: str) -> list[systems.System]:
     if reason := namespaces.why_not():
         print(f"Skipping {part}: {reason}.")
         return []
-    if not importlib.util.find_spec("torch"):
+    if any(s.framework == "torch" for s in selected) and not importlib.util.find_spec("torch"):
         print(f"Skipping the comparison with DDP in {part}: torch is not installed.")
         return [s for s in selected if s.framework != "torch" and part == "slow_links"]
     return selected
 
 
 def _task(part: str, name: str) -> tasks.Task:
-    task = (tasks.NARROW if part == "stragglers" else tasks.WIDE)[name]
+    task = tasks.BY_PART[part][name]
     return dataclasses.replace(
         task, steps=_STEPS.value or task.steps, rank=_RANK.value or task.rank
     )
@@ -134,12 +135,13 @@ def _measure(plan: dict[str, list[systems.System]], results: Results) -> bool:
         for system in plan[part] if _RERUN.value else ():
             results.discard(part=part, task=name, system=system.name)
             if part != "equal_compute":
-                results.discard(part="tuning", task=name, system=system.name)
+                width = experiment.task.width
+                results.discard(part="tuning", task=name, system=system.name, width=width)
         # Systems take turns, so that a change in the machine's load affects all of them.
         for seed, system in itertools.product(map(int, _SEEDS.value), plan[part]):
             try:
-                if part == "slow_links":
-                    parts.slow_links(experiment, system, seed, _CANDIDATES.value)
+                if part in ("slow_links", "larger_models"):
+                    parts.slow_links(experiment, part, system, seed, _CANDIDATES.value)
                 elif part == "stragglers":
                     parts.stragglers(experiment, system, seed, _CANDIDATES.value)
                 else:
@@ -177,10 +179,10 @@ def main(argv: Sequence[str]) -> None:
         if table:
             print(f"\n{name}\n\n{table}")
     if _PLOT.value:
-        if rows := select(results.rows, part="slow_links"):
+        if rows := select(results.rows, part="larger_models"):
             plot.plot(rows, _PLOT.value)
         else:
-            print("Skipping the plot: there are no results of slow_links.")
+            print("Skipping the plot: there are no results of larger_models.")
     if not succeeded:
         sys.exit(1)
 

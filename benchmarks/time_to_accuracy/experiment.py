@@ -57,7 +57,7 @@ class Experiment:
             with_curve: Whether to evaluate all snapshots on the test set.
         """
         key: Row = {"part": part, "task": self.task.name, "system": system.name, "seed": seed}
-        key["framework"] = system.framework
+        key |= {"framework": system.framework, "width": self.task.width}
         if part == "tuning":
             key["rate"] = rate
         settings = dataclasses.asdict(self.task) | {

@@ -19,6 +19,7 @@ def tables(rows: Sequence[Row]) -> dict[str, str]:
     rows = select(rows, benchmark="time_to_accuracy")
     return {
         "slow_links": _accuracy(rows, "slow_links"),
+        "larger_models": _accuracy(rows, "larger_models"),
         "equal_compute": _equal_compute(rows),
         "straggler_accuracy": _accuracy(rows, "stragglers"),
     }
@@ -65,6 +66,11 @@ def _accuracy(rows: Sequence[Row], part: str) -> str:
     return _markdown(head, body, notes)
 
 
+def _compute_rows(rows: Sequence[Row], run: Row, framework: str) -> list[Row]:
+    """Returns the measurements of the forward and backward passes of a run's model."""
+    return select(rows, part="compute", num_weights=run["num_weights"], framework=framework)
+
+
 def _setup(run: Row, rows: Sequence[Row]) -> str:
     text = f"has {run['num_weights']:,} weights and trains for {run['steps']} steps"
     if run["pace"]:
@@ -75,7 +81,7 @@ def _setup(run: Row, rows: Sequence[Row]) -> str:
     times = [
         f"{_milliseconds(found)} ms in {system.label}"
         for system in systems.COMPUTE_ONLY
-        if (found := select(rows, part="compute", task=run["task"], framework=system.framework))
+        if (found := _compute_rows(rows, run, system.framework))
     ]
     text += f" at {1000 * run['gbps']:.0f} Mb/s"
     if compressed := select(rows, part=run["part"], task=run["task"], system="low_rank"):
@@ -123,7 +129,7 @@ def _equal_compute(rows: Sequence[Row]) -> str:
         peer = select(measured, system="ddp_powersgd")
         for system in systems.PARTS["equal_compute"]:
             if runs := select(measured, system=system.name):
-                compute = select(rows, part="compute", task=task, framework=system.framework)
+                compute = _compute_rows(rows, runs[-1], system.framework)
                 cells = [label, system.label, str(runs[-1]["rank"]), _milliseconds(compute)]
                 cells += [_milliseconds(runs, "padding_seconds"), _milliseconds(runs)]
                 step = _median(runs, "step_seconds")
