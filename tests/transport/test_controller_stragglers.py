@@ -8,6 +8,7 @@ import numpy as np
 
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.training.runtime.controller import Mode
+from tf_syncdist.training.runtime.step_exchanges import RunExchanges
 
 Serve = Callable[..., object]
 
@@ -56,3 +57,22 @@ def test_a_worker_late_in_some_slices_still_takes_part_in_the_next_exchange(serv
         lambda: first.do_run(sites[0], exchanges=2), lambda: second.do_run(sites[1], exchanges=2)
     )
     assert sorted(w.counts for w in (first, second)) == [(0, 1, 0, 0), (1, 0, 0, 0)]
+
+
+def test_a_worker_late_in_some_slices_counts_as_part_of_the_sum(serve: Serve) -> None:
+    """Otherwise low-rank compression would send the applied part of its error buffer again."""
+    service = serve(3, b=1)
+    *others, third = service.workers()
+    whole = plan([TensorSpec("float32", (3, 5))], 24, 1)
+    (bucket,) = whole.buckets
+    first_slice = whole._replace(buckets=(bucket._replace(slices=bucket.slices[:1]),))
+    third.session.send(0, 0, first_slice, [np.ones((3, 5), "f4")])
+    service.until(lambda: third.session.report().workers[2].delays)
+    exchanges = [RunExchanges(worker.session, "pass") for worker in others]
+    for exchange in exchanges:
+        exchange.gives = True
+        exchange.send(whole, whole, whole.buckets, [np.ones((3, 5), "f4")])
+    for exchange in exchanges:
+        exchange.receive(whole)
+    assert sorted(exchange.late for exchange in exchanges) == [False, True]
+    assert all(exchange.is_in_last_sum for exchange in exchanges)

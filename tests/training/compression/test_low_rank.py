@@ -56,6 +56,8 @@ def test_a_resumed_job_starts_with_empty_error_buffers_and_says_so(job):
 
 def test_a_rollback_empties_the_error_buffer_but_an_assignment_in_every_step_does_not(job):
     assert job.common("rolled_back", "error") < 1e-4 and job.common("rolled_back", "has_error")
+    (warning,) = comparison.warnings_of(job, "rolled_back")
+    assert "repeatedly assigns weights" in warning
 
 
 def test_a_late_worker_replays_to_the_same_bits(jobs):
@@ -82,5 +84,5 @@ def test_a_restarted_worker_rejoins_with_the_same_bits(tmp_path):
 def test_the_report_recommends_compression_on_a_slow_link(jobs):
     log = jobs["slow_link"].logs["worker 0"]
     assert "communication takes" in log and "one worker alone would be faster" in log
-    assert 'compression="low_rank" would send 0.0348 instead of 1.05 MB' in log
+    assert 'compression="low_rank" would send 0.0184 instead of 1.05 MB' in log
     assert jobs["slow_link"].results[0]["slow_link"]["compute_seconds"] >= 0.1

@@ -1,5 +1,6 @@
 """Replaces the all-reduce of an optimizer's gradients with the two all-reduces of PowerSGD."""
 
+import dataclasses
 import functools
 from collections.abc import Sequence
 from typing import Any
@@ -15,11 +16,34 @@ from tf_syncdist.training.step.traced_step import TracedStep
 # A script that assigns its weights after more steps in a row is clipping or pruning them, and still
 # needs error feedback.
 _MAX_CONSECUTIVE_ROLLBACKS = 10
+# Fewer assignments are ordinary, such as restoring the best weights after each of two `fit` calls.
+_ASSIGNMENTS_FOR_WARNING = 3
+_REPEATEDLY_ASSIGNED = (
+    "the script repeatedly assigns weights that have low-rank compression. An assignment discards "
+    "the parts of earlier gradients that are not applied yet, which can reduce accuracy. If the "
+    "script assigns after every step, they are kept instead, even after a rollback. Use a Keras "
+    'constraint to change weights during training, or use compression="bfloat16"'
+)
 _NOT_COMPRESSED = (
     "some gradients are sent without low-rank compression, because they are all-reduced outside of "
     "a Keras 3 optimizer. That happens if a step modifies its gradients or applies them by hand. "
     "To clip compressed gradients, use the optimizer's `global_clipnorm`"
 )
+
+
+@dataclasses.dataclass
+class _Assignments:
+    """Counts the steps before which the script has assigned one variable."""
+
+    last_step: int = -1
+    total: int = 0
+    consecutive: int = 0
+
+    def add(self, step: int) -> None:
+        if step != self.last_step:
+            self.total += 1
+            self.consecutive = self.consecutive + 1 if step == self.last_step + 1 else 1
+            self.last_step = step
 
 
 class LowRankTracer(StepTracer):
@@ -28,24 +52,28 @@ class LowRankTracer(StepTracer):
     def __init__(self, host: TracerHost, capabilities: StepCapabilities, rank: int) -> None:
         super().__init__(host, capabilities)
         self._compressor = power_sgd.PowerSgd(rank, host.registry)
-        # By variable, the first and last of the consecutive steps in which the script assigned it.
-        self._assigned_steps: dict[int, tuple[int, int]] = {}
+        self._assignments: dict[int, _Assignments] = {}
 
     def on_variable(self, variable: tf.Variable) -> None:
         super().on_variable(variable)
         variable.on_write = self._on_assignment
+        # A deleted variable may have had the same id.
+        self._assignments.pop(id(variable), None)
 
     def _on_assignment(self, variable: tf.Variable, _: Any) -> None:
         """Drops the error of weights that the script replaces, as after a loss explosion."""
         if self.controller is None or self.controller.is_running or not tf.executing_eagerly():
             return
-        step = self.controller.run
-        first, last = self._assigned_steps.get(id(variable), (step, step))
-        if step > last + 1:
-            first = step
-        self._assigned_steps[id(variable)] = (first, step)
-        if step - first < _MAX_CONSECUTIVE_ROLLBACKS:
-            self._compressor.clear_error(variable)
+        errors = self._compressor.errors_of(variable)
+        if not errors:
+            return
+        assignments = self._assignments.setdefault(id(variable), _Assignments())
+        assignments.add(self.controller.run)
+        if assignments.total == _ASSIGNMENTS_FOR_WARNING:
+            self.say(_REPEATEDLY_ASSIGNED)
+        if assignments.consecutive <= _MAX_CONSECUTIVE_ROLLBACKS:
+            for error in errors:
+                error.assign(tf.zeros_like(error))
 
     def _sum_over_workers(self, site: TracedStep, wire: Sequence[Any]) -> list[Any]:
         all_reduce = functools.partial(super()._sum_over_workers, site)

@@ -17,7 +17,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.training.compression.settings import matrix_shape
+from tf_syncdist.training.compression.settings import FACTOR_DTYPE, matrix_shape
 from tf_syncdist.training.tf_internals.variables import (
     COMPRESSION_STATE,
     VariableRegistry,
@@ -66,7 +66,7 @@ class MatrixState:
         """Returns this worker's term of the first all-reduce."""
         # The seed is fixed, so that the terms of workers with a zero basis add up.
         noise = tf.random.stateless_uniform(self.basis.shape, (0, 0), -_NOISE, _NOISE)
-        return tf.matmul(matrix, self.basis + noise)
+        return tf.cast(tf.matmul(matrix, self.basis + noise), FACTOR_DTYPE)
 
     def keep_basis(self, right: tf.Tensor) -> None:
         normalized = right / tf.reduce_max(tf.abs(right), axis=0)
@@ -117,11 +117,10 @@ class PowerSgd:
             self._registry.add(state.basis)
         return states[id(variable)]
 
-    def clear_error(self, variable: tf.Variable) -> None:
-        """Empties a variable's error buffers, if it has any."""
-        for states in list(self._states.values()):
-            if state := states.get(id(variable)):
-                state.error.assign(tf.zeros_like(state.error))
+    def errors_of(self, variable: tf.Variable) -> list[tf.Variable]:
+        """Returns a variable's error buffers: one for each optimizer that has compressed it."""
+        key = id(variable)
+        return [states[key].error for states in list(self._states.values()) if key in states]
 
 
 def approximate_sums(
@@ -136,22 +135,26 @@ def approximate_sums(
         gradients: This worker's gradients.
         states: By their index, the states of the gradients to compress.
         all_reduce: Sums values over the workers.
-        was_used: Returns whether the last sum includes this worker. `None` in a replay, which
-            leaves the error buffers unchanged.
+        was_used: Returns whether the last sum includes any of this worker's values. A partly late
+            worker must not keep its old error, or a part of it would be applied again. `None` in a
+            replay, which leaves the error buffers unchanged.
     """
     matrices = {index: state.with_error(gradients[index]) for index, state in states.items()}
     sketches = all_reduce([state.sketch(matrices[index]) for index, state in states.items()])
     lefts, sent = {}, list(gradients)
     for index, sketch in zip(states, sketches, strict=True):
-        lefts[index] = for_exact_product(tf.linalg.qr(sketch).q)
-        sent[index] = tf.matmul(matrices[index], lefts[index], transpose_a=True)
+        lefts[index] = for_exact_product(tf.linalg.qr(tf.cast(sketch, tf.float32)).q)
+        # On a CPU, this is several times faster than a product that transposes the large matrix.
+        own_right = tf.transpose(tf.matmul(lefts[index], matrices[index], transpose_a=True))
+        sent[index] = tf.cast(own_right, FACTOR_DTYPE)
     # The uncompressed gradients are sent last too, so that the same workers contribute to all.
     sums = all_reduce(sent)
     used = None if was_used is None else was_used()
     for index, state in states.items():
-        state.keep_basis(sums[index])
+        right, own_right = tf.cast(sums[index], tf.float32), tf.cast(sent[index], tf.float32)
+        state.keep_basis(right)
         if used is not None:
-            state.keep_error(matrices[index], lefts[index], sent[index], used)
-        product = tf.matmul(lefts[index], for_exact_product(sums[index]), transpose_b=True)
+            state.keep_error(matrices[index], lefts[index], own_right, used)
+        product = tf.matmul(lefts[index], for_exact_product(right), transpose_b=True)
         sums[index] = tf.reshape(product, gradients[index].shape)
     return sums

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from tf_syncdist.propagation.slices import ITEM_BYTES, TensorSpec
-from tf_syncdist.training.compression.settings import LowRankCompression, values_sent
+from tf_syncdist.training.compression.settings import FACTOR_DTYPE, LowRankCompression, matrix_shape
 
 _COMPRESSIBLE = ("float32", "float16", "bfloat16")
 
@@ -17,5 +17,8 @@ def _size(spec: TensorSpec, compression: str | None) -> int:
     if compression is None or spec.dtype not in _COMPRESSIBLE:
         return spec.elements * ITEM_BYTES[spec.dtype]
     if compression == "low_rank":
-        return values_sent(spec.shape, LowRankCompression().rank) * ITEM_BYTES["float32"]
+        rank = LowRankCompression().rank
+        if matrix := matrix_shape(spec.shape, rank):
+            return rank * sum(matrix) * ITEM_BYTES[FACTOR_DTYPE]
+        return spec.elements * ITEM_BYTES["float32"]
     return spec.elements * ITEM_BYTES[compression]

@@ -6,6 +6,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+# The dtype in which factors are sent. They are rounded to at most 10 bits anyway, and float16 could
+# overflow.
+FACTOR_DTYPE = "bfloat16"
 # A higher rank would leave the factors fewer than 8 bits; see `power_sgd.for_exact_product`.
 _MAX_RANK = 256
 # A tensor is sent whole unless its factors are at least this many times smaller.
@@ -16,9 +19,9 @@ _MIN_SAVING = 2
 class LowRankCompression:
     """Sends each large gradient as two thin matrices (PowerSGD), for training on a slow network.
 
-    An n x m gradient takes `rank * (n + m)` values. Each worker adds the part that was left out to
-    its next gradient (error feedback). The compression is lossy, so the result differs from that
-    of one process. See docs/compression.md.
+    An n x m gradient takes `rank * (n + m)` 16-bit values. Each worker adds the part that was left
+    out to its next gradient (error feedback). The compression is lossy, so the result differs from
+    that of one process. See docs/compression.md.
 
     Args:
         rank: The number of columns of the two factors, from 1 to 256. Increase it if the model
@@ -56,9 +59,3 @@ def matrix_shape(shape: Sequence[int], rank: int) -> tuple[int, int] | None:
     if best is None or not 0 < _MIN_SAVING * rank * sum(best) <= math.prod(shape):
         return None
     return best
-
-
-def values_sent(shape: Sequence[int], rank: int) -> int:
-    """Returns how many values a worker sends for a dense gradient."""
-    matrix = matrix_shape(shape, rank)
-    return math.prod(shape) if matrix is None else rank * sum(matrix)

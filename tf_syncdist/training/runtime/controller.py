@@ -349,7 +349,7 @@ class RunController:
 
     @property
     def is_in_last_sum(self) -> bool:
-        """Whether the result of the last all-reduce contains this worker's values."""
+        """Whether the result of the last all-reduce contains any of this worker's values."""
         return self._exchanges.is_in_last_sum
 
     @property

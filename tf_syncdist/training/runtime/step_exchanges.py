@@ -78,7 +78,7 @@ class RunExchanges:
             when all of it is there.
         nonfinite_rounds: In how many runs values were not finite, and
         nonfinite: whether they were in this one.
-        is_in_last_sum: Whether the last result contains all values that this worker has sent.
+        is_in_last_sum: Whether any slice of the last result contains this worker's values.
         last_plans: The all-reduces of the last step that had any.
         lost: Whether a result can no longer be had.
         settings: What the update needs besides, such as a learning rate, if that waits for the next
@@ -217,7 +217,7 @@ class RunExchanges:
         started = time.monotonic()
         found = self._session.receive(self.run, self.count - 1, plan, results, *parts, **how)
         self._session.wait_seconds += time.monotonic() - started
-        self.is_in_last_sum = self.gives and found is not None and found[0] == found[1]
+        self.is_in_last_sum = self.gives and found is not None and found[0] > 0
         if found is None:
             # The service heard so late of this run that it had forgotten the results. What is made
             # of zeros is overwritten by another worker's state.
