@@ -50,6 +50,12 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(durations.Recorder())
 
 
+def pytest_collection_finish() -> None:
+    """Keeps later garbage collections from scanning the imported libraries and the test items."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
     """Deletes what a file has left before the tests of another one begin.
 

@@ -4,6 +4,9 @@ Keras imports what is set to None here if it is there, which is a quarter of the
 takes to start.
 """
 
+import gc
 import sys
 
 sys.modules.update(dict.fromkeys(("pandas", "scipy", "sklearn")))
+# Importing TensorFlow creates a million objects, which the default threshold would scan many times.
+gc.set_threshold(50_000)

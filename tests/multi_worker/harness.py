@@ -48,6 +48,8 @@ _ENVIRONMENT = {
     # Even the collectives of tiny models then need several chunks.
     "TF_SYNCDIST_TEST_CHUNK_BYTES": "1024",
 }
+# For processes that import TensorFlow themselves, such as a launcher's workers.
+_COLD_START = {"PYTHONPATH": os.pathsep.join([str(PROGRAMS.parents[1] / "core_only"), str(_ROOT)])}
 
 Cluster = dict[str, list[str]]
 
@@ -136,7 +138,7 @@ class Processes:
                 process = subprocess.Popen(
                     [sys.executable, *arguments],
                     cwd=self.directory,
-                    env=environment() | variables,
+                    env=environment() | _COLD_START | variables,
                     stdin=subprocess.DEVNULL,
                     stdout=file,
                     stderr=subprocess.STDOUT,
