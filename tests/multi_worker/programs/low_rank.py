@@ -119,7 +119,12 @@ def rolled_back():
     assigns = keras.callbacks.LambdaCallback(
         on_train_batch_end=lambda batch, logs: model.set_weights(model.get_weights())
     )
+    errors = [solved(model, callbacks=[assigns])["error"]]
+    # The callback must not preserve the error of another explosion.
+    model.fit(FULL_X[:48], 1e12 * FULL_Y[:48], batch_size=16, verbose=0, callbacks=[assigns])
+    model.set_weights(weights)
     result = solved(model, callbacks=[assigns])
+    result["error"] = max(*errors, result["error"])
     state = STRATEGY.extended.tracer._compressor.state_of(
         model.optimizer, model.weights[0].value, ""
     )

@@ -1,6 +1,5 @@
 """Replaces the all-reduce of an optimizer's gradients with the two all-reduces of PowerSGD."""
 
-import dataclasses
 import functools
 from collections.abc import Sequence
 from typing import Any
@@ -10,19 +9,16 @@ import tensorflow as tf
 
 from tf_syncdist.training.capabilities.step_capabilities import StepCapabilities
 from tf_syncdist.training.compression import power_sgd
+from tf_syncdist.training.compression.assignments import AssignmentHistory
 from tf_syncdist.training.step.step_tracing import StepTracer, TracerHost
 from tf_syncdist.training.step.traced_step import TracedStep
 
-# A script that assigns its weights after more steps in a row is clipping or pruning them, and still
-# needs error feedback.
-_MAX_CONSECUTIVE_ROLLBACKS = 10
 # Fewer assignments are ordinary, such as restoring the best weights after each of two `fit` calls.
 _ASSIGNMENTS_FOR_WARNING = 3
 _REPEATEDLY_ASSIGNED = (
-    "the script repeatedly assigns weights that have low-rank compression. An assignment discards "
-    "the parts of earlier gradients that are not applied yet, which can reduce accuracy. If the "
-    "script assigns after every step, they are kept instead, even after a rollback. Use a Keras "
-    'constraint to change weights during training, or use compression="bfloat16"'
+    "the script or a callback repeatedly assigns weights that have low-rank compression. An "
+    "assignment can discard the parts of earlier gradients that are not applied yet, which may "
+    'reduce accuracy. If it does, use compression="bfloat16"'
 )
 _NOT_COMPRESSED = (
     "some gradients are sent without low-rank compression, because they are all-reduced outside of "
@@ -31,28 +27,13 @@ _NOT_COMPRESSED = (
 )
 
 
-@dataclasses.dataclass
-class _Assignments:
-    """Counts the steps before which the script has assigned one variable."""
-
-    last_step: int = -1
-    total: int = 0
-    consecutive: int = 0
-
-    def add(self, step: int) -> None:
-        if step != self.last_step:
-            self.total += 1
-            self.consecutive = self.consecutive + 1 if step == self.last_step + 1 else 1
-            self.last_step = step
-
-
 class LowRankTracer(StepTracer):
     """The tracer of a job with `LowRankCompression`."""
 
     def __init__(self, host: TracerHost, capabilities: StepCapabilities, rank: int) -> None:
         super().__init__(host, capabilities)
         self._compressor = power_sgd.PowerSgd(rank, host.registry)
-        self._assignments: dict[int, _Assignments] = {}
+        self._assignments: dict[int, AssignmentHistory] = {}
 
     def on_variable(self, variable: tf.Variable) -> None:
         super().on_variable(variable)
@@ -67,11 +48,11 @@ class LowRankTracer(StepTracer):
         errors = self._compressor.errors_of(variable)
         if not errors:
             return
-        assignments = self._assignments.setdefault(id(variable), _Assignments())
-        assignments.add(self.controller.run)
-        if assignments.total == _ASSIGNMENTS_FOR_WARNING:
+        history = self._assignments.setdefault(id(variable), AssignmentHistory())
+        keeps_error = history.record(self.controller.run, float(tf.linalg.global_norm(errors)))
+        if history.count == _ASSIGNMENTS_FOR_WARNING:
             self.say(_REPEATEDLY_ASSIGNED)
-        if assignments.consecutive <= _MAX_CONSECUTIVE_ROLLBACKS:
+        if not keeps_error:
             for error in errors:
                 error.assign(tf.zeros_like(error))
 
