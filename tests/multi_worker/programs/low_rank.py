@@ -124,7 +124,7 @@ def rolled_back():
     model.fit(FULL_X[:48], 1e12 * FULL_Y[:48], batch_size=16, verbose=0, callbacks=[assigns])
     model.set_weights(weights)
     result = solved(model, callbacks=[assigns])
-    result["error"] = max(*errors, result["error"])
+    result["error"] = float(np.max([*errors, result["error"]]))
     state = STRATEGY.extended.tracer._compressor.state_of(
         model.optimizer, model.weights[0].value, ""
     )
