@@ -4,6 +4,8 @@ import contextlib
 import os
 from collections.abc import Iterable, Iterator, Mapping
 
+from tf_syncdist.cluster import unnamed_files
+
 _VARIABLE = "TF_SYNCDIST_FAILED_TASKS"
 
 _JOINED = "joined"
@@ -17,12 +19,8 @@ def shared_list() -> Iterator[dict[str, str]]:
     joined their job. The list is a file without a name, so nothing is left behind however the
     launcher ends. Tasks open it through /proc.
     """
-    if not hasattr(os, "memfd_create"):
-        # Some builds of Python lack it. Tasks are told nothing then.
-        yield {}
-        return
-    with open(os.memfd_create("tf_syncdist_failed_tasks"), "rb") as file:
-        yield {_VARIABLE: f"/proc/{os.getpid()}/fd/{file.fileno()}"}
+    with unnamed_files.create() as file:
+        yield {_VARIABLE: unnamed_files.path_of(file)}
 
 
 def note(environment: Mapping[str, str], address: str, what: str = _JOINED) -> None:

@@ -4,12 +4,15 @@ import os
 import tempfile
 from typing import IO
 
+from tf_syncdist.cluster import memfd
+
 
 def create() -> IO[bytes]:
-    """Returns an empty file for reading and writing, in memory where Python supports that."""
-    if hasattr(os, "memfd_create"):
-        return open(os.memfd_create("tf_syncdist"), "r+b")
-    return tempfile.TemporaryFile()
+    """Returns an empty file for reading and writing, in memory where the host supports that."""
+    try:
+        return open(memfd.create("tf_syncdist"), "r+b")
+    except OSError:
+        return tempfile.TemporaryFile()
 
 
 def path_of(file: IO[bytes]) -> str:

@@ -6,23 +6,21 @@ The other process opens it through /proc, which takes the same user and process 
 """
 
 import contextlib
-import fcntl
 import mmap
 import os
 import secrets
 
 import numpy as np
 
+from tf_syncdist.cluster import memfd
 from tf_syncdist.cluster.limits import available_bytes
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 _TOKEN_BYTES = 16
 # A page, so that blocks in a segment stay aligned.
 _HEAD_BYTES = 4096
-# Not in Python's fcntl: since Linux 5.1, no further writable mapping can be made.
-_F_SEAL_FUTURE_WRITE = 0x10
 # With these, what is in memory stays there: the file is not cut, and no hole is made in it.
-_KEEP_SEALS = fcntl.F_SEAL_SHRINK | _F_SEAL_FUTURE_WRITE
+_KEEP_SEALS = memfd.SEAL_SHRINK | memfd.SEAL_FUTURE_WRITE
 _NAME = "tf_syncdist"
 
 # What Linux says of a page in /proc/self/pagemap.
@@ -70,14 +68,13 @@ class Segment:
             )
         fd = -1
         try:
-            fd = os.memfd_create(_NAME, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+            fd = memfd.create(_NAME)
             # Without this a machine without memory would answer a write by a fatal signal.
             os.posix_fallocate(fd, 0, _HEAD_BYTES + size)
             mapping = mmap.mmap(fd, _HEAD_BYTES + size)
             token = secrets.token_bytes(_TOKEN_BYTES)
             mapping[:_TOKEN_BYTES] = token
-            seals = _KEEP_SEALS | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals)
+            memfd.add_seals(fd, _KEEP_SEALS | memfd.SEAL_GROW | memfd.SEAL_SEAL)
         except OSError as e:
             if fd >= 0:
                 os.close(fd)
@@ -101,7 +98,7 @@ class Segment:
         except OSError as e:
             raise SegmentError(f"process {offer.pid}'s shared memory cannot be opened ({e})") from e
         try:
-            seals = fcntl.fcntl(fd, fcntl.F_GET_SEALS)
+            seals = memfd.seals_of(fd)
             if seals & _KEEP_SEALS != _KEEP_SEALS:
                 raise SegmentError(
                     f"process {offer.pid}'s shared memory is not sealed, so it could be shrunk"
