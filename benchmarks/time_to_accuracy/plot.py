@@ -29,7 +29,7 @@ _COLORS = {
 
 
 def plot(rows: Sequence[Row], path: str) -> None:
-    """Draws one panel per task from the rows of the slow_links part, with medians over seeds."""
+    """Draws one panel per task from the rows of the larger_models part, with medians over seeds."""
     pyplot = comparison.check()
     tasks = [task for task in _PANELS if select(rows, task=task)]
     figure, axes = pyplot.subplots(1, len(tasks), figsize=(5.5 * len(tasks), 4), squeeze=False)

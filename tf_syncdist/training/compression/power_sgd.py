@@ -144,10 +144,10 @@ def approximate_sums(
     lefts, sent = {}, list(gradients)
     for index, sketch in zip(states, sketches, strict=True):
         lefts[index] = for_exact_product(tf.linalg.qr(tf.cast(sketch, tf.float32)).q)
-        # On a CPU, this is several times faster than a product that transposes the large matrix.
+        # Without oneDNN, a product that transposes the large matrix is several times slower.
         own_right = tf.transpose(tf.matmul(lefts[index], matrices[index], transpose_a=True))
         sent[index] = tf.cast(own_right, FACTOR_DTYPE)
-    # The uncompressed gradients are sent last too, so that the same workers contribute to all.
+    # The uncompressed gradients share this all-reduce, although not its slices: dtypes differ.
     sums = all_reduce(sent)
     used = None if was_used is None else was_used()
     for index, state in states.items():
