@@ -28,7 +28,7 @@ import tf_syncdist
 from tf_syncdist.cluster.ports import reserve_ports
 
 from . import worker_slots
-from .forkserver import ForkedProcess, ForkServer
+from .forked import ForkedProcess, ForkServer
 
 PROGRAMS = Path(__file__).parent / "programs"
 _ROOT = Path(tf_syncdist.__file__).parents[1]

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from ...multi_worker import comparison
-from ...multi_worker.harness import PROGRAMS, Processes
+from ...multi_worker.harness import PROGRAMS, Processes, fork_server
 
 pytestmark = pytest.mark.timeout(500)
 
@@ -70,7 +70,7 @@ def test_a_late_worker_replays_to_the_same_bits(jobs):
 
 def test_a_restarted_worker_rejoins_with_the_same_bits(tmp_path):
     arguments = {"directory": str(tmp_path), "cases": ["restarted"], "options": {"min_workers": 1}}
-    script = [str(PROGRAMS / "low_rank.py"), json.dumps(arguments)]
+    script = [*fork_server().proxy_for(PROGRAMS / "low_rank.py"), json.dumps(arguments)]
     launch = ["-m", "tf_syncdist.launch", "--num_workers=2", "--max_restarts=1"]
     with Processes(tmp_path) as processes:
         processes.start("launcher", [*launch, *script], {})

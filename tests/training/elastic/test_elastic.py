@@ -2,7 +2,6 @@
 
 import collections
 import json
-import os
 import re
 import signal
 import subprocess
@@ -15,11 +14,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-import tf_syncdist
 from tf_syncdist.cluster.ports import reserve_ports
 
-from ...multi_worker.forkserver import ForkedProcess
-from ...multi_worker.harness import PROGRAMS, fork_server
+from ...multi_worker.forked import ForkedProcess
+from ...multi_worker.harness import PROGRAMS, environment, fork_server
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -73,15 +71,13 @@ def check_updates(lives: list[dict]) -> collections.Counter[int]:
 @pytest.mark.core
 def test_updates_are_the_same_whoever_comes_and_goes(tmp_path: Path) -> None:
     log = tmp_path / "log"
-    path = [_PROGRAM.parents[2] / "core_only", Path(tf_syncdist.__file__).parents[1]]
+    script = fork_server().proxy_for(_PROGRAM)
     with log.open("w") as file:
         launcher = subprocess.Popen(
-            [sys.executable, "-m", "tf_syncdist.launch", "--num_workers=1:2", str(_PROGRAM)],
+            [sys.executable, "-m", "tf_syncdist.launch", "--num_workers=1:2", *script],
             cwd=tmp_path,
             env={
-                **os.environ,
-                "PYTHONPATH": os.pathsep.join(map(str, path)),
-                "CUDA_VISIBLE_DEVICES": "-1",
+                **environment(),
                 "TEST_INPUT": "two steps at a time",
                 "TEST_OPTIONS": json.dumps({"min_workers": 1, "pieces": 8}),
             },

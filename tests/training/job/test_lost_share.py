@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from ...multi_worker.harness import PROGRAMS, Processes, run_job
+from ...multi_worker.harness import PROGRAMS, Processes, fork_server, run_job
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -22,7 +22,8 @@ def test_each_epoch_misses_other_examples(tmp_path, kind):
 
 def test_a_restarted_worker_gets_the_state_of_the_callbacks(tmp_path):
     arguments = json.dumps({"directory": str(tmp_path), "input": "callbacks"})
-    flags = ["--num_workers=2", "--max_restarts=1", str(PROGRAMS / "lost_share.py"), arguments]
+    script = fork_server().proxy_for(PROGRAMS / "lost_share.py")
+    flags = ["--num_workers=2", "--max_restarts=1", *script, arguments]
     with Processes(tmp_path) as processes:
         processes.start("launcher", ["-m", "tf_syncdist.launch", *flags], {})
         processes.wait(360, {})
