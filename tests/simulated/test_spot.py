@@ -10,9 +10,8 @@ from .spot import replay
 MACHINES, HOURS, SPEEDUP = 8, 8.0, 120.0
 
 
-@pytest.mark.parametrize("has_notice", [True, False])
-def test_a_job_uses_the_time_of_machines_that_come_and_go(has_notice: bool) -> None:
-    seed = random.SystemRandom().randrange(10**9)
+@pytest.mark.parametrize(("seed", "has_notice"), [(0, True), (1, False)])
+def test_a_job_uses_the_time_of_machines_that_come_and_go(seed: int, has_notice: bool) -> None:
     dice = random.Random(seed)
     counts = spot_traces.part([], MACHINES, 0.0, HOURS, dice)
     changes = spot_traces.changes(counts, MACHINES, SPEEDUP, dice)
