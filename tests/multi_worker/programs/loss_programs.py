@@ -11,8 +11,10 @@ import task
 import tensorflow as tf
 from keras import layers, ops
 
-strategy = task.sync_replicas(print_report=False, **task.ARGUMENTS.get("options", {}))
-ALONE = tf.distribute.OneDeviceStrategy("/cpu:0")
+OPTIONS = task.ARGUMENTS.get("options", {})
+strategy = (
+    None if task.ARGUMENTS.get("plain") else task.sync_replicas(print_report=False, **OPTIONS)
+)
 
 random = np.random.default_rng(0)
 # The last batch has a single example, so one worker has none.
@@ -186,9 +188,13 @@ def train(name, scope):
 
 
 def main():
+    if strategy is None:
+        cases = task.ARGUMENTS["cases"]
+        task.write(0, {name: train(name, contextlib.nullcontext) for name in cases})
+        return
     results, controller = {}, strategy._controller
     for name in task.ARGUMENTS["cases"]:
-        plain, messages = train(name, ALONE.scope), io.StringIO()
+        messages = io.StringIO()
         sites, on_traced = [], strategy.extended.tracer.on_traced
         strategy.extended.tracer.on_traced = lambda site: (sites.append(site), on_traced(site))  # noqa: B023
         controller._said.clear()
@@ -196,7 +202,7 @@ def main():
             results[name] = train(name, strategy.scope)
         strategy.extended.tracer.on_traced = on_traced
         exchanges = len(sites[-1].exchanges)
-        results[name] |= {"plain": plain, "messages": messages.getvalue(), "exchanges": exchanges}
+        results[name] |= {"messages": messages.getvalue(), "exchanges": exchanges}
     task.write(strategy.worker_index, results)
 
 

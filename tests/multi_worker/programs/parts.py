@@ -1,5 +1,6 @@
-"""Trains on batches that the workers do not divide, each time also as one process would."""
+"""Trains on batches that the workers do not divide, or computes the references."""
 
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -81,21 +82,28 @@ def weights_of(model: keras.Model) -> list[float]:
     return np.concatenate([w.reshape(-1) for w in model.get_weights()]).astype(float).tolist()
 
 
-def as_one_process(case: Case) -> dict[str, Any]:
-    """Trains a model of this worker alone, without tf.data, and returns what `fit` would show."""
-    with tf.distribute.OneDeviceStrategy("/cpu:0").scope():
-        model = made(**{k: v for k, v in case.options.items() if k != "steps_per_execution"})
-        found = []
-        for batch in twice(case.size):
-            # Older versions of Keras return means over all batches so far.
-            model.reset_metrics()
-            found.append((len(batch[0]), *model.train_on_batch(*batch)))
-        epochs = np.array(found).reshape(2, -1, 3)
+@functools.cache
+def as_one_process(size: int, accumulation_steps: int | None) -> dict[str, Any]:
+    """Trains in plain Keras, without tf.data, and returns what `fit` would show."""
+    model = made(gradient_accumulation_steps=accumulation_steps)
+    found = []
+    for batch in twice(size):
+        # Older versions of Keras return means over all batches so far.
+        model.reset_metrics()
+        found.append((len(batch[0]), *model.train_on_batch(*batch)))
+    epochs = np.array(found).reshape(2, -1, 3)
     means = [np.average(epoch[:, 1:], axis=0, weights=epoch[:, 0]).tolist() for epoch in epochs]
     return {"expected": weights_of(model), "means": means}
 
 
 def main() -> None:
+    if task.ARGUMENTS.get("plain"):
+        references = {
+            name: as_one_process(case.size, case.options.get("gradient_accumulation_steps"))
+            for name, case in CASES.items()
+        }
+        task.write(0, references)
+        return
     strategy = tf_syncdist.SyncReplicasStrategy(**task.patience())
     results = {}
     for name, case in CASES.items():
@@ -104,7 +112,7 @@ def main() -> None:
         history = case.train(model)
         logs = history.history if history else {}
         shown = [logs.get("loss"), logs.get("accuracy")]
-        results[name] = as_one_process(case) | {"weights": weights_of(model), "shown": shown}
+        results[name] = {"weights": weights_of(model), "shown": shown}
     task.write(strategy.worker_index, results)
 
 

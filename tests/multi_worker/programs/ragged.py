@@ -130,12 +130,12 @@ def main() -> None:
     log.setLevel(logging.WARNING)
     logging.getLogger("tf_syncdist").addHandler(log)
     results = {}
-    for name, case in CASES.items():
+    for name in task.ARGUMENTS.get("cases", CASES):
         keras.utils.set_random_seed(1)
         log.flush()
         try:
             with strategy.scope() if strategy else contextlib.nullcontext():
-                model, dataset = case()
+                model, dataset = CASES[name]()
             model.fit(dataset, shuffle=False, verbose=0)
             results[name] = {"weights": [w.tolist() for w in model.get_weights()], "error": None}
         except Exception:  # noqa: BLE001 - the test of this case reports it

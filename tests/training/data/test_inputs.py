@@ -11,6 +11,7 @@ pytestmark = pytest.mark.timeout(560)
 
 EXAMPLES = list(range(50))
 BATCHES = 7
+JOBS = {"plain": {"program": "parts.py", "workers": 0, "arguments": {"plain": True}}}
 
 
 def _epochs(rounds: list[list[list[int]]], steps: int) -> list[list[list[int]]]:
@@ -67,13 +68,13 @@ def parts(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     ],
 )
 def test_batches_that_workers_do_not_divide_train_as_in_one_process(
-    parts: JobResult, name: str
+    parts: JobResult, plain: dict, name: str
 ) -> None:
     weights = parts.common(name, "weights")
-    np.testing.assert_allclose(weights, parts.common(name, "expected"), rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose(weights, plain[name]["expected"], rtol=1e-5, atol=1e-6)
     losses, accuracies = parts.common(name, "shown")
     if losses and len(losses) == 2:
-        means = np.transpose(parts.common(name, "means"))
+        means = np.transpose(plain[name]["means"])
         np.testing.assert_allclose([losses, accuracies], means, rtol=1e-5)
 
 

@@ -38,7 +38,9 @@ EXACT_SOURCES = (
     "normalized_jacobian",
 )
 MAPPED = ("vectorized_map", "map_fn")
+COMPARED = (*EXACT, *EXACT_SOURCES, *MAPPED, "untraceable")
 JOBS = {
+    "plain": {"workers": 0, "arguments": {"cases": COMPARED, "plain": True}},
     "workers": {"workers": 2, "arguments": {"cases": (*EXACT, "untraceable", "noise")}},
     "sources": {
         "workers": 2,
@@ -47,16 +49,16 @@ JOBS = {
 }
 
 
-def assert_equals_plain_keras(result):
-    np.testing.assert_allclose(result["change"], result["plain"]["change"], rtol=1e-3, atol=1e-6)
-    for name, values in result["plain"]["history"].items():
+def assert_equals_plain_keras(result, expected):
+    np.testing.assert_allclose(result["change"], expected["change"], rtol=1e-3, atol=1e-6)
+    for name, values in expected["history"].items():
         np.testing.assert_allclose(result["history"][name], values, rtol=1e-3, atol=1e-6)
 
 
 @pytest.mark.parametrize("case", [*EXACT, *EXACT_SOURCES])
-def test_the_result_is_that_of_plain_keras_without_a_warning(jobs, case):
+def test_the_result_is_that_of_plain_keras_without_a_warning(jobs, plain, case):
     chief, other = jobs["workers" if case in EXACT else "sources"].each(case)
-    assert_equals_plain_keras(chief)
+    assert_equals_plain_keras(chief, plain[case])
     assert chief["change"] == other["change"]
     assert "docs/keras.md" not in chief["messages"]
 
@@ -66,16 +68,16 @@ def test_the_step_has_a_single_all_reduce(jobs, case):
     assert jobs["workers"].common(case, "exchanges") == 1
 
 
-def test_a_step_that_cannot_be_traced_gives_its_loss_the_global_batch(jobs):
+def test_a_step_that_cannot_be_traced_gives_its_loss_the_global_batch(jobs, plain):
     chief, _ = jobs["workers"].each("untraceable")
-    assert_equals_plain_keras(chief)
+    assert_equals_plain_keras(chief, plain["untraceable"])
     assert chief["messages"].count("cannot be traced") == 1
 
 
 @pytest.mark.parametrize("case", MAPPED)
-def test_gradients_in_a_map_over_uneven_parts_need_no_communication(jobs, case):
+def test_gradients_in_a_map_over_uneven_parts_need_no_communication(jobs, plain, case):
     chief, _ = jobs["sources"].each(case)
-    assert_equals_plain_keras(chief)
+    assert_equals_plain_keras(chief, plain[case])
     assert chief["exchanges"] == 1
     assert "the gradients that the step computes itself may differ" in chief["messages"]
 

@@ -7,10 +7,6 @@ from ...multi_worker.harness import Jobs
 
 pytestmark = pytest.mark.timeout(400)
 
-JOBS = {
-    "plain": {"workers": 0, "arguments": {"plain": True}},
-    "workers": {"workers": 2, "arguments": {"plain": False}},
-}
 EXACT = (
     "mean",
     "nonlinear_loss",
@@ -33,6 +29,10 @@ WARNED = {
     "centered": "the loss may differ",
     "sparse_column_sums": "the loss may differ",
     "row_count": "combines different examples",
+}
+JOBS = {
+    "plain": {"workers": 0, "arguments": {"plain": True, "cases": EXACT}},
+    "workers": {"workers": 2, "arguments": {"plain": False}},
 }
 
 
