@@ -9,7 +9,12 @@ from collections.abc import Iterable
 from pathlib import Path
 
 # Every test depends on these.
-_GLOBAL_FILES = ("setup.cfg", "pyproject.toml", "tests/conftest.py")
+_GLOBAL_FILES = (
+    "setup.cfg",
+    "pyproject.toml",
+    "tests/conftest.py",
+    "tests/core_only/sitecustomize.py",
+)
 
 
 def changed_paths(root: Path, revision: str) -> list[str]:

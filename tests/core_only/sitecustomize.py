@@ -5,8 +5,11 @@ takes to start.
 """
 
 import gc
+import os
 import sys
 
 sys.modules.update(dict.fromkeys(("pandas", "scipy", "sklearn")))
+if "TF_CONFIG" in os.environ:
+    sys.modules["matplotlib"] = None  # Commands other than workers may need it for `--plot`.
 # Importing TensorFlow creates a million objects, which the default threshold would scan many times.
 gc.set_threshold(50_000)

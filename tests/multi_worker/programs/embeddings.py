@@ -12,7 +12,8 @@ import tensorflow as tf
 from tf_syncdist.propagation import PriorityPropagation
 
 BATCH_SIZE, STEPS, WIDTH = 24, 12, 32
-SMALL, LARGE = 600, 1_000_000
+# A large table has 64 MB. Above 32 MiB, malloc maps new memory, so a copy shows in the peak.
+SMALL, LARGE = 600, 500_000
 
 optimizers = keras.optimizers
 CASES = {
