@@ -11,7 +11,7 @@ import pytest
 from tf_syncdist.aggregation.job import Job
 from tf_syncdist.aggregation.rounds.rounds import Outcome
 from tf_syncdist.aggregation.workers.outbox import Refused
-from tf_syncdist.cluster import memfd
+from tf_syncdist.cluster import unnamed_files
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.shared_segment import host_id
@@ -47,13 +47,13 @@ def sealed() -> Iterator[Callable[..., pb.Segment]]:
     with contextlib.ExitStack() as stack:
 
         def make(size: int, number: int = 0, filled: bool = True, seals: int = 0x1F) -> pb.Segment:
-            fd = memfd.create("tf_syncdist_test")
+            fd = unnamed_files.create_memfd("tf_syncdist_test")
             stack.callback(os.close, fd)
             os.ftruncate(fd, 4096 + size)
             os.pwrite(fd, b"t" * 16, 0)
             if filled:
                 os.posix_fallocate(fd, 0, 4096 + size)
-            memfd.add_seals(fd, seals & ~memfd.SEAL_WRITE)
+            unnamed_files.add_seals(fd, seals & ~unnamed_files.SEAL_WRITE)
             return pb.Segment(id=number, pid=os.getpid(), fd=fd, size=size, token=b"t" * 16)
 
         yield make
@@ -80,8 +80,8 @@ def test_memory_with_which_the_service_could_be_harmed_is_not_used(
     good = sealed(size)
     holes, shrinks, pierced = (
         sealed(2**40, 1, filled=False),
-        sealed(size, 2, seals=memfd.SEAL_GROW),
-        sealed(size, 3, seals=memfd.SEAL_SHRINK),
+        sealed(size, 2, seals=unnamed_files.SEAL_GROW),
+        sealed(size, 3, seals=unnamed_files.SEAL_SHRINK),
     )
     with at_most():
         ok, *errors = answers(job, outbox, good, holes, shrinks, pierced, good)

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import tf_syncdist
-from tf_syncdist.cluster import memfd
+from tf_syncdist.cluster import unnamed_files
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire.shared_segment import Segment, SegmentError, host_id
 
@@ -97,7 +97,7 @@ def test_nobody_but_the_creator_can_write_and_nobody_can_change_the_size() -> No
 def test_what_is_no_segment_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(bytes(100_000))
-    unsealed = memfd.create("test")
+    unsealed = unnamed_files.create_memfd("test")
     os.ftruncate(unsealed, 100_000)
     reading, writing = os.pipe()
     with (

@@ -12,7 +12,7 @@ import secrets
 
 import numpy as np
 
-from tf_syncdist.cluster import memfd
+from tf_syncdist.cluster import unnamed_files
 from tf_syncdist.cluster.limits import available_bytes
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -20,7 +20,7 @@ _TOKEN_BYTES = 16
 # A page, so that blocks in a segment stay aligned.
 _HEAD_BYTES = 4096
 # With these, what is in memory stays there: the file is not cut, and no hole is made in it.
-_KEEP_SEALS = memfd.SEAL_SHRINK | memfd.SEAL_FUTURE_WRITE
+_KEEP_SEALS = unnamed_files.SEAL_SHRINK | unnamed_files.SEAL_FUTURE_WRITE
 _NAME = "tf_syncdist"
 
 # What Linux says of a page in /proc/self/pagemap.
@@ -68,13 +68,15 @@ class Segment:
             )
         fd = -1
         try:
-            fd = memfd.create(_NAME)
+            fd = unnamed_files.create_memfd(_NAME)
             # Without this a machine without memory would answer a write by a fatal signal.
             os.posix_fallocate(fd, 0, _HEAD_BYTES + size)
             mapping = mmap.mmap(fd, _HEAD_BYTES + size)
             token = secrets.token_bytes(_TOKEN_BYTES)
             mapping[:_TOKEN_BYTES] = token
-            memfd.add_seals(fd, _KEEP_SEALS | memfd.SEAL_GROW | memfd.SEAL_SEAL)
+            unnamed_files.add_seals(
+                fd, _KEEP_SEALS | unnamed_files.SEAL_GROW | unnamed_files.SEAL_SEAL
+            )
         except OSError as e:
             if fd >= 0:
                 os.close(fd)
@@ -98,7 +100,7 @@ class Segment:
         except OSError as e:
             raise SegmentError(f"process {offer.pid}'s shared memory cannot be opened ({e})") from e
         try:
-            seals = memfd.seals_of(fd)
+            seals = unnamed_files.seals_of(fd)
             if seals & _KEEP_SEALS != _KEEP_SEALS:
                 raise SegmentError(
                     f"process {offer.pid}'s shared memory is not sealed, so it could be shrunk"
