@@ -44,6 +44,7 @@ WAY = plan([TensorSpec("float32", (4,))], 100, 1)
 FOUR = np.ones(4, "<f4").tobytes()
 GOOD = {"num_slices": 1, "dtype": pb.FLOAT32, "elements": 4, "layout": WAY.layout}
 STRANGERS = 500
+MAX_LIST_BYTES = 32 * 2**20
 
 # What no correct worker sends, and what is too much of something.
 REFUSED = {grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.RESOURCE_EXHAUSTED}
@@ -72,10 +73,16 @@ def numbers(field: object, near: tuple[int, ...]) -> st.SearchStrategy:
     }[field.type]
 
 
+def many_copies(value: object) -> list[object]:
+    """Repeats a value up to 2,000 times. Without a bound in bytes, nested lists reach 36 GB."""
+    size = value.ByteSize() if hasattr(value, "ByteSize") else 0
+    return [value] * min(2000, 1 + MAX_LIST_BYTES // max(1, size))
+
+
 def anything(field: object, near: tuple[int, ...]) -> st.SearchStrategy:
     """Likewise, for fields with several values, too."""
     one = numbers(field, near)
-    many = st.lists(one, max_size=3) | one.map(lambda v: [v] * 2000)
+    many = st.lists(one, max_size=3) | one.map(many_copies)
     return many if field.is_repeated else one
 
 
