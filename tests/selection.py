@@ -39,17 +39,38 @@ def _tests_for_one(root: Path, path: Path) -> set[Path]:
         return set(tests.rglob("test_*.py"))
     if top == "tests" and path.suffix == ".py":
         return _users_of(tests, root / path)
-    if path.suffix == ".md":
-        return set((tests / "commands").glob("test_*.py"))
+    if top == "protos" or path.is_relative_to("tf_syncdist/proto"):
+        return _tests_of_module(tests, "proto")
     if top == "tf_syncdist":
         if len(path.parts) == 2:
-            return _naming(tests, rf"tf_syncdist(\.| import ){path.stem}\b", "test_*.py")
+            return _tests_of_module(tests, path.stem)
         # A subpackage without a folder of its own is tested with its parent.
         folder = tests.joinpath(*path.parts[1:-1])
         while not folder.is_dir():
             folder = folder.parent
         return set(folder.glob("test_*.py"))
-    return set((tests / top).glob("test_*.py"))
+    selected = set((tests / top).glob("test_*.py")) | _readers_of(tests, path)
+    # The documented commands also run the benchmarks and examples.
+    if path.suffix == ".md" or top in ("benchmarks", "examples"):
+        selected.update((tests / "commands").glob("test_*.py"))
+    return selected
+
+
+def _tests_of_module(tests: Path, name: str) -> set[Path]:
+    """Returns the test files that name `tf_syncdist.NAME`, or whose conftest.py does."""
+    pattern = rf"tf_syncdist(\.| import ){name}\b"
+    selected = _naming(tests, pattern, "test_*.py")
+    for conftest in _naming(tests, pattern, "conftest.py"):
+        selected |= _users_of(tests, conftest)
+    return selected
+
+
+def _readers_of(tests: Path, path: Path) -> set[Path]:
+    """Returns the test files that name a page, an example or a data file, or its subfolder."""
+    patterns = [rf"\b{re.escape(path.name)}"]
+    if len(path.parts) > 2:
+        patterns.append(rf'/( ")?{re.escape(path.parent.name)}\b')
+    return _naming(tests, "|".join(patterns), "test_*.py")
 
 
 def _users_of(tests: Path, changed: Path) -> set[Path]:

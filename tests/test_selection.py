@@ -1,6 +1,9 @@
 """`--changed_since` finds the tests for a change, and tests/ keeps mirroring the package."""
 
+import json
+import shutil
 import subprocess
+import sys
 import threading
 from pathlib import Path
 
@@ -21,6 +24,15 @@ TESTS = ROOT / "tests"
         ("tf_syncdist/launch.py", "cluster/test_restarted_fit.py", "cutoff"),
         ("tests/multi_worker/programs/models.py", "training/step/test_models.py", "cluster"),
         ("tests/training/data/dividing.py", "training/data/test_sharding.py", "training/step"),
+        ("tf_syncdist/launch.py", "cluster/test_launcher.py", "cutoff"),
+        ("protos/tf_syncdist.proto", "transport/test_service_fuzz.py", "examples"),
+        ("tf_syncdist/proto/tf_syncdist_pb2.py", "transport/test_service_fuzz.py", "examples"),
+        ("tests/certificates/p384.pem", "transport/test_credentials.py", "training"),
+        ("benchmarks/allreduce/child.py", "commands/test_commands.py", "training"),
+        ("examples/kubernetes/job.yaml", "platforms/test_kubernetes.py", "training"),
+        ("examples/train_mnist.py", "platforms/test_slurm.py", "training"),
+        ("docs/tutorial.md", "cluster/test_tutorial.py", "training"),
+        ("docs/search.md", "examples/test_search.py", "training"),
         ("docs/input.md", "commands/test_commands.py", "training"),
         ("examples/train_mnist.py", "examples/test_examples.py", "training"),
     ],
@@ -53,6 +65,29 @@ def test_committed_modified_and_untracked_files_count_as_changed(tmp_path):
     (tmp_path / "untracked").touch()
     changed = selection.changed_paths(tmp_path, "HEAD~1")
     assert sorted(changed) == ["committed file", "modified", "untracked"]
+
+
+def test_only_complete_and_passing_files_get_a_duration(tmp_path):
+    shutil.copy(TESTS / "durations.py", tmp_path)
+    (tmp_path / "durations.json").write_text("{}")
+    (tmp_path / "conftest.py").write_text(
+        "import durations\n"
+        "def pytest_configure(config): config.pluginmanager.register(durations.Recorder())"
+    )
+    second_tests = {
+        "whole": "@pytest.mark.slow\ndef test_omitted(): pass",
+        "filtered": "def test_omitted(): pass",
+        "failing": "def test_second(): assert False",
+        "named": "def test_second(): pass",
+    }
+    for name, second in second_tests.items():
+        (tmp_path / f"test_{name}.py").write_text(
+            f"import pytest\ndef test_first(): pass\n{second}"
+        )
+    files = ["test_whole.py", "test_filtered.py", "test_failing.py", "test_named.py::test_first"]
+    command = [sys.executable, "-m", "pytest", "-n1", "-k", "not omitted", *files]
+    subprocess.run(command, cwd=tmp_path, timeout=200)
+    assert list(json.loads((tmp_path / "durations.json").read_text())) == ["test_whole.py"]
 
 
 def test_a_job_waits_until_enough_worker_slots_are_free(tmp_path):

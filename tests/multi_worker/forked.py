@@ -96,7 +96,8 @@ class ForkServer:
     """
 
     def __init__(self, environment: Mapping[str, str]) -> None:
-        self._directory = tempfile.TemporaryDirectory()
+        # A socket's path is limited to 107 bytes, which TMPDIR alone may exceed.
+        self._directory = tempfile.TemporaryDirectory(dir="/tmp")
         self._address = os.path.join(self._directory.name, "socket")
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(self._address)
@@ -131,6 +132,7 @@ class ForkServer:
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
+        self._process.stdout.close()
         self._directory.cleanup()
 
 
