@@ -34,7 +34,8 @@ class Recorder:
     """A pytest plugin. With pytest-xdist, the workers measure and the controller writes.
 
     A file is recorded only if all its tests, except the slow ones, ran without a failure. The time
-    of a partial run could move a long file into the core.
+    of a partial run could move a long file into the core. For the same reason, a run with skipped
+    tests never shortens a recorded time.
     """
 
     def __init__(self) -> None:
@@ -43,6 +44,7 @@ class Recorder:
         self._collected: collections.Counter[Path] = collections.Counter()
         self._remaining: dict[str, int] = {}
         self._failed: set[str] = set()
+        self._with_skips: set[str] = set()
 
     @pytest.hookimpl(wrapper=True)
     def pytest_make_collect_report(self):
@@ -72,6 +74,8 @@ class Recorder:
         properties = dict(report.user_properties)
         if report.failed:
             self._failed.add(file)
+        if report.skipped:
+            self._with_skips.add(file)
         if report.when == "teardown":
             self._remaining[file] = self._remaining.get(file, properties[_TEST_COUNT]) - 1
         totals = self._totals.setdefault(file, {"seconds": 0.0, "cpu_seconds": 0.0})
@@ -86,6 +90,9 @@ class Recorder:
             for file, totals in self._totals.items()
             if self._remaining.get(file) == 0 and file not in self._failed
         }
+        for file in self._with_skips & complete.keys() & recorded().keys():
+            if complete[file]["seconds"] < recorded()[file]["seconds"]:
+                del complete[file]
         if others := sorted(self._totals.keys() - complete.keys()):
             print(f"\nNot recorded, because tests failed or did not run: {', '.join(others)}")
         lines = [

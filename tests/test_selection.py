@@ -69,7 +69,8 @@ def test_committed_modified_and_untracked_files_count_as_changed(tmp_path):
 
 def test_only_complete_and_passing_files_get_a_duration(tmp_path):
     shutil.copy(TESTS / "durations.py", tmp_path)
-    (tmp_path / "durations.json").write_text("{}")
+    before = {"test_skipping.py": {"seconds": 500.0, "cpu_seconds": 500.0}}
+    (tmp_path / "durations.json").write_text(json.dumps(before))
     (tmp_path / "conftest.py").write_text(
         "import durations\n"
         "def pytest_configure(config): config.pluginmanager.register(durations.Recorder())"
@@ -78,6 +79,7 @@ def test_only_complete_and_passing_files_get_a_duration(tmp_path):
         "whole": "@pytest.mark.slow\ndef test_omitted(): pass",
         "filtered": "def test_omitted(): pass",
         "failing": "def test_second(): assert False",
+        "skipping": "def test_second(): pytest.skip()",
         "named": "def test_second(): pass",
     }
     for name, second in second_tests.items():
@@ -85,9 +87,19 @@ def test_only_complete_and_passing_files_get_a_duration(tmp_path):
             f"import pytest\ndef test_first(): pass\n{second}"
         )
     files = ["test_whole.py", "test_filtered.py", "test_failing.py", "test_named.py::test_first"]
-    command = [sys.executable, "-m", "pytest", "-n1", "-k", "not omitted", *files]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-n1",
+        "-k",
+        "not omitted",
+        "test_skipping.py",
+        *files,
+    ]
     subprocess.run(command, cwd=tmp_path, timeout=200)
-    assert list(json.loads((tmp_path / "durations.json").read_text())) == ["test_whole.py"]
+    after = json.loads((tmp_path / "durations.json").read_text())
+    assert after.pop("test_whole.py") and after == before
 
 
 def test_a_job_waits_until_enough_worker_slots_are_free(tmp_path):
