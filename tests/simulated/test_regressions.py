@@ -6,9 +6,10 @@ import re
 import pytest
 
 from . import faults, hosts
-from .job import Job
+from .job import Job, Settings
 from .program import Program
 from .test_guarantees import expect_training, isolate, play, wait_for
+from .test_scenarios import Script
 from .watch import PLANNED
 
 
@@ -190,3 +191,34 @@ def test_a_pause_of_the_whole_job_during_a_recovery_evicts_no_worker(seed: int) 
         assert not [text for *_, text in job.world.log if "has not reconnected" in text]
 
     play(seed, scenario, workers=3)
+
+
+@pytest.mark.parametrize("is_elastic", [False, True])
+def test_an_aggregator_is_killed_during_the_initial_broadcast(is_elastic):
+    """Only the worker whose share is skipped warns: neither an elastic nor a restarted one."""
+    job = Job(0, Settings((), workers=3, first=3 if is_elastic else 0, compute_seconds=0.4))
+
+    def scenario(job):
+        late = job.hosts[2]
+        wait_for(job, lambda: late.session, "worker 2 to connect")
+        receive = late.session.receive_variables
+
+        def receive_after_failure(specs):
+            late.session.receive_variables = receive
+            job.world.at(0.2, job.hosts[0].kill_service)
+            job.world.sleep(8.0)
+            return receive(specs)
+
+        late.session.receive_variables = receive_after_failure
+        expect_training(job)
+        job.hosts[1].kill_worker()
+        expect_training(job)
+
+    def workers_that(phrase):
+        return [int(text.split()[1]) for *_, text in result.log if phrase in text]
+
+    job.faults = Script(job, [(0.0, scenario)])
+    result = job.run()
+    assert not result.wrong
+    assert workers_that("from a peer and resumes") == [2, 1]
+    assert workers_that("missed the broadcast") == ([] if is_elastic else [2])

@@ -80,10 +80,13 @@ def test_a_job_goes_on_after_an_error_of_its_service(
     service.config = service.config._replace(min_workers=3)
     workers = service.workers()
     failing = Failing(monkeypatch, owner, name, first)
+    # An error during the initial broadcast costs gradients; the next test covers that case.
+    synchronized = threading.Barrier(3, timeout=60)
 
     def program(index: int) -> None:
         worker, site = workers[index], workers[index].site()
-        worker.do_runs(site, RUNS)
+        worker.do_run(site, compute=synchronized.wait)
+        worker.do_runs(site, RUNS - 1)
         worker.session.collectives.barrier(Collective("metrics").at(RUNS))
         # What is only done now and then fails later.
         while not failing.has_failed:
@@ -97,6 +100,34 @@ def test_a_job_goes_on_after_an_error_of_its_service(
     assert failing.has_failed
     assert len({worker.bytes for worker in workers}) == 1
     assert sum(worker.counts[0] for worker in workers) == 3 * most
+
+
+@pytest.mark.parametrize("machines", [1, 3])
+def test_a_worker_warns_if_an_error_interrupts_the_initial_broadcast(serve, machines):
+    service = serve(3) if machines == 1 else hosts(serve, 3)
+    service.config = service.config._replace(min_workers=3)
+    *punctual, late = workers = service.workers()
+    receive, has_caught_up = late.session.receive_variables, threading.Event()
+
+    def receive_after_error(specs):
+        late.session.receive_variables = receive
+        service.until(lambda: all(worker.modes for worker in punctual))
+        service.servers[0].job.fail(MemoryError("injected"))
+        service.until(lambda: any("reconnected" in text for text in service.notices[2]))
+        return receive(specs)
+
+    def train(worker):
+        worker.do_runs(worker.site(), RUNS)
+        if worker is late:
+            has_caught_up.set()
+        worker.answer(has_caught_up)
+
+    late.session.receive_variables = receive_after_error
+    service.together(*(functools.partial(train, worker) for worker in workers))
+    assert len({worker.bytes for worker in workers}) == 1
+    assert [worker.counts[0] == RUNS for worker in workers] == [True, True, False]
+    warnings = [sum("missed the broadcast" in text for text in w.notices) for w in workers]
+    assert warnings == [0, 0, 1]
 
 
 def test_a_service_that_fails_again_and_again_ends_the_job_with_the_reason(

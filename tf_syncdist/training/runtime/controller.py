@@ -514,6 +514,22 @@ class RunController:
                 f"worker {self._session.config.worker} restored its training state from a peer "
                 f"and resumes at step {self._resume_at}"
             )
+            self._warn_of_missed_broadcast()
+
+    def _warn_of_missed_broadcast(self) -> None:
+        """Warns if a worker that started with the job had to restore its variables from a peer.
+
+        Such a worker is connected while it catches up, so the job never reports it as absent.
+        """
+        config = self._session.config
+        if config.elastic or self._session.wait_started().in_progress:
+            return
+        self._on_notice(
+            f"worker {config.worker} missed the broadcast of the initial variables because its "
+            "connection broke. The job skips its share of each batch until it has caught up, so "
+            "the result may differ from single-process Keras. With `elastic=True`, the other "
+            "workers compute that share"
+        )
 
     def _refresh(self) -> None:
         """Takes over the state of an up-to-date worker."""
