@@ -15,6 +15,8 @@ from .multi_worker.harness import JobResult, Jobs
 # Files that were recorded at no more than this belong to the core without a marker.
 _MAX_CORE_SECONDS = 6.0
 
+_CHANGED_PATHS = pytest.StashKey[list[str]]()
+
 # Hypothesis takes an example of 0.2 s for an error, but other tests may have the cores meanwhile.
 hypothesis.settings.register_profile(
     "shared_cores", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
@@ -46,6 +48,8 @@ def pytest_configure(config: pytest.Config) -> None:
             signal.signal(number, lambda *_: None)
     # pytest-xdist would begin with the files that have the most tests.
     config.option.loadscopereorder = False
+    if config.option.changed_since:
+        config.stash[_CHANGED_PATHS] = _changed_paths(config)
     if config.option.record_durations:
         config.pluginmanager.register(durations.Recorder())
 
@@ -86,15 +90,26 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(key=lambda item: -recorded.get(item.path, math.inf))
 
 
-def _keep_core_and_changed(config: pytest.Config, items: list[pytest.Item]) -> None:
+def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
+    """Lists the changed paths for which a passing run proves little."""
+    for path in config.stash.get(_CHANGED_PATHS, []):
+        is_present = (config.rootpath / path).exists()
+        if is_present and not selection.tests_for(config.rootpath, [path]):
+            terminalreporter.write_line(f"--changed_since: {path!r} selects no tests", yellow=True)
+
+
+def _changed_paths(config: pytest.Config) -> list[str]:
     revision = config.option.changed_since
     try:
-        changed = selection.changed_paths(config.rootpath, revision)
+        return selection.changed_paths(config.rootpath, revision)
     except subprocess.CalledProcessError:
         raise pytest.UsageError(
             f"--changed_since must be a git revision, such as main. Received: {revision!r}"
         ) from None
-    files = selection.tests_for(config.rootpath, changed)
+
+
+def _keep_core_and_changed(config: pytest.Config, items: list[pytest.Item]) -> None:
+    files = selection.tests_for(config.rootpath, config.stash[_CHANGED_PATHS])
     kept, deselected = [], []
     for item in items:
         (kept if item.path in files or item.get_closest_marker("core") else deselected).append(item)

@@ -50,12 +50,34 @@ def test_every_subpackage_of_training_has_a_folder_of_tests():
     ] == []
 
 
-def test_committed_modified_and_untracked_files_count_as_changed(tmp_path):
+@pytest.fixture
+def git(tmp_path):
+    """Runs git commands in a new repository at `tmp_path`."""
+
     def git(*arguments):
         identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
         subprocess.run(["git", *identity, *arguments], cwd=tmp_path, check=True)
 
     git("init", "--quiet")
+    return git
+
+
+def test_the_summary_lists_changed_paths_that_select_no_tests(tmp_path, git):
+    shutil.copytree(TESTS, tmp_path / "tests", ignore=shutil.ignore_patterns("test_*", "*.pyc"))
+    shutil.copy(ROOT / ".gitignore", tmp_path)
+    git("add", ".")
+    git("commit", "--quiet", "--message=harness")
+    (tmp_path / "tests/test_new.py").write_text("def test_new(): pass")
+    (tmp_path / "untested.sh").touch()
+    options = ["-n1", "--import-mode=importlib", "--rootdir=.", "--changed_since=HEAD"]
+    command = [sys.executable, "-m", "pytest", *options, "tests/test_new.py"]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=200)
+    assert "1 passed" in output
+    notices = [line for line in output.splitlines() if "selects no tests" in line]
+    assert notices == ["--changed_since: 'untested.sh' selects no tests"]
+
+
+def test_committed_modified_and_untracked_files_count_as_changed(tmp_path, git):
     for names in (["unchanged", "modified"], ["committed file"]):
         for name in names:
             (tmp_path / name).write_text(name)

@@ -1,0 +1,29 @@
+"""The jobs of a test file run only on demand, and only once."""
+
+import pytest
+
+from .harness import Jobs
+
+SCRIPT = """
+import json, pathlib, sys
+arguments = json.loads(sys.argv[1])
+with open(arguments["starts"], "a") as file:
+    print(arguments["name"], file=file)
+pathlib.Path("worker-0.json").write_text("{}")
+sys.exit(arguments["name"] == "failing")
+"""
+
+
+def test_a_job_runs_once_and_only_if_a_test_needs_it(tmp_path, tmp_path_factory):
+    script, starts = tmp_path / "script.py", tmp_path / "starts"
+    script.write_text(SCRIPT)
+    settings = {
+        name: {"workers": 0, "arguments": {"name": name, "starts": str(starts)}}
+        for name in ("unused", "passing", "failing")
+    }
+    jobs = Jobs(str(script), tmp_path_factory, settings)
+    for _ in range(2):
+        assert jobs["passing"].results == {0: {}}
+        with pytest.raises(AssertionError, match="status 1"):
+            jobs["failing"]
+    assert starts.read_text().split() == ["passing", "failing"]
