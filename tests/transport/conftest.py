@@ -298,6 +298,14 @@ def serve(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Service]]:
         return _PATIENCE_SECONDS if is_default else patience(detector)
 
     monkeypatch.setattr(FailureDetector, "timeout_seconds", be_patient)
+    configured_timeout = SessionConfig.failure_timeout_seconds.fget
+
+    def worker_timeout(config: SessionConfig) -> float:
+        # Otherwise workers would leave an aggregator that a busy machine has stalled for 3 s.
+        is_default = config.detection_seconds == SessionConfig._field_defaults[_DETECTION]
+        return _PATIENCE_SECONDS if is_default and config.can_move else configured_timeout(config)
+
+    monkeypatch.setattr(SessionConfig, "failure_timeout_seconds", property(worker_timeout))
 
     def start(*args: Any, **kwargs: Any) -> Service:
         started.append(Service(*args, **kwargs))

@@ -212,7 +212,9 @@ def test_streams_that_say_nothing_are_ended_and_few(serve: Serve) -> None:
             return [train(hang(over), timeout=60) for train in trains]
 
         silent = six()
-        service.until(lambda: len(server.streams) == 6)
+        for call in silent:
+            # The server sends it once the stream counts toward the limit.
+            assert call.initial_metadata()
         assert [end(call) for call in six()] == [grpc.StatusCode.RESOURCE_EXHAUSTED] * 6
         for call in silent:
             call.cancel()

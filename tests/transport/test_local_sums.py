@@ -160,7 +160,7 @@ def test_whatever_happens_nothing_counts_twice(
         worker._apply = functools.partial(apply, worker)
         worker.do_runs(worker.site("a", "b"), 80)
         done.add(worker)
-        while len(done) < 4:
+        while len(done) < 4 and not stop.is_set():
             worker.controller.answer_state_requests()
             time.sleep(0.01)
 
