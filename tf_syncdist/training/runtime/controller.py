@@ -527,8 +527,8 @@ class RunController:
         self._on_notice(
             f"worker {config.worker} missed the broadcast of the initial variables because its "
             "connection broke. The job skips its share of each batch until it has caught up, so "
-            "the result may differ from single-process Keras. With `elastic=True`, the other "
-            "workers compute that share"
+            "the result may differ from a run without failures. Restart the job if you need an "
+            "exact result"
         )
 
     def _refresh(self) -> None:
