@@ -3,6 +3,7 @@
 tests/ mirrors the package, so a changed module selects the tests in the folder of the same name.
 """
 
+import os
 import re
 import subprocess
 from collections.abc import Iterable
@@ -23,8 +24,8 @@ def changed_paths(root: Path, revision: str) -> list[str]:
         ["diff", "-z", "--name-only", "--no-renames", "--merge-base", revision, "--"],
         ["ls-files", "-z", "--others", "--exclude-standard"],
     )
-    output = "".join(subprocess.check_output(["git", *c], cwd=root, text=True) for c in commands)
-    return [path for path in output.split("\0") if path]
+    output = b"".join(subprocess.check_output(["git", *c], cwd=root) for c in commands)
+    return [os.fsdecode(path) for path in output.split(b"\0") if path]
 
 
 def tests_for(root: Path, paths: Iterable[str]) -> set[Path]:
@@ -48,6 +49,8 @@ def _tests_for_one(root: Path, path: Path) -> set[Path]:
         folder = tests.joinpath(*path.parts[1:-1])
         while not folder.is_dir():
             folder = folder.parent
+        if folder == tests:
+            return _tests_of_module(tests, path.parts[1])
         return set(folder.glob("test_*.py"))
     selected = set((tests / top).glob("test_*.py")) | _readers_of(tests, path)
     # The documented commands also run the benchmarks and examples.

@@ -1,6 +1,7 @@
 """`--changed_since` finds the tests for a change, and tests/ keeps mirroring the package."""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -41,6 +42,10 @@ def test_a_path_selects_its_tests_only(changed, selected, not_selected):
     files = selection.tests_for(ROOT, [changed])
     assert TESTS / selected in files
     assert not [file for file in files if file.is_relative_to(TESTS / not_selected)]
+
+
+def test_a_new_package_without_tests_selects_none():
+    assert not selection.tests_for(ROOT, ["tf_syncdist/untested/module.py"])
 
 
 def test_every_subpackage_of_training_has_a_folder_of_tests():
@@ -85,8 +90,10 @@ def test_committed_modified_and_untracked_files_count_as_changed(tmp_path, git):
         git("commit", "--quiet", "--message=files")
     (tmp_path / "modified").write_text("other")
     (tmp_path / "untracked").touch()
+    latin1_name = os.fsdecode(b"caf\xe9")
+    (tmp_path / latin1_name).touch()
     changed = selection.changed_paths(tmp_path, "HEAD~1")
-    assert sorted(changed) == ["committed file", "modified", "untracked"]
+    assert sorted(changed) == [latin1_name, "committed file", "modified", "untracked"]
 
 
 def test_only_complete_and_passing_files_get_a_duration(tmp_path):
