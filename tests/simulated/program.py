@@ -217,6 +217,12 @@ class Program:
     def specs(self) -> list[tuple]:
         return [("weights", "float32", self.weights.shape)]
 
+    def record_step(self, _: object) -> None:
+        """There is only one `fit`, so every variable is current."""
+
+    def last_fits(self) -> list[int]:
+        return [0] * len(self.specs())
+
     def read(self) -> list[np.ndarray]:
         return [self.weights]
 

@@ -203,11 +203,11 @@ def test_an_aggregator_is_killed_during_the_initial_broadcast(is_elastic):
         wait_for(job, lambda: late.session, "worker 2 to connect")
         receive = late.session.receive_variables
 
-        def receive_after_failure(specs):
+        def receive_after_failure(*args):
             late.session.receive_variables = receive
             job.world.at(0.2, job.hosts[0].kill_service)
             job.world.sleep(8.0)
-            return receive(specs)
+            return receive(*args)
 
         late.session.receive_variables = receive_after_failure
         expect_training(job)

@@ -66,6 +66,12 @@ class Store:
     def specs(self) -> list[tuple]:
         return self._specs(self._common)
 
+    def record_step(self, _: object) -> None:
+        """There is only one `fit`, so every variable is current."""
+
+    def last_fits(self) -> list[int]:
+        return [0] * len(self.specs())
+
     def read(self) -> list[np.ndarray]:
         return [self.values[n] for n in self._common]
 

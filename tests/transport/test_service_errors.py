@@ -109,12 +109,12 @@ def test_a_worker_warns_if_an_error_interrupts_the_initial_broadcast(serve, mach
     *punctual, late = workers = service.workers()
     receive, has_caught_up = late.session.receive_variables, threading.Event()
 
-    def receive_after_error(specs):
+    def receive_after_error(*args):
         late.session.receive_variables = receive
         service.until(lambda: all(worker.modes for worker in punctual))
         service.servers[0].job.fail(MemoryError("injected"))
         service.until(lambda: any("reconnected" in text for text in service.notices[2]))
-        return receive(specs)
+        return receive(*args)
 
     def train(worker):
         worker.do_runs(worker.site(), RUNS)

@@ -528,7 +528,7 @@ class Resume(_message.Message):
     def __init__(self, step: _Optional[int] = ..., missed: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StateManifest(_message.Message):
-    __slots__ = ("request", "step", "rounds", "variables", "lineage", "is_void", "keep")
+    __slots__ = ("request", "step", "rounds", "variables", "lineage", "is_void", "keep", "last_fits")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
@@ -536,6 +536,7 @@ class StateManifest(_message.Message):
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     IS_VOID_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
+    LAST_FITS_FIELD_NUMBER: _ClassVar[int]
     request: int
     step: int
     rounds: int
@@ -543,7 +544,8 @@ class StateManifest(_message.Message):
     lineage: int
     is_void: bool
     keep: bool
-    def __init__(self, request: _Optional[int] = ..., step: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., lineage: _Optional[int] = ..., is_void: bool = ..., keep: bool = ...) -> None: ...
+    last_fits: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, request: _Optional[int] = ..., step: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., lineage: _Optional[int] = ..., is_void: bool = ..., keep: bool = ..., last_fits: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class BeatRequest(_message.Message):
     __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_worker_slot", "job_seed")

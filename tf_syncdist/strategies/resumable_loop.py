@@ -138,10 +138,12 @@ class ResumableLoop:
         worker = self._worker
         if worker.has_rounds:
             worker.recover()
-            worker.stopping.begin_fit()
+            worker.begin_fit()
         fit = worker.stopping.fit if worker.has_rounds else 0
         try:
-            if not worker.is_past_fit():
+            if worker.is_past_fit():
+                worker.warn_of_skipped_fit()
+            else:
                 yield from self._remaining_epochs(dataset, count, fit)
         finally:
             worker.begin_section(fit, ScriptPhase.OUTSIDE_FIT)

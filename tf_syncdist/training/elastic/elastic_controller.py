@@ -184,17 +184,11 @@ class ElasticController(RunController):
         self._computes: tuple[int, ...] = ()
         self._since: float | None = None
         self._total: list[np.ndarray] = []
-        self._trained: set[int] = set()
         # Last step for which the input pipeline has prefetched this worker's pieces.
         self._prepared_until = -1
 
-    def take_trained(self) -> set[int] | None:
-        trained, self._trained = self._trained, set()
-        return trained
-
     def begin(self, traced_step: StepRecord, *shares: float) -> Mode:
         mode = super().begin(traced_step, *shares)
-        self._trained |= traced_step.used
         if mode is not Mode.SKIP:
             self._pieces.begin(self.run)
         self._total = []

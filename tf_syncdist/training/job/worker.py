@@ -120,7 +120,7 @@ class Worker:
     def _before_step(self) -> None:
         fatal_errors.check(self.session)
         self.failures.recover()
-        self.epochs.forget_sums()
+        self.epochs.begin_step()
         self.stopping.before_step()
 
     def _forget_steps(self) -> None:
@@ -186,6 +186,20 @@ class Worker:
         """Rejoins the other workers if the last `fit` has failed; call it before any exchange."""
         if self.has_rounds:
             self.failures.recover()
+
+    def begin_fit(self) -> None:
+        """Counts a `fit` call, or the loop of a `ResumableLoop`."""
+        self.stopping.begin_fit()
+        if self.has_rounds:
+            self.epochs.begin_fit()
+
+    def warn_of_skipped_fit(self) -> None:
+        say(
+            f"worker {self.role.task_index} skips a `fit` or training loop that the job completed "
+            "before this process joined. On this worker, the history is empty, and the model stays "
+            "untrained unless a later training step uses it. Do not save or evaluate it here; "
+            "load its weights from a file"
+        )
 
     def is_past_fit(self) -> bool:
         """Returns whether the job had completed the current `fit` when this worker joined."""

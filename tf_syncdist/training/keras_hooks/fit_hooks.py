@@ -224,7 +224,7 @@ class FitHooks:
         """Wraps a multi-worker `fit` to coordinate data order, backups, stopping and failures."""
         worker = self.worker
         worker.seeds.fold()
-        worker.stopping.begin_fit()
+        worker.begin_fit()
         begin_section = functools.partial(worker.begin_section, worker.stopping.fit)
         begin_section(ScriptPhase.TRAIN_BEGIN)
 
@@ -436,6 +436,7 @@ class FitHooks:
         # Keras has created the metrics in the meantime.
         own_logs.take_in(model, worker.registry.knows)
         if worker.is_past_fit():
+            worker.warn_of_skipped_fit()
             return sys.maxsize
         started, fit = worker.session.wait_started(), worker.stopping.fit
         is_late = started.in_progress and fit == started.epoch.fit

@@ -59,6 +59,8 @@ class EpochState:
         self._assignments = 0
         # For each metric variable: the combined value, and this worker's local values at that time.
         self._sums: dict[int, tuple[np.ndarray, list[np.ndarray]]] = {}
+        # The same from before the latest `fit`, valid until a step uses the variable again.
+        self._earlier_sums: dict[int, tuple[np.ndarray, list[np.ndarray]]] = {}
 
     def add(
         self,
@@ -125,12 +127,24 @@ class EpochState:
     def forget_steps(self) -> None:
         """Excludes all steps so far from the next metric aggregation, after a failed `fit`."""
         self.last_step, self._computed = self._controller.runs_done
-        self._controller.take_trained()
+        self._state.usage.forget_steps()
+        self.forget_sums()
+
+    def begin_fit(self) -> None:
+        """Stops combining the metrics of earlier steps, but keeps their combined values."""
+        usage = self._state.usage
+        earlier = {key: s for key, s in self._earlier_sums.items() if key not in usage.current}
+        self._earlier_sums, self._sums = earlier | self._sums, {}
+        usage.begin_fit()
+
+    def begin_step(self) -> None:
+        """Drops the combined values of the current metrics, which the step will change."""
         self._sums.clear()
 
     def forget_sums(self) -> None:
-        """Drops the cached cross-worker metric values when a training step or evaluation begins."""
+        """Drops the cached cross-worker metric values when an evaluation begins."""
         self._sums.clear()
+        self._earlier_sums.clear()
 
     def read(self, variable: tf.Variable, may_all_reduce: bool) -> tf.Tensor | None:
         """Returns a metric variable's value over all workers, or `None` to use the local value.
@@ -141,6 +155,8 @@ class EpochState:
         if may_all_reduce and id(variable) in self._metrics:
             self.synchronize()
         found = self._sums.get(id(variable))
+        if found is None and id(variable) not in self._state.usage.current:
+            found = self._earlier_sums.get(id(variable))
         if found is None:
             return None
         total, held = found
@@ -156,9 +172,12 @@ class EpochState:
 
     def _reduce(self, compares: bool) -> None:
         # Workers that joined late do not have the variables of previously trained models.
-        trained = self._controller.take_trained()
+        usage = self._state.usage
+        trained = usage.take_recent()
+        if not self._session.config.elastic:
+            trained |= usage.current
         metrics, kept = (
-            [v for key, v in known.items() if trained is None or key in trained]
+            [v for key, v in known.items() if key in trained]
             for known in (self._metrics, self._kept)
         )
         kept = [v for v in kept if not variables.is_recurrent_state(v)]

@@ -44,7 +44,7 @@ class MixingState(CommonState):
         # Reset only the new variables; the learners of other models keep their values.
         self._learners.restart(self._new)
 
-    def assign(self, values: Sequence[np.ndarray]) -> None:
+    def assign(self, values: Sequence[np.ndarray | None]) -> None:
         super().assign(values)
         self._learners.restart()
 

@@ -123,6 +123,7 @@ class RunController:
         self.input.times.begin_run()
         with remember_first_error(self):
             self._on_begin()
+            self._store.record_step(site)
             self._session.begin_run()
             self._exchanges.begin(self.run, site)
             self._kept = None
@@ -338,10 +339,6 @@ class RunController:
         pending = None if self.is_running else self._pending
         return pending is not None and variable in pending.site.deferral.variables
 
-    def take_trained(self) -> set[int] | None:
-        """Returns what runs have used since it was asked last; `None` for all there is."""
-        return None
-
     @property
     def last_plans(self) -> list[ExchangePlan]:
         """The all-reduces of the last step that had any."""
@@ -398,7 +395,8 @@ class RunController:
             run = max(self.run, self._resume_at)
             rounds = sum(self._session.counts.values())
             values, specs = self._kept or (self._store.read(), self._store.specs())
-            self._session.give_variables(request, run, values, specs, rounds)
+            last_fits = self._store.last_fits()
+            self._session.give_variables(request, run, values, specs, rounds, last_fits)
 
     def keep_state(self, keeps: bool = True) -> None:
         """Has other workers given the variables as they are now, whatever the program writes.
@@ -542,7 +540,7 @@ class RunController:
     def _take_over(self, giver: int | None = None, **how: bool) -> None:
         """Takes over another worker's state; runs before it are skipped."""
         self._session.request_variables(self.run, giver, **how)
-        state = self._session.receive_variables(self._store.specs())
+        state = self._session.receive_variables(self._store.specs(), self._store.last_fits())
         if not state.told.keep:
             # The state has the pending update.
             self._pending = self._kept = None

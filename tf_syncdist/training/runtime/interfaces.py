@@ -52,8 +52,14 @@ class VariableStore(Protocol):
     def specs(self) -> list[VariableSpec]:
         """Describes the synchronized variables."""
 
+    def record_step(self, traced_step: Any) -> None:
+        """Records that a step is about to use its variables."""
+
+    def last_fits(self) -> list[int]:
+        """Returns the number of the latest `fit` that used each synchronized variable."""
+
     def read(self) -> list[np.ndarray]:
         """Returns the values of the synchronized variables."""
 
-    def assign(self, values: Sequence[np.ndarray]) -> None:
-        """Overwrites the synchronized variables."""
+    def assign(self, values: Sequence[np.ndarray | None]) -> None:
+        """Overwrites the synchronized variables, skipping `None` values."""

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.training.runtime.variable_usage import VariableUsage
 from tf_syncdist.training.step.traced_step import TracedStep
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals import variables as vars_lib
@@ -23,6 +24,7 @@ class CommonState:
     def __init__(self, registry: VariableRegistry, accumulates_sums: bool = False) -> None:
         self._accumulates_sums = accumulates_sums
         self._registry = registry
+        self.usage = VariableUsage()
         self._common: list[tf.Variable] = []
         self._names: dict[int, str] = {}
         # Those of common variables that another worker calls otherwise.
@@ -70,11 +72,19 @@ class CommonState:
     def specs(self) -> list[Spec]:
         return vars_lib.specs(self._common, self._names)
 
+    def record_step(self, traced_step: TracedStep) -> None:
+        self.usage.record(traced_step.used)
+
+    def last_fits(self) -> list[int]:
+        return [self.usage.last_fit(id(variable)) for variable in self._common]
+
     def read(self) -> list[np.ndarray]:
         return vars_lib.read(self._common)
 
-    def assign(self, values: Sequence[np.ndarray]) -> None:
-        vars_lib.assign(self._common, values)
+    def assign(self, values: Sequence[np.ndarray | None]) -> None:
+        for variable, value in zip(self._common, values, strict=True):
+            if value is not None:
+                vars_lib.assign([variable], [value])
         self.now_common(self._common)
         self._registry.reset_compression()
         if self._accumulates_sums:
@@ -100,9 +110,12 @@ class CommonState:
 
     def fingerprints(self, leave_out: set[int]) -> list[tuple[str, int]]:
         """Returns names and 64 bits of all common variables but those with these identities."""
+        # Namesakes are compared by position, and a restarted worker has only the latest ones.
+        ordered = sorted(self._common, key=lambda variable: -self.usage.last_fit(id(variable)))
+        specs = vars_lib.specs(ordered, self._names)
         return [
             (name, vars_lib.fingerprint(variable))
-            for variable, (name, _, _) in zip(self._common, self.specs(), strict=True)
+            for variable, (name, _, _) in zip(ordered, specs, strict=True)
             if id(variable) not in leave_out
         ]
 

@@ -14,12 +14,10 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Connection
 from tf_syncdist.transport.session.link import Link, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
+from tf_syncdist.transport.session.variable_matching import Spec, UsedVariable, match
 from tf_syncdist.transport.wire import messages
 
 _CHUNK_BYTES = 2**20
-
-# Name, dtype and shape of a variable.
-Spec = tuple[str, str, tuple[int, ...]]
 
 # A receiver of state waits this long before it asks again, so that a worker which is always far
 # behind does not keep the others busy ("Replays" in docs/semantics.md).
@@ -38,7 +36,8 @@ class GivenVariables(NamedTuple):
     """Variables of another worker, as they are before run `run`.
 
     Args:
-        values: `None` for those that all workers held alike at the start.
+        values: `None` for those that this worker keeps: all workers had the same initial value, or
+            the peer skipped the `fit` that trained them.
         rounds: How many rounds the other worker has taken part in; 0 at the start of a job.
         names: At the start, what worker 0 calls the variables.
         told: What the other worker has said of them, but at the start.
@@ -78,29 +77,23 @@ class _Incoming:
         last = chunk.variable + 1 == chunk.num_variables
         self.is_complete = last and chunk.offset + payload.nbytes == chunk.total
 
-    def take(self, specs: Sequence[Spec]) -> list[np.ndarray]:
-        """Returns some of the variables, found by their names where these were given."""
-        given = [(v.name, v.dtype, tuple(v.shape)) for v in self.manifest.variables]
-        places: dict[Spec, list[int]] = {}
-        for place, spec in enumerate(given or specs):
-            places.setdefault(spec, []).append(place)
-        values = []
-        for name, dtype, shape in specs:
-            found = places.get((name, dtype, shape))
-            if not found:
-                raise ModelMismatchError(
-                    f"Cannot restore from a peer: its training state lacks the variable {name} "
-                    f"({dtype}, shape {list(shape)}). Build the same model and use the same "
-                    "optimizer on every worker."
-                )
-            value = np.frombuffer(self.buffers.get(found.pop(0), b""), dtype)
-            if value.size != int(np.prod(shape)):
-                raise ServiceError(
-                    f"Expected {int(np.prod(shape))} value(s) for {name}. Received: {value.size}. "
-                    "Every worker must build the same model."
-                )
-            values.append(value.reshape(shape))
-        return values
+    def variables(self) -> list[UsedVariable]:
+        specs = [(v.name, v.dtype, tuple(v.shape)) for v in self.manifest.variables]
+        return _with_fits(specs, self.manifest.last_fits)
+
+    def value(self, position: int, spec: Spec) -> np.ndarray:
+        name, dtype, shape = spec
+        value = np.frombuffer(self.buffers.get(position, b""), dtype)
+        if value.size != int(np.prod(shape)):
+            raise ServiceError(
+                f"Expected {int(np.prod(shape))} value(s) for {name}. Received: {value.size}. "
+                "Every worker must build the same model."
+            )
+        return value.reshape(shape)
+
+
+def _with_fits(specs: Sequence[Spec], last_fits: Sequence[int]) -> list[UsedVariable]:
+    return list(map(UsedVariable, specs, last_fits or [0] * len(specs)))
 
 
 class StateTransfer(SessionPart):
@@ -120,6 +113,8 @@ class StateTransfer(SessionPart):
         self._asked_at = -_STATE_PAUSE_SECONDS
         # Fingerprints of the variables that this worker holds in common with others.
         self._common: list[int] = []
+        # Fingerprints of the job's variables from `fit` calls that this worker skipped.
+        self._skipped: list[int] = []
         # What all begin to train, with worker 0's names, and which of it worker 0 is to give.
         self._start: Sequence[Spec] = ()
         self._differing: Sequence[int] = ()
@@ -181,6 +176,7 @@ class StateTransfer(SessionPart):
         values: Sequence[np.ndarray],
         variables: Sequence[Spec] = (),
         rounds: int = 0,
+        last_fits: Sequence[int] = (),
     ) -> None:
         """Sends this worker's variables as they are before run `run`.
 
@@ -189,6 +185,7 @@ class StateTransfer(SessionPart):
             variables: What they are, so that the receiver may want some of them, or have them in
                 another order; not said at the start.
             rounds: How many rounds this worker has taken part in, one way or another.
+            last_fits: The latest `fit` that used each variable.
         """
         if not request:
             values = [values[number] for number in self._differing]
@@ -196,6 +193,7 @@ class StateTransfer(SessionPart):
         if variables:
             specs = [pb.VariableSpec(name=n, dtype=d, shape=s) for n, d, s in variables]
             manifest = pb.StateManifest(request=request, step=run, rounds=rounds, variables=specs)
+            manifest.last_fits.extend(last_fits)
             exchanges = self._link.exchanges
             manifest.lineage, manifest.is_void = exchanges.lineage, exchanges.is_void
             self._send(stream, pb.ToAggregator(state_manifest=manifest))
@@ -208,7 +206,9 @@ class StateTransfer(SessionPart):
                 buffer = data[offset : offset + _CHUNK_BYTES]
                 self._send(stream, pb.ToAggregator(state_chunk=chunk), buffer)
 
-    def receive_variables(self, specs: Sequence[Spec]) -> GivenVariables | None:
+    def receive_variables(
+        self, specs: Sequence[Spec], last_fits: Sequence[int] = ()
+    ) -> GivenVariables | None:
         """Waits for variables that were asked for, or that worker 0 gives at the start.
 
         Returns `None` if that is past the start and did not give all of them, so that they have to
@@ -241,13 +241,22 @@ class StateTransfer(SessionPart):
             self._changed.notify_all()
             if not start:
                 told = state.manifest
-                values = [] if told.keep else state.take(specs)
+                values = [] if told.keep else self._pick(state, _with_fits(specs, last_fits))
                 return GivenVariables(state.run, values, told.rounds, (), told)
             self.hold(start)
-        values = state.take([specs[number] for number in self._differing])
-        for number, value in zip(self._differing, values, strict=True):
-            given[number] = value
+        for position, number in enumerate(self._differing):
+            given[number] = state.value(position, specs[number])
         return GivenVariables(state.run, given, names=names)
+
+    def _pick(self, state: _Incoming, own: list[UsedVariable]) -> list[np.ndarray | None]:
+        """Returns a peer's value for each of this worker's variables; see `GivenVariables`."""
+        positions, skipped = match(own, state.variables() or own)
+        # A peer that was restarted too knows fewer of them.
+        self._skipped = max(self._skipped, [stable_hash([spec]) for spec in skipped], key=len)
+        return [
+            None if position is None else state.value(position, variable.spec)
+            for position, variable in zip(positions, own, strict=True)
+        ]
 
     def request_variables(
         self,
@@ -308,7 +317,11 @@ class StateTransfer(SessionPart):
     @property
     def _are_trained(self) -> bool:
         """Whether the others train already what this worker is about to."""
-        return bool(self._wanted) and self._link.job_state.trains(self._wanted, self._common)
+        held = self._common
+        if self._skipped and self._wanted <= Counter(held):
+            # The script has built the same model again, so the skipped ones are only namesakes.
+            held = held + self._skipped
+        return bool(self._wanted) and self._link.job_state.trains(self._wanted, held)
 
     def _forget_wanted(self) -> None:
         self._wanted = Counter()
