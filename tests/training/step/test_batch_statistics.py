@@ -12,11 +12,22 @@ JOBS = comparison.jobs_for(
 )
 JOBS["3"]["arguments"]["options"] = {"synchronize_batch_norm": True}
 JOBS["2"]["arguments"]["options"] = {"propagation": "auto"}
+JOBS["elastic"] = {
+    "workers": 2,
+    "arguments": {
+        "cases": ["loaded"],
+        "options": {"synchronize_batch_norm": True, "elastic": True, "min_workers": 2, "pieces": 4},
+    },
+}
 
 
 @pytest.mark.parametrize("case", ["loaded", "masked"])
 def test_the_option_gives_the_result_of_one_process(jobs, case):
     comparison.assert_equals_plain_keras(jobs, 3, case)
+
+
+def test_an_elastic_job_updates_the_moving_statistics_once_per_step(jobs):
+    comparison.assert_equals_plain_keras(jobs, "elastic", "loaded")
 
 
 def test_a_layer_costs_one_all_reduce_in_each_direction(jobs):

@@ -141,6 +141,7 @@ class StagedStep:
     ) -> None:
         self._traced, self._graph, self._compiles = traced, traced.graph, compiles
         definition = self._graph.as_graph_def()
+        _bypass_custom_gradients(definition.node)
         self._library = definition.library
         self._functions = {f.signature.name: f for f in self._library.function}
         self._outputs = tf.nest.flatten(traced.structured_outputs, expand_composites=True)
@@ -167,6 +168,11 @@ class StagedStep:
         own |= states
         common |= {key for key, v in used.items() if v.trainable and v.dtype.is_floating}
         operations = self._read()
+        # A synchronized layer must update its moving statistics once per step, not once per piece.
+        # `Dependence` finds those that are updated from a piece, and keeps them local.
+        statistics = filter(variables.is_batch_statistic, local)
+        handles = {id(copy.handle) for v in statistics for copy in adapter.components(v)}
+        own -= handles & {key for operation in operations for key in operation.writes}
         dependence = Dependence(operations, own, common)
         if dependence.apart:
             self._average(dependence.apart)
@@ -315,6 +321,24 @@ class StagedStep:
             if number in found:
                 found.update(self._operations[number].inputs)
         return sorted(found & within)
+
+
+def _bypass_custom_gradients(nodes: Sequence[Any]) -> None:
+    """Connects the consumers of each `IdentityN` to the inputs that it forwards.
+
+    `tf.custom_gradient` passes its results and its arguments through one such node, so the result
+    of an all-reduce would seem to depend on the piece.
+    """
+    sources = {
+        f"{node.name}:{index}": source
+        for node in nodes
+        if node.op == "IdentityN"
+        for index, source in enumerate(_inputs(node))
+    }
+    for node in nodes:
+        for index, name in enumerate(_inputs(node)):
+            while name in sources:
+                node.input[index] = name = sources[name]
 
 
 def _inputs(step: Any) -> list[str]:
