@@ -3,10 +3,12 @@
 from typing import Any
 
 import keras
+import numpy as np
 import pytest
 
 from tf_syncdist.training.keras_hooks.training_settings import (
     first_difference,
+    of_arrays,
     packed,
     settings_of,
 )
@@ -109,3 +111,16 @@ def test_what_is_a_workers_own_is_not_compared(one: dict, other: dict) -> None:
 def test_who_has_heard_nothing_compares_nothing() -> None:
     assert first_difference(b"", _settings(), worker=1) == ""
     assert first_difference(bytes([1, 2, 3]), _settings(), worker=1) == ""
+
+
+def test_checksums_distinguish_labels_with_the_same_sum():
+    def checksum(y):
+        return of_arrays({"y": y}, compares=True)
+
+    random = np.random.default_rng(0)
+    soft, other_soft = random.dirichlet(np.ones(3), (2, 60))
+    classes = np.arange(60) // 20
+    assert checksum(soft) == checksum(soft.astype("float32"))
+    assert checksum(soft) != checksum(other_soft)
+    assert checksum(classes) != checksum(classes[::-1])
+    assert checksum(np.eye(3)[classes]) != checksum(np.eye(3)[classes[::-1]])

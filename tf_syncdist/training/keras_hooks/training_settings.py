@@ -111,12 +111,18 @@ def of_arrays(arguments: Mapping[str, Any], compares: bool) -> dict[str, str]:
         samples = [
             a[:: len(a) // _MOST_ITEMS + 1] for a in arrays if a.ndim and a.dtype.kind in "biuf"
         ]
-        sums = [
-            np.abs(sample, dtype=np.float64).sum(where=np.isfinite(sample)) for sample in samples
-        ]
+        sums = [_weighted_sum(sample) for sample in samples]
         if sums:
             found[f"the sum of some rows of {name}"] = f"{sum(sums):.5g}" if compares else _UNKNOWN
     return found
+
+
+def _weighted_sum(array: np.ndarray) -> float:
+    """Weights by row and column, because all one-hot or soft labels have the same plain sum."""
+    values = np.abs(array, dtype=np.float64)
+    values *= np.linspace(1, 2, values.shape[-1])
+    row_sums = values.sum(tuple(range(1, values.ndim)), where=np.isfinite(array))
+    return float(row_sums @ np.linspace(1, 2, len(row_sums)))
 
 
 def _learned(layer: keras.Layer) -> str:
