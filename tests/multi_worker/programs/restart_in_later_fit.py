@@ -35,10 +35,12 @@ class Failures(keras.callbacks.Callback):
 
     common_epochs = 0
 
+    def on_train_batch_end(self, batch, logs=None):
+        if strategy.worker_index == 1 and not IS_RESTARTED:
+            os.kill(os.getpid(), signal.SIGKILL)
+
     def on_epoch_end(self, epoch, logs=None):
         index, present = strategy.worker_index, list(strategy._worker.epochs.present)
-        if index == 1 and not IS_RESTARTED:
-            os.kill(os.getpid(), signal.SIGKILL)
         if present == [index]:
             # Lets the other worker catch up.
             time.sleep(0.3)

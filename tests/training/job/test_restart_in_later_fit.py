@@ -27,4 +27,5 @@ def test_both_workers_end_with_the_same_state(tmp_path, script, options):
         assert chief["first_afterwards"] == chief["first"]
     log = processes.text("launcher")
     assert log.count("restarting it") == log.count("worker 1 skips a `fit`") == 1, log
+    assert log.count("training metrics omit") == ("elastic" in options), log
     assert log.count("diverged") == log.count("on purpose") == 1, log

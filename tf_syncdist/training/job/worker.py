@@ -197,8 +197,9 @@ class Worker:
         say(
             f"worker {self.role.task_index} skips a `fit` or training loop that the job completed "
             "before this process joined. On this worker, the history is empty, and the model stays "
-            "untrained unless a later training step uses it. Do not save or evaluate it here; "
-            "load its weights from a file"
+            "untrained unless a later training step uses it. Its scores, saved files and "
+            "predictions are then wrong, as is the whole job's result if the script trains on "
+            "those predictions. Load the model's weights from a file before you use it"
         )
 
     def is_past_fit(self) -> bool:

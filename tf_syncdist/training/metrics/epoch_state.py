@@ -13,6 +13,7 @@ import tensorflow as tf
 from tf_syncdist.propagation.variable_names import unnumbered
 from tf_syncdist.training.graph_analysis.update_rules import UpdateRule, joint
 from tf_syncdist.training.metrics import combining
+from tf_syncdist.training.metrics.lost_metrics import LostMetrics
 from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.training.runtime.divergence import WeightFingerprints
 from tf_syncdist.training.step.common_variables import CommonState
@@ -41,6 +42,7 @@ class EpochState:
         self._session = session
         self._state = state
         self._controller = controller
+        self._lost_metrics = LostMetrics(session, controller)
         self._metrics: dict[int, tf.Variable] = {}
         # State that layers and user code update in training, and the subset that is always
         # averaged. Recurrent states are never combined, because they belong to each worker's own
@@ -140,6 +142,7 @@ class EpochState:
     def begin_step(self) -> None:
         """Drops the combined values of the current metrics, which the step will change."""
         self._sums.clear()
+        self._lost_metrics.begin_step()
 
     def forget_sums(self) -> None:
         """Drops the cached cross-worker metric values when an evaluation begins."""
@@ -202,6 +205,7 @@ class EpochState:
             bool(any_lacks_callback_state),
             reduced.workers,
         )
+        self._lost_metrics.warn(reduced.workers)
         weights.resync_if_diverged(reduced)
         if has_any_assigned:
             self._compare_weights()

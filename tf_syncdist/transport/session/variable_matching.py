@@ -1,6 +1,6 @@
 """Pairs a worker's variables with those in a peer's training state.
 
-Names are not unique: two optimizers share theirs, as do models built after `clear_session`.
+Names are not unique: models and optimizers repeat theirs after `clear_session`, for example.
 Positions differ if one of the workers was restarted, and so lacks the variables of earlier `fit`
 calls. The latest `fit` that used a variable tells such namesakes apart.
 """

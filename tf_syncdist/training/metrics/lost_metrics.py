@@ -1,0 +1,45 @@
+"""Warns when a worker leaves an elastic job before its training metrics have been combined.
+
+Other jobs report the worker's absence, which changes their weights too.
+"""
+
+from collections.abc import Collection
+
+from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.transport.session.session import Session
+
+
+class LostMetrics:
+    """Compares the job's members at a metric reduction with those at the first step before it."""
+
+    def __init__(self, session: Session, controller: RunController) -> None:
+        self._session, self._controller = session, controller
+        self._initial: dict[int, int] = {}
+
+    def begin_step(self) -> None:
+        if self._session.config.elastic and not self._initial:
+            self._initial = self._incarnations()
+
+    def warn(self, contributors: Collection[int]) -> None:
+        """Warns if a member's process is not among the `contributors` to a reduction."""
+        initial, self._initial = self._initial, {}
+        if not initial:
+            return
+        current = self._incarnations()
+        # A contributor may have finished its script since.
+        survivors = [
+            worker
+            for worker, incarnation in initial.items()
+            if current.get(worker, incarnation if worker in contributors else None) == incarnation
+        ]
+        if 0 < len(survivors) < len(initial) and self._session.config.worker == min(survivors):
+            self._controller.say_once(
+                "a worker was lost during this epoch, so the epoch's training metrics omit the "
+                "examples that it had computed. The gradients are complete. Let callbacks monitor "
+                "a validation metric if they need exact values",
+                is_common=False,
+            )
+
+    def _incarnations(self) -> dict[int, int]:
+        state = self._session.job_state.message
+        return dict(zip(state.members, state.processes, strict=False))
