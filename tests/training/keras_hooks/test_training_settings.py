@@ -124,3 +124,10 @@ def test_checksums_distinguish_labels_with_the_same_sum():
     assert checksum(soft) != checksum(other_soft)
     assert checksum(classes) != checksum(classes[::-1])
     assert checksum(np.eye(3)[classes]) != checksum(np.eye(3)[classes[::-1]])
+
+
+def test_checksums_keep_the_names_and_values_that_checkpoints_store():
+    assert of_arrays({"x": np.array([[1.0, -2.0], [np.nan, 4.0]])}, compares=True) == {
+        "the sum of some rows of x": "7",
+        "the weighted sum of some rows of x": "21",
+    }

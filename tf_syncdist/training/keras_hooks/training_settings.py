@@ -111,10 +111,17 @@ def of_arrays(arguments: Mapping[str, Any], compares: bool) -> dict[str, str]:
         samples = [
             a[:: len(a) // _MOST_ITEMS + 1] for a in arrays if a.ndim and a.dtype.kind in "biuf"
         ]
-        sums = [_weighted_sum(sample) for sample in samples]
-        if sums:
-            found[f"the sum of some rows of {name}"] = f"{sum(sums):.5g}" if compares else _UNKNOWN
+        if not samples:
+            continue
+        # Checkpoints store these by name, so a new formula needs a new name.
+        for kind, checksum in (("sum", _plain_sum), ("weighted sum", _weighted_sum)):
+            value = f"{sum(map(checksum, samples)):.5g}" if compares else _UNKNOWN
+            found[f"the {kind} of some rows of {name}"] = value
     return found
+
+
+def _plain_sum(array: np.ndarray) -> float:
+    return float(np.abs(array, dtype=np.float64).sum(where=np.isfinite(array)))
 
 
 def _weighted_sum(array: np.ndarray) -> float:
