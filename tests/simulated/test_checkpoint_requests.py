@@ -1,13 +1,14 @@
 """Scripted jobs in which a timer or SIGTERM makes some workers request a checkpoint."""
 
 import collections
+import math
 
 import pytest
 
 from tf_syncdist.training.job.checkpoint_requests import CheckpointRequests
 from tf_syncdist.transport.collectives.description import Collective, Yields
 
-from .fits import STEPS, FitHost, FitJob
+from .fits import STEPS, FitHost, FitJob, FitProgram
 from .job import Settings
 from .test_fits import kill_first_service, once_at
 
@@ -19,7 +20,7 @@ pytestmark = [
 ]
 
 
-def checkpoints(seed, ps, askers, at, is_urgent, fault=lambda *_: None):
+def checkpoints(seed, ps, askers, at, is_urgent, fault=lambda *_: None, job_type=FitJob):
     """Returns, by the step of the second `fit`, the workers that each checkpoint includes."""
     requests, taken = {}, collections.defaultdict(set)
 
@@ -34,7 +35,7 @@ def checkpoints(seed, ps, askers, at, is_urgent, fault=lambda *_: None):
             saving = Collective("checkpoint", yields=Yields.SECOND).at(controller.run, step)
             taken[step] |= {*session.collectives.barrier(saving)}
 
-    job = FitJob(seed, Settings((), ps=ps, compute_seconds=0.3), on_batch_end)
+    job = job_type(seed, Settings((), ps=ps, compute_seconds=0.3), on_batch_end)
     result = job.run()
     assert not result.wrong, result.wrong
     assert [host.outcomes for host in job.hosts] == [[STEPS] * 3] * 4
@@ -49,6 +50,32 @@ def test_sigterm_on_all_workers_adds_no_step(seed, ps):
 def test_one_worker_gets_a_checkpoint_of_all_within_two_steps(seed, ps, is_urgent):
     ((step, workers),) = checkpoints(seed, ps, [2], 5, is_urgent).items()
     assert 5 < step <= 7 and workers == {*ALL}
+
+
+class AccumulatingJob(FitJob):
+    """Has an all-reduce in every sixth step, and steps that are faster than the network."""
+
+    def program_type(self, *args):
+        return FitProgram(*args, 6)
+
+    def compute_on(self, host):
+        self.world.sleep(1e-4)
+        return 1.0
+
+
+def test_a_timer_includes_workers_that_accumulate_gradients(seed, ps):
+    """Steps without an all-reduce do not wait for the aggregator, and can outrun its decision."""
+
+    def pause(host, fit, step):
+        world = host.job.world
+        if (fit, step) == (1, 1):
+            # All workers resume at the same time, and worker 0 sends its request.
+            world.sleep(math.ceil(world.now) + 1 - world.now)
+        elif (host.index, fit, step) == (0, 1, 2):
+            world.sleep(0.5)
+
+    taken = checkpoints(seed, ps, [0], 1, False, pause, AccumulatingJob)
+    assert taken == {6: {*ALL}}
 
 
 def test_a_request_after_the_last_step_blocks_no_worker(seed, ps):

@@ -87,6 +87,10 @@ class JobState:
         found = self._decided.get((kind, about))
         return None if found is None else found.step
 
+    def checkpoint_of(self, fit: int) -> pb.StepDecision | None:
+        """Returns the latest decision that a `fit` takes a checkpoint, if there is one."""
+        return self._decided.get((pb.CHECKPOINT_DUE, fit))
+
     def failure_of(self, fit: int) -> pb.StepDecision | None:
         """Returns the decision that a `fit` has failed for all workers, if there is one."""
         found = self._decided.get((pb.FIT_FAILS, fit))

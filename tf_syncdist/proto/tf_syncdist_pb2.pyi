@@ -1086,18 +1086,20 @@ class CollectiveResult(_message.Message):
     def __init__(self, key: _Optional[_Union[CollectiveKey, _Mapping]] = ..., step: _Optional[int] = ..., workers: _Optional[_Iterable[int]] = ..., skipped: _Optional[_Iterable[int]] = ..., numbers: _Optional[int] = ..., layout: _Optional[int] = ..., sources: _Optional[_Iterable[int]] = ..., value_bytes: _Optional[_Iterable[int]] = ..., is_replayable: bool = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ...) -> None: ...
 
 class StepDecision(_message.Message):
-    __slots__ = ("kind", "about", "step", "worker", "error")
+    __slots__ = ("kind", "about", "step", "worker", "error", "awaits_all_reduce")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ABOUT_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
     kind: Change
     about: int
     step: int
     worker: int
     error: RaisedError
-    def __init__(self, kind: _Optional[_Union[Change, str]] = ..., about: _Optional[int] = ..., step: _Optional[int] = ..., worker: _Optional[int] = ..., error: _Optional[_Union[RaisedError, _Mapping]] = ...) -> None: ...
+    awaits_all_reduce: bool
+    def __init__(self, kind: _Optional[_Union[Change, str]] = ..., about: _Optional[int] = ..., step: _Optional[int] = ..., worker: _Optional[int] = ..., error: _Optional[_Union[RaisedError, _Mapping]] = ..., awaits_all_reduce: bool = ...) -> None: ...
 
 class HistoryGone(_message.Message):
     __slots__ = ("step",)

@@ -58,3 +58,14 @@ def test_a_timer_saves_within_an_epoch(tmp_path):
     assert any(step for _, step in positions(folder))
     directory = BackupDirectory(folder, keep=1)
     assert all(len(directory.load(file.name).local) == 2 for file in folder.iterdir())
+
+
+def test_a_job_warns_if_it_resumes_from_a_backup_that_lacks_a_worker(tmp_path):
+    shared, signal = {"backups": str(tmp_path)}, {"epoch": 0, "step": 0}
+    run(tmp_path / "start", terminated=range(2), signal=signal, **shared)
+    directory = BackupDirectory(tmp_path / "arrays", keep=1)
+    (file,) = (tmp_path / "arrays").iterdir()
+    checkpoint = directory.load(file.name)
+    del checkpoint.local[1]
+    directory.save(checkpoint)
+    assert "only 1 of 2 workers took part" in run(tmp_path / "rest", **shared).logs["worker 0"]

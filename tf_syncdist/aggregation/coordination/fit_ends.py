@@ -52,7 +52,11 @@ class FitEnds(JobPart):
             self._votes[kind] = vote
             self.decide()
         else:
-            self._conclude(kind, request.fit, self._later_step(kind, request.step), worker)
+            step = self._later_step(kind, request.step)
+            # SIGTERM cannot wait for the end of a gradient accumulation, but a timer can. Between
+            # the rounds of model averaging, `steps_ahead` already covers the next all-reduce.
+            can_wait = request.checkpoint and not request.waits and self._rounds.steps_ahead <= 1
+            self._conclude(kind, request.fit, step, worker, awaits_all_reduce=can_wait)
 
     def decide(self) -> None:
         """Resolves pending stop and checkpoint requests if possible. Call it after each event."""
@@ -82,12 +86,18 @@ class FitEnds(JobPart):
         # A worker checks only once after each step whether a checkpoint is due.
         return self._rounds.end(step + 1 if kind == pb.CHECKPOINT_DUE else step)
 
-    def _conclude(self, kind: pb.Change, fit: int, step: int, worker: int) -> None:
+    def _conclude(
+        self, kind: pb.Change, fit: int, step: int, worker: int, awaits_all_reduce: bool = False
+    ) -> None:
         if kind in self._votes and self._votes[kind].fit == fit:
             del self._votes[kind]
         if kind == pb.FIT_STOPS:
             self._log(f"worker {worker} requested a stop; fit {fit} ends after step {step}")
-        self._write(pb.StepDecision(kind=kind, about=fit, step=step, worker=worker))
+        self._write(
+            pb.StepDecision(
+                kind=kind, about=fit, step=step, worker=worker, awaits_all_reduce=awaits_all_reduce
+            )
+        )
 
     def _fail(self, worker: int, request: pb.StopRequest) -> None:
         if request.error.ByteSize() > messages.MAX_ERROR_BYTES:

@@ -185,6 +185,7 @@ class Checkpointer:
         if self._is_chief:
             say(f"{_describe(restored, epochs)} from {self._path}")
             self._warn_of_other_data(restored)
+            self._warn_of_missing_workers(restored)
         if _is_past(restored, epochs):
             # It holds the progress of a longer training, or of a later `fit` of this program.
             self._deletes_at_end = False
@@ -225,6 +226,15 @@ class Checkpointer:
                 "the training arrays differ from those of the backup, or are in another order, so "
                 "the result will differ from that of the original training. If the program "
                 "shuffles or splits them at random, give it a seed"
+            )
+
+    def _warn_of_missing_workers(self, checkpoint: Checkpoint) -> None:
+        needs_all = self._setting.needs_all and not self._setting.is_elastic
+        if needs_all and checkpoint.step and 0 < len(checkpoint.local) < checkpoint.num_workers:
+            say(
+                f"only {len(checkpoint.local)} of {checkpoint.num_workers} workers took part in "
+                "this backup. It lacks the others' metrics and accumulated gradients, so the "
+                "result may differ from that of an uninterrupted training"
             )
 
     def _common_error(self, own: str) -> str:
