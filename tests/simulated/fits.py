@@ -161,3 +161,14 @@ class FitJob(Job):
         weights = {host.program.weights.tobytes() for host in self.hosts}
         assert len(weights) == 1, "workers end with different variables"
         self.world.stop()
+
+
+class AccumulatingJob(FitJob):
+    """Has an all-reduce in every sixth step, and steps that are faster than the network."""
+
+    def program_type(self, *args):
+        return FitProgram(*args, 6)
+
+    def compute_on(self, host):
+        self.world.sleep(1e-4)
+        return 1.0

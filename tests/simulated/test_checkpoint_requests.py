@@ -8,7 +8,7 @@ import pytest
 from tf_syncdist.training.job.checkpoint_requests import CheckpointRequests
 from tf_syncdist.transport.collectives.description import Collective, Yields
 
-from .fits import STEPS, FitHost, FitJob, FitProgram
+from .fits import STEPS, AccumulatingJob, FitHost, FitJob
 from .job import Settings
 from .test_fits import kill_first_service, once_at
 
@@ -50,17 +50,6 @@ def test_sigterm_on_all_workers_adds_no_step(seed, ps):
 def test_one_worker_gets_a_checkpoint_of_all_within_two_steps(seed, ps, is_urgent):
     ((step, workers),) = checkpoints(seed, ps, [2], 5, is_urgent).items()
     assert 5 < step <= 7 and workers == {*ALL}
-
-
-class AccumulatingJob(FitJob):
-    """Has an all-reduce in every sixth step, and steps that are faster than the network."""
-
-    def program_type(self, *args):
-        return FitProgram(*args, 6)
-
-    def compute_on(self, host):
-        self.world.sleep(1e-4)
-        return 1.0
 
 
 def test_a_timer_includes_workers_that_accumulate_gradients(seed, ps):

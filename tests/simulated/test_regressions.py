@@ -6,6 +6,7 @@ import re
 import pytest
 
 from . import faults, hosts
+from .fits import STEPS, AccumulatingJob
 from .job import Job, Settings
 from .program import Program
 from .test_guarantees import expect_training, isolate, play, wait_for
@@ -222,3 +223,19 @@ def test_an_aggregator_is_killed_during_the_initial_broadcast(is_elastic):
     assert not result.wrong
     assert workers_that("from a peer and resumes") == [2, 1]
     assert workers_that("missed the broadcast") == ([] if is_elastic else [2])
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("askers", "last_step"), [([0], 6), (range(4), 1)])
+def test_workers_that_accumulate_gradients_stop_after_the_same_step(seed, askers, last_step):
+    def on_batch_end(host, fit, step):
+        if (fit, step) == (1, 1):
+            # All workers resume together, so that the others outrun the aggregator's decision.
+            job.world.sleep(2 - job.world.now % 1)
+            host.program.stopping.request(host.index in askers)
+        elif fit == 2:
+            assert host.outcomes == [last_step]
+
+    job = AccumulatingJob(seed, Settings(()), on_batch_end)
+    assert not job.run().wrong
+    assert [host.outcomes for host in job.hosts] == [[last_step, STEPS, STEPS]] * 4

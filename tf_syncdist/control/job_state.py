@@ -87,9 +87,16 @@ class JobState:
         found = self._decided.get((kind, about))
         return None if found is None else found.step
 
-    def checkpoint_of(self, fit: int) -> pb.StepDecision | None:
-        """Returns the latest decision that a `fit` takes a checkpoint, if there is one."""
-        return self._decided.get((pb.CHECKPOINT_DUE, fit))
+    def is_due(self, kind: pb.Change, fit: int, step: int, local_steps: int) -> bool:
+        """Returns whether a stop or a checkpoint applies after `step` steps.
+
+        Every worker receives a decision before the result of the next all-reduce. The last
+        `local_steps` steps had no all-reduce, so a worker may have completed them unaware of it.
+        """
+        found = self._decided.get((kind, fit))
+        if found is None:
+            return False
+        return found.step <= (step - local_steps if found.awaits_all_reduce else step)
 
     def failure_of(self, fit: int) -> pb.StepDecision | None:
         """Returns the decision that a `fit` has failed for all workers, if there is one."""

@@ -53,17 +53,17 @@ class FitEnds(JobPart):
             self.decide()
         else:
             step = self._later_step(kind, request.step)
-            # SIGTERM cannot wait for the end of a gradient accumulation, but a timer can. Between
-            # the rounds of model averaging, `steps_ahead` already covers the next all-reduce.
-            can_wait = request.checkpoint and not request.waits and self._rounds.steps_ahead <= 1
-            self._conclude(kind, request.fit, step, worker, awaits_all_reduce=can_wait)
+            # SIGTERM cannot wait for the end of a gradient accumulation.
+            is_urgent = request.checkpoint and request.waits
+            self._conclude(kind, request.fit, step, worker, may_postpone=not is_urgent)
 
     def decide(self) -> None:
         """Resolves pending stop and checkpoint requests if possible. Call it after each event."""
         for kind, vote in list(self._votes.items()):
             step = self._result_of(kind, vote)
             if step is not None:
-                self._conclude(kind, vote.fit, step, min(vote.workers))
+                may_postpone = kind == pb.FIT_STOPS and step > vote.step
+                self._conclude(kind, vote.fit, step, min(vote.workers), may_postpone)
 
     def _result_of(self, kind: pb.Change, vote: _Vote) -> int | None:
         rounds, missing = self._rounds, self._roster.needed - vote.workers
@@ -87,17 +87,16 @@ class FitEnds(JobPart):
         return self._rounds.end(step + 1 if kind == pb.CHECKPOINT_DUE else step)
 
     def _conclude(
-        self, kind: pb.Change, fit: int, step: int, worker: int, awaits_all_reduce: bool = False
+        self, kind: pb.Change, fit: int, step: int, worker: int, may_postpone: bool
     ) -> None:
         if kind in self._votes and self._votes[kind].fit == fit:
             del self._votes[kind]
         if kind == pb.FIT_STOPS:
             self._log(f"worker {worker} requested a stop; fit {fit} ends after step {step}")
-        self._write(
-            pb.StepDecision(
-                kind=kind, about=fit, step=step, worker=worker, awaits_all_reduce=awaits_all_reduce
-            )
-        )
+        decision = pb.StepDecision(kind=kind, about=fit, step=step, worker=worker)
+        # Between the rounds of model averaging, `steps_ahead` already covers the next all-reduce.
+        decision.awaits_all_reduce = may_postpone and self._rounds.steps_ahead <= 1
+        self._write(decision)
 
     def _fail(self, worker: int, request: pb.StopRequest) -> None:
         if request.error.ByteSize() > messages.MAX_ERROR_BYTES:

@@ -32,22 +32,13 @@ class CheckpointRequests:
             self._is_requested = True
             self._session.ends.request_checkpoint(self._fit, step, waits=is_urgent)
             chosen = self._chosen
-        if chosen is None or not self._handled < chosen <= step or self._is_postponed():
+        if chosen is None or not self._handled < chosen <= step:
+            return False
+        local_steps = self._controller.steps_since_all_reduce
+        if not self._session.job_state.is_due(pb.CHECKPOINT_DUE, self._fit, step, local_steps):
             return False
         self.ignore_past()
         return True
-
-    def _is_postponed(self) -> bool:
-        """Returns whether some workers may not have received the aggregator's decision yet.
-
-        It precedes the result of an all-reduce, but a step that accumulates gradients has none.
-        """
-        decision = self._session.job_state.checkpoint_of(self._fit)
-        if decision is None or not decision.awaits_all_reduce:
-            return False
-        self._controller.settle()
-        last_all_reduce = self._session.exchanges.last_exchanged
-        return last_all_reduce is None or last_all_reduce + 1 < decision.step
 
     @property
     def _chosen(self) -> int | None:

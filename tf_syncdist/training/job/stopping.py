@@ -36,8 +36,9 @@ class Stopping:
     def stopped(self) -> bool:
         """Whether this worker has reached the step at which all workers agreed to stop `fit`."""
         self._session.check()
-        step = self._session.job_state.step_of(pb.FIT_STOPS, self.fit)
-        return self._is_agreed or (step is not None and self._controller.run >= step)
+        state, controller = self._session.job_state, self._controller
+        step, local_steps = controller.run, controller.steps_since_all_reduce
+        return self._is_agreed or state.is_due(pb.FIT_STOPS, self.fit, step, local_steps)
 
     def request(self, stops: bool) -> None:
         """Records an assignment to `model.stop_training`, on any thread."""

@@ -57,6 +57,8 @@ class RunController:
     Attributes:
         offers_early: Whether parts of an exchange may be offered before all of it is there.
         share: How much of its last run's batch this worker has computed.
+        steps_since_all_reduce: How many of the latest steps had no all-reduce, as during gradient
+            accumulation.
     """
 
     def __init__(
@@ -72,6 +74,7 @@ class RunController:
         chooses: bool = False,
     ) -> None:
         self.run, self.share = 0, 0.0
+        self.steps_since_all_reduce = 0
         self.error: BaseException | None = None
         self.is_running = False
         self._session = session
@@ -274,14 +277,17 @@ class RunController:
                 self._take_over(may_keep=True)
             if self.run < self._resume_at:
                 self.run += 1
+                self.steps_since_all_reduce = 0
                 return
             computed = self._mode is Mode.COMPUTE
             if computed:
                 site.outputs = None if outputs is None else [np.array(o) for o in outputs]
                 self._computed += 1
             ended = self._exchanges.ended
+            count, outcome, _ = ended
+            has_all_reduce = count > 0 or self._exchanges.settings is not None
+            self.steps_since_all_reduce = 0 if has_all_reduce else self.steps_since_all_reduce + 1
             if site.local_steps is not None:
-                count, outcome, _ = ended
                 site.local_steps.note(computed, count > 0, outcome == pb.CONTRIBUTED)
             # A thread that reads ahead may give this worker's state as soon as the run is finished.
             done, self.run = self.run, self.run + 1
