@@ -218,7 +218,7 @@ class Program:
         return [("weights", "float32", self.weights.shape)]
 
     def record_step(self, _: object) -> None:
-        """There is only one `fit`, so every variable is current."""
+        """Records nothing, because every step uses the only variable."""
 
     def last_fits(self) -> list[int]:
         return [0] * len(self.specs())

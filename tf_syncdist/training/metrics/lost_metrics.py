@@ -21,7 +21,7 @@ class LostMetrics:
             self._initial = self._incarnations()
 
     def warn(self, contributors: Collection[int]) -> None:
-        """Warns if a member's process is not among the `contributors` to a reduction."""
+        """Warns if a member has been restarted, or has left without contributing its metrics."""
         initial, self._initial = self._initial, {}
         if not initial:
             return

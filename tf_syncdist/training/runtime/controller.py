@@ -523,7 +523,7 @@ class RunController:
     def _warn_of_missed_broadcast(self) -> None:
         """Warns if a worker that started with the job had to restore its variables from a peer.
 
-        Such a worker is connected while it catches up, so the job never reports it as absent.
+        Such a worker is connected while it catches up, so the job may not report it as absent.
         """
         config = self._session.config
         if config.elastic or self._session.wait_started().in_progress:

@@ -110,7 +110,8 @@ class CommonState:
 
     def fingerprints(self, leave_out: set[int]) -> list[tuple[str, int]]:
         """Returns names and 64 bits of all common variables but those with these identities."""
-        # Namesakes are compared by position, and a restarted worker has only the latest ones.
+        # Workers pair variables of the same name by position. The most recently used come first,
+        # because a restarted worker has only those.
         ordered = sorted(self._common, key=lambda variable: -self.usage.last_fit(id(variable)))
         specs = vars_lib.specs(ordered, self._names)
         return [

@@ -319,7 +319,8 @@ class StateTransfer(SessionPart):
         """Whether the others train already what this worker is about to."""
         held = self._common
         if self._skipped and self._wanted <= Counter(held):
-            # The script has built the same model again, so the skipped ones are only namesakes.
+            # The script has built the same model again, so the variables of skipped `fit` calls
+            # share these names but belong to other models.
             held = held + self._skipped
         return bool(self._wanted) and self._link.job_state.trains(self._wanted, held)
 
