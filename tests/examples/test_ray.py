@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from ..no_network import isolated
+
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "ray" / "train_digits.py"
 PROGRAM = Path(__file__).parent / "programs" / "ray_loses_a_worker.py"
@@ -41,7 +43,7 @@ def test_the_job_goes_on_from_its_backup_when_a_worker_is_killed(tmp_path: Path)
     # Ray's sockets lie there, and their paths may have 107 characters.
     with tempfile.TemporaryDirectory(prefix="ray") as directory:
         job = subprocess.Popen(
-            [sys.executable, str(PROGRAM), str(EXAMPLE), directory, str(death)],
+            isolated(sys.executable, PROGRAM, EXAMPLE, directory, death),
             env=environment(tmp_path),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

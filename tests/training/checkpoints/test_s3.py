@@ -10,17 +10,15 @@ from pathlib import Path
 import pytest
 
 from ...multi_worker.harness import environment
+from ...no_network import isolated
 
 PROGRAM = Path(__file__).parent / "programs" / "s3_backups.py"
-ISOLATED = ["unshare", "--map-root-user", "--net"]
 
 
 def test_a_job_resumes_from_s3_and_reports_errors_before_it_trains(tmp_path):
     if not all(map(importlib.util.find_spec, ("s3fs", "moto", "flask_cors"))):
         pytest.skip("needs s3fs and moto; see tests/README.md")
-    if subprocess.run(["env", *ISOLATED, "ip", "link"], capture_output=True).returncode:
-        pytest.skip("needs iproute2, and the permission to create a network namespace")
-    command = [*ISOLATED, sys.executable, PROGRAM, tmp_path / "results.json"]
+    command = isolated(sys.executable, PROGRAM, tmp_path / "results.json")
     done = subprocess.run(command, capture_output=True, text=True, env=environment(), timeout=250)
     assert done.returncode == 0, done.stderr
     results = json.loads((tmp_path / "results.json").read_text())

@@ -7,7 +7,6 @@ import subprocess
 import sys
 
 assert not subprocess.check_output(["ip", "route"]), "this namespace has a route out"
-subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 PORT = 9000
 for variable in [name for name in os.environ if name.lower().endswith("_proxy")]:
     del os.environ[variable]
