@@ -49,8 +49,6 @@ def train(build, x, **clipping):
         on_traced = tracer.on_traced
         tracer.on_traced = lambda site: (sites.append(site), on_traced(site))
     result = fit(model, x, Y, batch_size=8)
-    statistics = [v for v in model.weights if "moving" in v.name]
-    result["logs"]["statistics"] = [float(n) for v in statistics for n in v.numpy()]
     return result | {"all_reduces": [len(site.exchanges) for site in sites]}
 
 

@@ -8,7 +8,11 @@ import keras
 import numpy as np
 import task
 
+from tf_syncdist.propagation import PriorityPropagation
+
 OPTIONS = task.ARGUMENTS.get("options", {})
+if task.ARGUMENTS.get("prioritized"):
+    OPTIONS = OPTIONS | {"propagation": PriorityPropagation()}
 HAS_STRATEGY = "TF_CONFIG" in os.environ or task.ARGUMENTS.get("gpu_host")
 STRATEGY = task.sync_replicas(**OPTIONS) if HAS_STRATEGY else None
 
@@ -17,10 +21,19 @@ def scope():
     return STRATEGY.scope() if STRATEGY else contextlib.nullcontext()
 
 
+def _flattened(variables):
+    return [float(value) for variable in variables for value in np.ravel(variable.numpy())]
+
+
 def trained(model, logs):
     """Returns what the tests compare."""
-    weights = np.concatenate([np.ravel(v.numpy()) for v in model.trainable_variables])
-    return {"weights": weights.tolist(), "logs": logs}
+    optimizers = [v for _, v in sorted(vars(model).items()) if isinstance(v, keras.Optimizer)]
+    return {
+        "weights": _flattened(model.trainable_variables),
+        "non_trainable_weights": _flattened(model.non_trainable_weights),
+        "optimizer_state": _flattened(v for optimizer in optimizers for v in optimizer.variables),
+        "logs": logs,
+    }
 
 
 def fit(model, *data, **options):

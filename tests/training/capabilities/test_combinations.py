@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from tf_syncdist.training.capabilities import combinations
@@ -15,7 +14,7 @@ ARGUMENTS = {
     "backup workers": {"backup_workers": 1},
     "`partial`": {"options": {"partial": True}, "accumulation": 2},
     "`elastic`": {"options": {"elastic": True}},
-    "`propagation`": {"options": {"propagation": "auto"}},
+    "`propagation`": {"prioritized": True},
     XLA: {"jit_compile": True},
 }
 # Other files run the remaining cells of the default, and features that no option affects.
@@ -57,7 +56,12 @@ CELLS = [
 ]
 SLOWER = ("cannot overlap with the next step", "are not compiled by XLA")
 # Workers print these when they lag, which depends on timing.
-LAGGING = ("executes the whole training function", "cannot skip microbatches", "propagation")
+LAGGING = ("executes the whole training function", "cannot skip microbatches")
+
+
+def tolerance(name):
+    # Rounding to float8 amplifies the last bits.
+    return 2e-2 if name == "float8" else 2e-5
 
 
 @pytest.mark.parametrize(("name", "column"), CELLS)
@@ -72,26 +76,23 @@ def test_a_combination_has_the_effect_that_the_table_shows(jobs, name, column):
     slower = [text for text in messages if any(phrase in text for phrase in SLOWER)]
     others = [text for text in messages if not any(p in text for p in (*SLOWER, *LAGGING))]
     if effect is Effect.WARNS:
-        assert [text for text in messages if text not in slower]
+        assert others, messages
         return
     assert bool(slower) == (effect is Effect.SLOWER) and not others, messages
-    weights = trained.common(name, "weights")
-    # Timing decides whose gradients a round with backup workers contains.
-    if column != "backup workers":
-        plain = jobs["accumulating" if column == "`partial`" else "plain"].results[0][name]
-        # Rounding to float8 amplifies the last bits.
-        tolerance = 2e-2 if name == "float8" else 2e-5
-        np.testing.assert_allclose(weights, plain["weights"], rtol=2e-4, atol=tolerance)
+    if column == "backup workers":
+        # Timing decides whose gradients a round contains, so the workers are the only reference.
+        expected = trained.results[0][name]
+    else:
+        expected = jobs["accumulating" if column == "`partial`" else "plain"].results[0][name]
+    comparison.assert_same_state(trained, name, expected, tolerance(name))
 
 
 @pytest.mark.parametrize(("workers", "name"), comparison.pairs(ON_GPU_HOSTS))
 def test_gpu_hosts_train_as_one_process_and_compile_by_default(jobs, workers, name):
     trained, plain = jobs[f"gpus-{workers}"], jobs["plain"].results[0][name]
     assert not trained.results[0][name].get("error")
-    close = {"rtol": 2e-4, "atol": 2e-2 if name == "float8" else 2e-5}
-    np.testing.assert_allclose(trained.common(name, "weights"), plain["weights"], **close)
-    for key, values in plain["logs"].items():
-        np.testing.assert_allclose(trained.common(name, "logs", key), values, err_msg=key, **close)
+    comparison.assert_same_state(trained, name, plain, tolerance(name))
+    comparison.assert_same_logs(trained, name, plain, tolerance(name))
     messages = comparison.warnings_of(trained, name)
     is_slower = name in FEATURES and FEATURES[name].compiled is Effect.SLOWER
     assert any("not compiled by XLA" in text for text in messages) == is_slower, messages

@@ -1,6 +1,5 @@
 """Batch normalization and global clipping give the result of one process, or the chief says why."""
 
-import numpy as np
 import pytest
 
 import tf_syncdist
@@ -11,7 +10,7 @@ JOBS = comparison.jobs_for(
     {3: ("loaded", "masked"), 2: ("local", "masked_synchronized", "frozen_clipped")}
 )
 JOBS["3"]["arguments"]["options"] = {"synchronize_batch_norm": True}
-JOBS["2"]["arguments"]["options"] = {"propagation": "auto"}
+JOBS["2"]["arguments"]["prioritized"] = True
 JOBS["elastic"] = {
     "workers": 2,
     "arguments": {
@@ -38,7 +37,7 @@ def test_a_layer_costs_one_all_reduce_in_each_direction(jobs):
 @pytest.mark.parametrize("case", ["masked_synchronized", "frozen_clipped"])
 def test_masks_and_deferred_updates_do_not_change_the_result(jobs, plain, case):
     job = jobs["2"]
-    np.testing.assert_allclose(job.common(case, "weights"), plain[case]["weights"], atol=2e-5)
+    comparison.assert_same_state(job, case, plain[case])
     assert "BatchNormalization layer(s)" not in job.results[0][case]["messages"]
 
 
