@@ -33,15 +33,15 @@ class BackupAndRestore(BackupCallback):
     docs/checkpoints.md.
 
     Args:
-        directory: Directory for the backups. Use a separate one for each `fit` call. A URL such as
+        directory: Directory for the backups. It can serve all `fit` calls. A URL such as
             "gs://bucket/digits" is accessed through `tf.io.gfile`, and one that TensorFlow does
             not support, such as "s3://bucket/digits", through fsspec.
         save_freq: "epoch" saves after each epoch. An integer also saves after that many steps.
             Default: "epoch".
         keep: How many backups are kept. With more than one, a job whose newest backup is damaged
             resumes from the one before it. Default: 1.
-        delete_checkpoint: Whether to delete the backups when `fit` completes. If `False`, a later
-            `fit` continues from the last one. Default: `True`.
+        delete_checkpoint: Whether to delete the backups of a completed `fit` when the script
+            ends. If `False`, a later `fit` continues from the last one. Default: `True`.
         save_seconds: Also saves whenever this many seconds have passed since the last backup.
             Default: `None`.
         grace_seconds: How long a worker may take after SIGTERM to complete its step and save. With

@@ -71,6 +71,13 @@ class RemoteError(SyncDistError):
     """
 
 
+class ResultUnavailableError(SyncDistError, RuntimeError):
+    """A worker has missed all or part of a `fit` call, and cannot restore what it has missed.
+
+    See docs/errors.md#resultunavailableerror.
+    """
+
+
 class RunTimeModelError(SyncDistError, ValueError):
     """A step-time model file for `LearnedCutoff` is invalid, incomplete or of another version.
 

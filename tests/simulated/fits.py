@@ -1,7 +1,4 @@
-"""Simulated workers that call `fit` several times, with the real `Stopping` and `FitFailures`.
-
-`FitProgram.fit` makes the calls that `FitHooks` makes around Keras' `fit`, for one epoch.
-"""
+"""Simulated workers that drive the real life cycle through several `fit` calls of one epoch."""
 
 import zlib
 from collections.abc import Callable, Sequence
@@ -11,12 +8,11 @@ import numpy as np
 
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.job.failures import FitFailures
-from tf_syncdist.training.job.stopping import Stopping
+from tf_syncdist.training.job.fit_lifecycle import StartKind
+from tf_syncdist.training.job.sync_lifecycle import SyncLifecycle
 from tf_syncdist.training.runtime.controller import Mode
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.collectives.reductions import Combination
-from tf_syncdist.transport.session.agreements import FIT_END
 
 from .hosts import Host
 from .job import Job, Settings
@@ -32,47 +28,69 @@ class CallbackError(Exception):
 
 
 class FitProgram(Program):
-    """A program that stops, fails and recovers as a Keras program does."""
+    """Stands for Keras: it is the driver, the `ResultOwner` and the `LifecycleObserver`."""
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.stopping = Stopping(self._session, self.controller)
-        self.failures = FitFailures(self._session, self.controller, self.stopping.forget_steps)
+    has_missed_epochs = False
+    steps_per_fit = STEPS
+
+    def __init__(self, session, say, *args: Any) -> None:
+        super().__init__(session, say, *args)
+        self.lifecycle = SyncLifecycle(session, self.controller, self, True, say)
+        self.steps = 0
+
+    @property
+    def decisions(self):
+        return self.lifecycle.current.decisions
 
     def before_step(self) -> None:
-        self.failures.recover()
-        self.stopping.before_step()
+        self.lifecycle.before_step()
 
-    def fit(self, compute: Callable[[], float], on_batch_end: Callable[[int], None]) -> int | None:
-        """Returns the number of steps, or `None` if the job had completed this `fit` already."""
-        session, controller, stopping = self._session, self.controller, self.stopping
-        self.failures.recover()
-        stopping.begin_fit()
-        with self.failures.shared(stopping.fit):
-            started = session.wait_started()
-            if started.in_progress and stopping.fit < started.epoch.fit:
-                return None
-            if started.in_progress and stopping.fit == started.epoch.fit:
-                controller.start_at(started.epoch.step)
-            else:
-                self._compare_variables(_START, stopping.fit)
-            first = controller.run
-            session.begin_epoch(stopping.fit, 0, first)
-            while controller.run < first + STEPS and not stopping.stopped:
-                self.do_run(compute)
-                on_batch_end(controller.run - first)
-                stopping.after_batch()
-            self._compare_variables(METRICS, controller.run)
-            stopping.after_epoch()
-            session.collectives.barrier(FIT_END.at(session.exchanges.finished, stopping.fit))
-            return controller.run - first
+    def fit(self, compute: Callable[[], float], on_batch_end: Callable[[int], None]) -> int:
+        """Returns the number of steps that the job has taken in this `fit`."""
+        self.steps = 0
+        with self.lifecycle.fitting(self) as fit:
+            self.reach("begun")
+            if fit.start.kind is StartKind.FRESH:
+                self._compare_variables(_START, fit.number)
+            if fit.result is None and fit.start.kind is not StartKind.COMPLETED:
+                self._train_epoch(fit, compute, on_batch_end)
+            self.lifecycle.end_training(fit)
+            self.reach("trained")
+        return self.steps
+
+    def _train_epoch(self, fit, compute, on_batch_end) -> None:
+        self.lifecycle.begin_epoch(fit, 0)
+        self.reach("epoch begun")
+        while self.steps < self.steps_per_fit and not fit.decisions.stopped:
+            self.do_run(compute)
+            self.steps += 1
+            on_batch_end(self.steps)
+            fit.decisions.after_step()
+        self._compare_variables(METRICS, self.controller.run)
+        fit.decisions.after_epoch()
+
+    def reach(self, transition: str) -> None:
+        """Is called at each transition of the life cycle."""
+
+    def capture(self):
+        return {"weights": self.weights, "steps": self.steps}
+
+    def restore(self, result) -> None:
+        self.weights, self.steps = result["weights"].copy(), result["steps"]
+
+    def _ignore(self, *_) -> None:
+        """The simulated program has no metrics, and no chief-only code."""
+
+    on_fit_begin = on_fit_end = on_steps_skipped = on_fit_failed = on_workers_met = _ignore
 
     def _compare_variables(self, kind: Collective, serial: int) -> None:
         own = zlib.crc32(self.weights.tobytes())
         collective = kind.at(self.controller.run, serial)
-        found = self._session.collectives.reduce(collective, [(Combination.ONE, own)])
-        if self._is_common and found.values != [own]:
-            self.controller.mend(found.source, ["weights"])
+        compares = self._is_common and not self.controller.is_ahead
+        weight = float(not self.controller.is_ahead)
+        found = self._session.collectives.reduce(collective, [(Combination.ONE, own)], weight)
+        if compares and found.values != [own]:
+            self.controller.state.resync(found.source, ["weights"])
 
 
 class DeferringProgram(FitProgram):
@@ -122,7 +140,7 @@ class FitHost(Host):
 
         def on_batch_end(step: int) -> None:
             self.run = program.controller.run
-            job.on_batch_end(self, program.stopping.fit, step)
+            job.on_batch_end(self, program.lifecycle.number, step)
 
         for _ in range(FITS):
             try:

@@ -12,7 +12,14 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.job import failures
 from tf_syncdist.training.runtime import input_passes
 from tf_syncdist.transport.connection import heartbeat, scout, slot_request
-from tf_syncdist.transport.session import exchanges, link, reconnection, session, state_transfer
+from tf_syncdist.transport.session import (
+    exchanges,
+    link,
+    reconnection,
+    result_transfer,
+    session,
+    state_transfer,
+)
 from tf_syncdist.transport.session import shares as session_shares
 
 from .network import Network
@@ -20,7 +27,7 @@ from .world import Pool, World
 
 _WITH_TIME = (
     *(exchanges, link, reconnection, session, session_shares, state_transfer, heartbeat, scout),
-    *(slot_request, outbox, server, leadership, shards, slice_sums, input_passes),
+    *(slot_request, outbox, server, leadership, shards, slice_sums, input_passes, result_transfer),
 )
 _WITH_THREADS = (
     failures,

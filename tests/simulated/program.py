@@ -188,7 +188,7 @@ class Program:
         terms = [(Combination.ONE, mine)]
         found = self._session.collectives.reduce(METRICS.at(controller.run, 1), terms)
         if found.values != [mine]:
-            controller.mend(found.source, ["weights"])
+            controller.state.resync(found.source, ["weights"])
 
     def contributors(self, wanted: int) -> list[str]:
         """Returns for each slice of the result whose gradients it has; empty for nonsense.
@@ -213,6 +213,9 @@ class Program:
 
     def commit(self) -> None:
         self._is_common = True
+
+    def reset(self) -> None:
+        self._is_common = False
 
     def specs(self) -> list[tuple]:
         return [("weights", "float32", self.weights.shape)]

@@ -5,7 +5,6 @@ import math
 
 import pytest
 
-from tf_syncdist.training.job.checkpoint_requests import CheckpointRequests
 from tf_syncdist.transport.collectives.description import Collective, Yields
 
 from .fits import STEPS, AccumulatingJob, FitHost, FitJob
@@ -22,16 +21,16 @@ pytestmark = [
 
 def checkpoints(seed, ps, askers, at, is_urgent, fault=lambda *_: None, job_type=FitJob):
     """Returns, by the step of the second `fit`, the workers that each checkpoint includes."""
-    requests, taken = {}, collections.defaultdict(set)
+    taken = collections.defaultdict(set)
 
     def on_batch_end(host, fit, step):
         fault(host, fit, step)
         session, controller = host.session, host.program.controller
-        own = requests.setdefault((session, fit), CheckpointRequests(session, controller, fit))
+        own = host.program.decisions
         asks = (fit, step) == (1, at) and host.index in askers
         if controller.is_ahead:
-            own.ignore_past()
-        elif own.is_due(asks, asks and is_urgent):
+            own.ignore_past_checkpoints()
+        elif own.is_checkpoint_due(asks, asks and is_urgent):
             saving = Collective("checkpoint", yields=Yields.SECOND).at(controller.run, step)
             taken[step] |= {*session.collectives.barrier(saving)}
 
@@ -52,7 +51,8 @@ def test_one_worker_gets_a_checkpoint_of_all_within_two_steps(seed, ps, is_urgen
     assert 5 < step <= 7 and workers == {*ALL}
 
 
-def test_a_timer_includes_workers_that_accumulate_gradients(seed, ps):
+@pytest.mark.parametrize("is_urgent", [False, True], ids=["timer", "SIGTERM"])
+def test_a_request_includes_workers_that_accumulate_gradients(seed, ps, is_urgent):
     """Steps without an all-reduce do not wait for the aggregator, and can outrun its decision."""
 
     def pause(host, fit, step):
@@ -63,7 +63,7 @@ def test_a_timer_includes_workers_that_accumulate_gradients(seed, ps):
         elif (host.index, fit, step) == (0, 1, 2):
             world.sleep(0.5)
 
-    taken = checkpoints(seed, ps, [0], 1, False, pause, AccumulatingJob)
+    taken = checkpoints(seed, ps, [0], 1, is_urgent, pause, AccumulatingJob)
     assert taken == {6: {*ALL}}
 
 

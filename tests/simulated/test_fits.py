@@ -36,7 +36,7 @@ def outcomes(seed: int, settings: Settings, *callbacks: Callback) -> list[list[o
 def stop_at(*when: int, workers: range = range(4)) -> Callback:
     def callback(host: FitHost, fit: int, step: int) -> None:
         if (fit, step) == when and host.index in workers:
-            host.program.stopping.request(True)
+            host.program.decisions.request_stop(True)
 
     return callback
 

@@ -232,7 +232,7 @@ def test_workers_that_accumulate_gradients_stop_after_the_same_step(seed, askers
         if (fit, step) == (1, 1):
             # All workers resume together, so that the others outrun the aggregator's decision.
             job.world.sleep(2 - job.world.now % 1)
-            host.program.stopping.request(host.index in askers)
+            host.program.decisions.request_stop(host.index in askers)
         elif fit == 2:
             assert host.outcomes == [last_step]
 

@@ -112,7 +112,7 @@ def test_the_state_is_given_on_request_as_it_is_before_the_next_run(
     together(service, [giver, receiver], "do_run")
     giver.do_runs(giver.site(), 2)
     trained = giver.store.values["a"]
-    giver.controller.keep_state(keeps)
+    giver.controller.state.freeze(keeps)
     # As a callback does for a while that this worker alone has.
     giver.store.values["a"] = trained + 1
     state = given(service, giver, receiver)

@@ -17,6 +17,21 @@ _VARIABLE = "TF_SYNCDIST_DEPARTURE_FILE"
 RESTARTS_LEFT_VARIABLE = "TF_SYNCDIST_RESTARTS_LEFT"
 """Environment variable with the number of times that a failed task will still be restarted."""
 
+RESTARTS_VARIABLE = "TF_SYNCDIST_RESTARTS"
+"""Environment variable with the number of times that a task has been restarted."""
+
+
+def will_restart() -> bool:
+    """Returns whether this process is known to be restarted if it fails."""
+    return os.environ.get(RESTARTS_LEFT_VARIABLE, "0") != "0"
+
+
+def job_has_restarts() -> bool | None:
+    """Returns whether the job's failed workers are restarted; `None` if that is unknown."""
+    if RESTARTS_LEFT_VARIABLE not in os.environ:
+        return None
+    return will_restart() or os.environ.get(RESTARTS_VARIABLE, "0") != "0"
+
 
 @dataclasses.dataclass(frozen=True)
 class Departure:
@@ -25,10 +40,14 @@ class Departure:
     Attributes:
         step: Number of steps that the worker completed.
         final_members: Addresses of the workers that were still members during its last step.
+        is_chief: Whether it ended as the chief, and no chief-only code has been left out.
+        absent: Addresses of the workers that had neither finished nor rejoined when the job ended.
     """
 
     step: int
     final_members: list[str]
+    is_chief: bool = False
+    absent: list[str] = dataclasses.field(default_factory=list)
 
 
 def record(departure: Departure) -> None:

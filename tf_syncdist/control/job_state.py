@@ -16,6 +16,7 @@ class JobState:
     """The newest job metadata that this process knows, with queries on it.
 
     `message` is the protobuf, which must not be modified. The default is older than any other.
+    `pending` lists the decisions that await an all-reduce.
     """
 
     def __init__(self, message: pb.JobState | None = None) -> None:
@@ -24,6 +25,7 @@ class JobState:
     def _hold(self, message: pb.JobState) -> None:
         self.message, self.members = message, frozenset(message.members)
         self._decided = {(one.kind, one.about): one for one in message.decided}
+        self.pending = [one for one in message.decided if one.is_pending]
 
     @property
     def order(self) -> tuple[int, int]:
@@ -87,16 +89,20 @@ class JobState:
         found = self._decided.get((kind, about))
         return None if found is None else found.step
 
-    def is_due(self, kind: pb.Change, fit: int, step: int, local_steps: int) -> bool:
-        """Returns whether a stop or a checkpoint applies after `step` steps.
-
-        Every worker receives a decision before the result of the next all-reduce. The last
-        `local_steps` steps had no all-reduce, so a worker may have completed them unaware of it.
-        """
+    def is_due(self, kind: pb.Change, fit: int, step: int) -> bool:
+        """Returns whether a decision about a `fit` applies after `step` steps."""
         found = self._decided.get((kind, fit))
-        if found is None:
-            return False
-        return found.step <= (step - local_steps if found.awaits_all_reduce else step)
+        return found is not None and not found.is_pending and found.step <= step
+
+    def has_ended(self, fit: int) -> bool:
+        """Returns whether the job has completed a `fit`, or has left it with an exception."""
+        is_completed = (pb.FIT_COMPLETES, fit) in self._decided
+        return is_completed or fit < self.epoch.fit or self.failure_of(fit) is not None
+
+    @property
+    def has_script_ended(self) -> bool:
+        """Whether the chief's script has ended by itself."""
+        return (pb.SCRIPT_ENDS, 0) in self._decided
 
     def failure_of(self, fit: int) -> pb.StepDecision | None:
         """Returns the decision that a `fit` has failed for all workers, if there is one."""

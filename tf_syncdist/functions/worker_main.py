@@ -8,8 +8,8 @@ import traceback
 from typing import IO
 
 from tf_syncdist.cluster.common_seed import common_seed
+from tf_syncdist.cluster.departures import RESTARTS_VARIABLE
 from tf_syncdist.cluster.launcher import call_files
-from tf_syncdist.cluster.launcher.task import RESTARTS_VARIABLE
 from tf_syncdist.functions import records, serialization
 from tf_syncdist.functions.records import CallHeader, ResultKind
 

@@ -68,6 +68,8 @@ class Change(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     FIT_FAILS: _ClassVar[Change]
     CHECKPOINT_DUE: _ClassVar[Change]
     JOB_FAILS: _ClassVar[Change]
+    FIT_COMPLETES: _ClassVar[Change]
+    SCRIPT_ENDS: _ClassVar[Change]
 DATA_TYPE_UNSPECIFIED: DataType
 FLOAT32: DataType
 FLOAT64: DataType
@@ -110,9 +112,11 @@ JOB_ENDS: Change
 FIT_FAILS: Change
 CHECKPOINT_DUE: Change
 JOB_FAILS: Change
+FIT_COMPLETES: Change
+SCRIPT_ENDS: Change
 
 class ToAggregator(_message.Message):
-    __slots__ = ("hello", "contribution", "late", "step_finished", "manifest", "state_chunk", "state_request", "goodbye", "collective_part", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_collective", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack", "termination_grace")
+    __slots__ = ("hello", "contribution", "late", "step_finished", "manifest", "state_chunk", "state_request", "goodbye", "collective_part", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_collective", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack", "termination_grace", "fit_completed", "fit_result_request", "fit_result_chunk")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -144,6 +148,9 @@ class ToAggregator(_message.Message):
     COMMIT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     STATE_ACK_FIELD_NUMBER: _ClassVar[int]
     TERMINATION_GRACE_FIELD_NUMBER: _ClassVar[int]
+    FIT_COMPLETED_FIELD_NUMBER: _ClassVar[int]
+    FIT_RESULT_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    FIT_RESULT_CHUNK_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     contribution: Contribution
     late: LateContribution
@@ -175,10 +182,13 @@ class ToAggregator(_message.Message):
     commit_request: CommitRequest
     state_ack: StateId
     termination_grace: TerminationGrace
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., step_finished: _Optional[_Union[StepFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., collective_part: _Optional[_Union[CollectivePart, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_collective: _Optional[_Union[CollectiveResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[StepOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ..., termination_grace: _Optional[_Union[TerminationGrace, _Mapping]] = ...) -> None: ...
+    fit_completed: FitCompleted
+    fit_result_request: FitResultRequest
+    fit_result_chunk: FitResultChunk
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., step_finished: _Optional[_Union[StepFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., collective_part: _Optional[_Union[CollectivePart, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_collective: _Optional[_Union[CollectiveResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[StepOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ..., termination_grace: _Optional[_Union[TerminationGrace, _Mapping]] = ..., fit_completed: _Optional[_Union[FitCompleted, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
-    __slots__ = ("welcome", "result", "step_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "collective_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "round_choice", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term", "commit_reply", "want_state")
+    __slots__ = ("welcome", "result", "step_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "collective_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "round_choice", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term", "commit_reply", "want_state", "fit_result_request", "fit_result_chunk")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     STEP_OVER_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +213,8 @@ class ToWorker(_message.Message):
     NEXT_TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_REPLY_FIELD_NUMBER: _ClassVar[int]
     WANT_STATE_FIELD_NUMBER: _ClassVar[int]
+    FIT_RESULT_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    FIT_RESULT_CHUNK_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
     result: Result
     step_over: StepOver
@@ -227,7 +239,9 @@ class ToWorker(_message.Message):
     next_term: int
     commit_reply: CommitReply
     want_state: StateId
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., step_over: _Optional[_Union[StepOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., collective_result: _Optional[_Union[CollectiveResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ..., next_term: _Optional[int] = ..., commit_reply: _Optional[_Union[CommitReply, _Mapping]] = ..., want_state: _Optional[_Union[StateId, _Mapping]] = ...) -> None: ...
+    fit_result_request: FitResultRequest
+    fit_result_chunk: FitResultChunk
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., step_over: _Optional[_Union[StepOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., collective_result: _Optional[_Union[CollectiveResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ..., next_term: _Optional[int] = ..., commit_reply: _Optional[_Union[CommitReply, _Mapping]] = ..., want_state: _Optional[_Union[StateId, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "steps_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "standby", "elastic", "cluster_workers", "cluster_ps", "has_found_job")
@@ -518,17 +532,21 @@ class EpochBegun(_message.Message):
     def __init__(self, fit: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
 
 class Resume(_message.Message):
-    __slots__ = ("step", "missed", "reads")
+    __slots__ = ("step", "missed", "reads", "is_level", "lacks_state")
     STEP_FIELD_NUMBER: _ClassVar[int]
     MISSED_FIELD_NUMBER: _ClassVar[int]
     READS_FIELD_NUMBER: _ClassVar[int]
+    IS_LEVEL_FIELD_NUMBER: _ClassVar[int]
+    LACKS_STATE_FIELD_NUMBER: _ClassVar[int]
     step: int
     missed: int
     reads: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, step: _Optional[int] = ..., missed: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_level: bool
+    lacks_state: bool
+    def __init__(self, step: _Optional[int] = ..., missed: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., is_level: bool = ..., lacks_state: bool = ...) -> None: ...
 
 class StateManifest(_message.Message):
-    __slots__ = ("request", "step", "rounds", "variables", "lineage", "is_void", "keep", "last_fits")
+    __slots__ = ("request", "step", "rounds", "variables", "lineage", "is_void", "keep", "last_fits", "is_overtaken")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
@@ -537,6 +555,7 @@ class StateManifest(_message.Message):
     IS_VOID_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
     LAST_FITS_FIELD_NUMBER: _ClassVar[int]
+    IS_OVERTAKEN_FIELD_NUMBER: _ClassVar[int]
     request: int
     step: int
     rounds: int
@@ -545,7 +564,8 @@ class StateManifest(_message.Message):
     is_void: bool
     keep: bool
     last_fits: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, request: _Optional[int] = ..., step: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., lineage: _Optional[int] = ..., is_void: bool = ..., keep: bool = ..., last_fits: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_overtaken: bool
+    def __init__(self, request: _Optional[int] = ..., step: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., lineage: _Optional[int] = ..., is_void: bool = ..., keep: bool = ..., last_fits: _Optional[_Iterable[int]] = ..., is_overtaken: bool = ...) -> None: ...
 
 class BeatRequest(_message.Message):
     __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_worker_slot", "job_seed")
@@ -886,28 +906,34 @@ class Manifest(_message.Message):
     def __init__(self, step: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., hashes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ManifestVerdict(_message.Message):
-    __slots__ = ("step", "error", "names", "differing")
+    __slots__ = ("step", "error", "names", "differing", "source")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     NAMES_FIELD_NUMBER: _ClassVar[int]
     DIFFERING_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
     step: int
     error: str
     names: _containers.RepeatedScalarFieldContainer[str]
     differing: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, step: _Optional[int] = ..., error: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., differing: _Optional[_Iterable[int]] = ...) -> None: ...
+    source: int
+    def __init__(self, step: _Optional[int] = ..., error: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., differing: _Optional[_Iterable[int]] = ..., source: _Optional[int] = ...) -> None: ...
 
 class StateRequest(_message.Message):
-    __slots__ = ("step", "source", "level_will_do", "may_keep")
+    __slots__ = ("step", "source", "level_will_do", "may_keep", "needs_step", "fit")
     STEP_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     LEVEL_WILL_DO_FIELD_NUMBER: _ClassVar[int]
     MAY_KEEP_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_STEP_FIELD_NUMBER: _ClassVar[int]
+    FIT_FIELD_NUMBER: _ClassVar[int]
     step: int
     source: int
     level_will_do: bool
     may_keep: bool
-    def __init__(self, step: _Optional[int] = ..., source: _Optional[int] = ..., level_will_do: bool = ..., may_keep: bool = ...) -> None: ...
+    needs_step: bool
+    fit: int
+    def __init__(self, step: _Optional[int] = ..., source: _Optional[int] = ..., level_will_do: bool = ..., may_keep: bool = ..., needs_step: bool = ..., fit: _Optional[int] = ...) -> None: ...
 
 class GiveState(_message.Message):
     __slots__ = ("request",)
@@ -1085,21 +1111,51 @@ class CollectiveResult(_message.Message):
     chunk: Chunk
     def __init__(self, key: _Optional[_Union[CollectiveKey, _Mapping]] = ..., step: _Optional[int] = ..., workers: _Optional[_Iterable[int]] = ..., skipped: _Optional[_Iterable[int]] = ..., numbers: _Optional[int] = ..., layout: _Optional[int] = ..., sources: _Optional[_Iterable[int]] = ..., value_bytes: _Optional[_Iterable[int]] = ..., is_replayable: bool = ..., chunk: _Optional[_Union[Chunk, _Mapping]] = ...) -> None: ...
 
+class FitCompleted(_message.Message):
+    __slots__ = ("fit", "step")
+    FIT_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    fit: int
+    step: int
+    def __init__(self, fit: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
+
+class FitResultRequest(_message.Message):
+    __slots__ = ("fit", "offset", "source", "receiver")
+    FIT_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    RECEIVER_FIELD_NUMBER: _ClassVar[int]
+    fit: int
+    offset: int
+    source: int
+    receiver: int
+    def __init__(self, fit: _Optional[int] = ..., offset: _Optional[int] = ..., source: _Optional[int] = ..., receiver: _Optional[int] = ...) -> None: ...
+
+class FitResultChunk(_message.Message):
+    __slots__ = ("request", "total", "is_pending")
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    IS_PENDING_FIELD_NUMBER: _ClassVar[int]
+    request: FitResultRequest
+    total: int
+    is_pending: bool
+    def __init__(self, request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., total: _Optional[int] = ..., is_pending: bool = ...) -> None: ...
+
 class StepDecision(_message.Message):
-    __slots__ = ("kind", "about", "step", "worker", "error", "awaits_all_reduce")
+    __slots__ = ("kind", "about", "step", "worker", "error", "is_pending")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ABOUT_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
-    AWAITS_ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
+    IS_PENDING_FIELD_NUMBER: _ClassVar[int]
     kind: Change
     about: int
     step: int
     worker: int
     error: RaisedError
-    awaits_all_reduce: bool
-    def __init__(self, kind: _Optional[_Union[Change, str]] = ..., about: _Optional[int] = ..., step: _Optional[int] = ..., worker: _Optional[int] = ..., error: _Optional[_Union[RaisedError, _Mapping]] = ..., awaits_all_reduce: bool = ...) -> None: ...
+    is_pending: bool
+    def __init__(self, kind: _Optional[_Union[Change, str]] = ..., about: _Optional[int] = ..., step: _Optional[int] = ..., worker: _Optional[int] = ..., error: _Optional[_Union[RaisedError, _Mapping]] = ..., is_pending: bool = ...) -> None: ...
 
 class HistoryGone(_message.Message):
     __slots__ = ("step",)
@@ -1108,8 +1164,10 @@ class HistoryGone(_message.Message):
     def __init__(self, step: _Optional[int] = ...) -> None: ...
 
 class AllGone(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("finished",)
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    finished: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, finished: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("text",)
@@ -1118,12 +1176,14 @@ class Notice(_message.Message):
     def __init__(self, text: _Optional[str] = ...) -> None: ...
 
 class Goodbye(_message.Message):
-    __slots__ = ("reason", "step")
+    __slots__ = ("reason", "step", "ends_script")
     REASON_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
+    ENDS_SCRIPT_FIELD_NUMBER: _ClassVar[int]
     reason: Leave
     step: int
-    def __init__(self, reason: _Optional[_Union[Leave, str]] = ..., step: _Optional[int] = ...) -> None: ...
+    ends_script: bool
+    def __init__(self, reason: _Optional[_Union[Leave, str]] = ..., step: _Optional[int] = ..., ends_script: bool = ...) -> None: ...
 
 class ReportRequest(_message.Message):
     __slots__ = ()

@@ -145,7 +145,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         if communicates and not hooks.is_elastic and compiled_steps.compiles(call.model):
             why_not = why_not or "the step needs values from all workers before its update"
         if why_not:
-            compiled_steps.give_up(call.model, why_not if self.is_chief else "")
+            compiled_steps.give_up(call.model, why_not if self._worker.is_chief else "")
         return self._divided(converted, call.model if compiled_steps.compiles(call.model) else None)
 
     def _divided(self, step: Callable, compiled_model: Any) -> Callable:
@@ -310,7 +310,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
                 share.on_wait = self._controller.input.times.waited
             return share
         if is_shared and call is not None and call.order is not None:
-            start, devices = self._hooks.input_start(call), self.extended.worker_devices
+            start, devices = call.seekable_start(), self.extended.worker_devices
             return lone_input(
                 dataset, call.order, call.fit_input(), start, self._count_alone, devices
             )
@@ -445,7 +445,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         replaces it; in a job without `ps` tasks, this happens only if worker 0's machine is lost.
         Because the chief can change during training, read this property before each write.
         """
-        return self._worker.is_chief
+        return self._worker.is_chief_of_script()
 
     @property
     def cluster_resolver(self) -> tf.distribute.cluster_resolver.ClusterResolver:

@@ -12,9 +12,10 @@ from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport
 from tf_syncdist.strategies.mixing_strategy import MixingFitHooks, MixingStrategy
 from tf_syncdist.training.graph_analysis import graph_effects
 from tf_syncdist.training.job import options
+from tf_syncdist.training.job.fit_lifecycle import AsyncLifecycle
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.keras_hooks.fit_callbacks import ONE_BATCH
+from tf_syncdist.training.job.script_collectives import ScriptCollectives
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.model_mixing.exchangers import Exchanger
 from tf_syncdist.training.model_mixing.learners import LearnerStep, MixedVariables, wire_dtype
@@ -32,8 +33,6 @@ class _NonblockingFitHooks(MixingFitHooks):
 
     def __init__(self, worker: Any, tracer: Any, strategy: MixingStrategy) -> None:
         super().__init__(worker, tracer, strategy)
-        # The job's epoch, if this process replaces an earlier one of the same worker.
-        self._rejoined_at = worker.member and worker.session.came_again
         # A service that started with this worker learns of a running job from the other workers.
         self._may_find_job = not worker.role.aggregators and worker.is_chief
 
@@ -56,15 +55,7 @@ class _NonblockingFitHooks(MixingFitHooks):
         if session.started is not None:
             self.worker.share_seed()
             # In a new job, the others are where this worker starts, since they wait for its model.
-            self._rejoined_at = session.started.epoch
-
-    def begin_fit(self, *_: Any) -> int | None:
-        """Returns the epoch at which a restarted worker continues."""
-        rejoined_at, fit = self._rejoined_at, self.worker.stopping.fit
-        if rejoined_at is None or fit > rejoined_at.fit:
-            return None
-        # After a `fit` that the others have completed, the program must see their model.
-        return rejoined_at.epoch if fit == rejoined_at.fit else ONE_BATCH
+            self.worker.lifecycle.rejoined_at = session.started.epoch
 
 
 class NonblockingStrategy(MixingStrategy):
@@ -100,10 +91,12 @@ class NonblockingStrategy(MixingStrategy):
             return
         session = self._member.session
         self._exchanger = self._make_exchanger()
-        self._worker.stopping = self._worker.epochs = own = OwnEpochs()
+        self._worker.epochs = OwnEpochs()
         self._worker.controller = NonblockingSteps(
-            session, self._exchanger, period, lambda: own.fit, say
+            session, self._exchanger, period, lambda: self._worker.fit, say
         )
+        script = ScriptCollectives(session, lambda: None, lambda: None, say)
+        self._worker.lifecycle = AsyncLifecycle(session, self._controller, script)
         self._tracer.controller = self._controller
         self._member.attach(self._controller, self.report, *self._exchanger.ends)
         self._worker.share_seed()
@@ -211,17 +204,7 @@ class NonblockingStrategy(MixingStrategy):
 
 
 class OwnEpochs:
-    """Stands for `Stopping` and `EpochState` where metrics and ends are each worker's own."""
-
-    fit = 0
-    stopped = False
-
-    def begin_fit(self) -> None:
-        self.fit += 1
-        self.stopped = False
-
-    def request(self, stops: bool) -> None:
-        self.stopped = bool(stops)
+    """Stands for `EpochState` where metrics are each worker's own."""
 
     def nothing(self, *_: Any, **__: Any) -> None:
         """Asks nobody."""

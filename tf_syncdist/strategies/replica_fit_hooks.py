@@ -6,6 +6,7 @@ from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.strategies.missing_shares import MissingShares
 from tf_syncdist.training.checkpoints.checkpointer import Setting
 from tf_syncdist.training.checks import example_mixing
 from tf_syncdist.training.compression.low_rank_tracer import LowRankTracer
@@ -15,7 +16,6 @@ from tf_syncdist.training.elastic.elastic_batches import Preparer, Unprepared
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.keras_hooks.missing_shares import MissingShares
 from tf_syncdist.training.losses import planning
 from tf_syncdist.training.metrics import device_statistics
 from tf_syncdist.training.step.step_tracing import StepTracer
@@ -82,7 +82,12 @@ class ReplicaFitHooks(FitHooks):
         waits_for_all = bool(self.tracer.capabilities.waits_for_all)
         compresses = isinstance(self.tracer, LowRankTracer)
         return Setting(
-            self.worker, True, waits_for_all, self.is_elastic, has_error_feedback=compresses
+            self.worker,
+            True,
+            waits_for_all,
+            self.is_elastic,
+            has_error_feedback=compresses,
+            count_steps=lambda: self.tracer.counted_alone()[0],
         )
 
     def batch_like(self, batch: Any) -> Any:
@@ -93,7 +98,9 @@ class ReplicaFitHooks(FitHooks):
 
     @property
     def tests_layers(self) -> bool:
-        return self.worker.role.task_index == 0 and self.tracer.replicas_in_update > 1
+        worker = self.worker
+        speaks_for_job = worker.member is None or worker.controller.notices.speaks_for_job
+        return speaks_for_job and self.tracer.replicas_in_update > 1
 
     def test_layers(self, call: KerasCall, planned: planning.StepPlan) -> None:
         """Tests what the plan of a new train function assumes about the layers, and warns."""
@@ -121,8 +128,7 @@ class ReplicaFitHooks(FitHooks):
             return f"{self.tracer.capabilities.keeps_rows}, or remove `stateful=True`."
         return self.why_input_moves_rows
 
-    def begin_epoch(self, call: KerasCall, epoch: int) -> None:
-        super().begin_epoch(call, epoch)
+    def begin_epoch(self, epoch: int) -> None:
         if self.missing_shares is not None:
             self.missing_shares.begin_epoch(epoch)
         times = self.worker.controller.input.times
@@ -138,6 +144,5 @@ class ReplicaFitHooks(FitHooks):
             )
 
     def end_epoch(self) -> None:
-        super().end_epoch()
         if self.missing_shares is not None:
             self.missing_shares.end_epoch()

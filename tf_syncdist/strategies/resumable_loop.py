@@ -1,5 +1,6 @@
 """Checkpoints and exact resume for custom training loops."""
 
+import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -9,12 +10,15 @@ import tensorflow as tf
 
 from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
 from tf_syncdist.training.checkpoints import callback_state
+from tf_syncdist.training.checkpoints.backup_matching import CallIdentity
 from tf_syncdist.training.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
 from tf_syncdist.training.checkpoints.checkpointer import Checkpointer
 from tf_syncdist.training.data import sharding
-from tf_syncdist.training.data.order.input_order import Inputs
+from tf_syncdist.training.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.training.data.training_input import InputStart
-from tf_syncdist.training.job.script_collectives import ScriptPhase
+from tf_syncdist.training.job.fit_lifecycle import Fit
+from tf_syncdist.training.results import call_identity
+from tf_syncdist.training.results.training_result import TrainingResult
 from tf_syncdist.training.tf_internals import adapter, variables
 
 _HAS_VARIABLES = (keras.Layer, keras.optimizers.Optimizer, keras.metrics.Metric, keras.Variable)
@@ -49,6 +53,10 @@ class _TrackedObjects:
     def further_optimizers(self) -> dict[str, list[int]]:
         return {}
 
+    def optimized_variables(self) -> list[Any]:
+        optimizers = self._of_type(keras.optimizers.Optimizer)
+        return [v for one in optimizers for v in (*one.variables, *adapter.trained_by(one))]
+
     def metric_variables(self) -> list[Any]:
         return [v for metric in self._of_type(keras.metrics.Metric) for v in metric.variables]
 
@@ -75,12 +83,12 @@ class ResumableLoop:
 
     Args:
         strategy: A `SyncReplicasStrategy`.
-        directory: Directory for the backups. Use a separate one for each loop.
+        directory: Directory for the backups. It can serve all loops of a script.
         tracked: What to save: built Keras models, optimizers, metrics and variables, and objects
             with the methods `get_backup_state()` and `set_backup_state(state)`.
         save_freq: "epoch" saves after each epoch. An integer also saves after that many steps.
         keep: How many backups are kept.
-        delete_checkpoint: Whether to delete the backups after the last epoch.
+        delete_checkpoint: Whether to delete the backups when the script ends.
         save_seconds: Also saves whenever this many seconds have passed since the last backup.
         grace_seconds: How long a worker may take to save after SIGTERM. Default: 25.
 
@@ -135,63 +143,63 @@ class ResumableLoop:
             BackupError: If the directory cannot be listed or written, if all backups are damaged,
                 or if the backup does not match `tracked` or the dataset.
         """
-        worker = self._worker
-        if worker.has_rounds:
-            worker.recover()
-            worker.begin_fit()
-        fit = worker.stopping.fit if worker.has_rounds else 0
-        try:
-            if worker.is_past_fit():
-                worker.warn_of_skipped_fit()
-            else:
-                yield from self._remaining_epochs(dataset, count, fit)
-        finally:
-            worker.begin_section(fit, ScriptPhase.OUTSIDE_FIT)
+        lifecycle, setting = self._worker.lifecycle, self._strategy._hooks.setting
+        result, identity = TrainingResult(setting, self._tracked), self._identity(dataset, count)
+        with lifecycle.fitting(result) as fit:
+            has_state = callback_state.has_state(self._tracked.callbacks())
+            result.callbacks.lacks_state = fit.start.is_late and has_state
+            checkpointer = Checkpointer(
+                self._options, setting, self._tracked, identity, fit, result
+            )
+            with contextlib.closing(checkpointer):
+                result.order = self._restore(checkpointer, fit, dataset, count)
+                if fit.result is None:
+                    yield from self._remaining_epochs(checkpointer, fit, dataset, count)
+                lifecycle.end_training(fit)
+                checkpointer.finish()
+        checkpointer.keep_until_script_ends()
 
-    def _remaining_epochs(
-        self, dataset: tf.data.Dataset, count: int, fit: int
-    ) -> Iterator[tuple[int, Iterator[Any]]]:
-        worker = self._worker
-        checkpointer = Checkpointer(self._options, self._strategy._hooks.setting, self._tracked)
-        first = self._restore(checkpointer, dataset, count)
-        assert checkpointer.order is not None and checkpointer.order.start is not None
-        epoch_of_backup, steps = checkpointer.order.start
-        steps *= epoch_of_backup == first
-        start = InputStart(lambda: first, lambda: steps, is_resumed=bool(first or steps))
-        distributed = self._strategy._resumable_input(dataset, checkpointer.order, start)
-        checkpointer.begin()
-        try:
-            for epoch in range(first, count):
-                if worker.has_rounds:
-                    worker.session.begin_epoch(worker.stopping.fit, epoch, worker.controller.run)
-                worker.begin_section(fit, ScriptPhase.EPOCH, epoch)
-                yield (
-                    epoch,
-                    self._batches(checkpointer, distributed, epoch, steps * (epoch == first)),
-                )
-                checkpointer.after_epoch(epoch + 1 >= count, count)
-            checkpointer.finish()
-        finally:
-            checkpointer.close()
+    def _identity(self, dataset: tf.data.Dataset, count: int) -> CallIdentity:
+        shapes = [tuple(variable.shape) for variable in self._tracked.variables({})]
+        data = [dataset, adapter.static_batch_size(dataset)]
+        rates = variables.read(self._tracked.learning_rates())
+        return call_identity.identify(shapes, data, count, rates)
 
-    def _restore(self, checkpointer: Checkpointer, dataset: tf.data.Dataset, count: int) -> int:
-        """Restores the backup, unless this worker joins a running job; returns the first epoch."""
-        worker, is_late = self._worker, self._worker.is_late_for_fit()
-        if not is_late:
-            checkpointer.load()
+    def _restore(
+        self, checkpointer: Checkpointer, fit: Fit, dataset: tf.data.Dataset, count: int
+    ) -> InputOrder:
+        """Restores any backup and sets the start of `fit`; returns the order of the input."""
+        checkpointer.load()
         inputs = Inputs([dataset], is_per_worker=sharding.is_per_worker(dataset))
-        checkpointer.order = self._strategy._hooks.order_of(inputs, checkpointer.stored_order)
+        order = self._strategy._hooks.order_of(inputs, fit, checkpointer.stored_order)
+        checkpointer.order = order
         checkpointer.settings = {
             "batch size": adapter.static_batch_size(dataset),
             "number of batches": max(int(dataset.cardinality()), 0) or None,
         }
-        if is_late:
-            epoch = worker.session.wait_started().epoch
-            worker.controller.start_at(epoch.step)
-            worker.epochs.lacks_callback_state = callback_state.has_state(self._tracked.callbacks())
-            return int(epoch.epoch)
-        stored = checkpointer.restore(count)
-        return 0 if stored is None else stored.epoch
+        checkpointer.restore(count)
+        fit.result = fit.result or checkpointer.stored_result(count)
+        if order.start is not None and any(order.start):
+            fit.resume(*order.start)
+        return order
+
+    def _remaining_epochs(
+        self, checkpointer: Checkpointer, fit: Fit, dataset: tf.data.Dataset, count: int
+    ) -> Iterator[tuple[int, Iterator[Any]]]:
+        assert checkpointer.order is not None
+        first, steps = fit.start.epoch, fit.start.step
+        start = InputStart(first, steps, is_resumed=bool(first or steps))
+        distributed = self._strategy._resumable_input(dataset, checkpointer.order, start)
+        checkpointer.begin()
+        for epoch in range(first, count):
+            self._worker.lifecycle.begin_epoch(fit, epoch)
+            yield (
+                epoch,
+                self._batches(checkpointer, distributed, epoch, fit.start.steps_done(epoch)),
+            )
+            checkpointer.after_epoch(epoch + 1 >= count, count)
+            if fit.decisions.stopped:
+                return
 
     def _batches(
         self, checkpointer: Checkpointer, distributed: Any, epoch: int, steps: int

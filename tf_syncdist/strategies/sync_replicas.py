@@ -10,13 +10,13 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.cluster.ports import machine_of
-from tf_syncdist.cutoff import CutoffPolicy, FullSync, is_fixed, serialize, waits_for_all
+from tf_syncdist.cutoff import CutoffPolicy, waits_for_all
 from tf_syncdist.observability import advice
-from tf_syncdist.propagation import AutoPropagation, PriorityPropagation, Propagation
-from tf_syncdist.propagation import serialize as serialize_propagation
+from tf_syncdist.propagation import AutoPropagation, Propagation
 from tf_syncdist.strategies.base import KerasStrategy
+from tf_syncdist.strategies.missing_shares import MissingShares
 from tf_syncdist.strategies.replica_fit_hooks import ReplicaFitHooks
-from tf_syncdist.training.capabilities.step_capabilities import StepOptions, capabilities_of
+from tf_syncdist.strategies.replica_options import ReplicaOptions
 from tf_syncdist.training.checks.loop_losses import LoopChecks
 from tf_syncdist.training.compression.low_rank_tracer import LowRankTracer
 from tf_syncdist.training.compression.savings import dense_bytes
@@ -44,12 +44,10 @@ from tf_syncdist.training.job import joining, options
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.keras_hooks import compiled_steps, keras_call, legacy_keras, patches
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.keras_hooks.missing_shares import MissingShares
 from tf_syncdist.training.losses import loss_hooks, planning
 from tf_syncdist.training.losses.replica_weighting import ReplicaWeighting
 from tf_syncdist.training.metrics.whole_batch_metrics import with_whole_batches
 from tf_syncdist.training.runtime.controller import RunController
-from tf_syncdist.training.runtime.step_exchanges import POLICIES
 from tf_syncdist.training.step.common_variables import CommonState
 from tf_syncdist.training.step.eager_steps import EagerSteps
 from tf_syncdist.training.step.partial_steps import PartialController, PartialTracer
@@ -60,7 +58,6 @@ from tf_syncdist.training.step.traced_step import TracedStep
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.devices import are_gpus, local_devices
 from tf_syncdist.training.tf_internals.variables import is_batch_statistic, optimizers_of
-from tf_syncdist.transport.session.session import SessionConfig
 
 # Batch normalization learns badly from the statistics of fewer examples.
 _NORMALIZED_ROWS = 16
@@ -242,100 +239,93 @@ class SyncReplicasStrategy(KerasStrategy):
         print_report: bool = True,
         status_port: int | None = None,
     ) -> None:
-        policy = options.policy(backup_workers, cutoff)
-        if bucket_bytes is not None:
-            options.check_range("bucket_bytes", bucket_bytes, 1, options.MAX_BUCKET_BYTES)
-        options.check_range("history_rounds", history_rounds, 0)
-        options.check_range("history_bytes", history_bytes, 0)
-        options.check_choice("nonfinite", nonfinite, POLICIES)
-        connection = ConnectionOptions.among(locals())
-        propagation = options.propagation(propagation)
-        if partial:
-            options.check_partial(policy, propagation)
-        is_prioritized = isinstance(propagation, PriorityPropagation)
-        requested = StepOptions(partial=partial, elastic=elastic, prioritized=is_prioritized)
-        low_rank = options.low_rank(compression, capabilities_of(requested).keeps_compression_error)
-        role = joining.resolve(cluster_resolver, connection, elastic, max_workers)
-        self._chooses_pieces = pieces is None
-        given = {"deterministic": deterministic, "partial": partial, "nonfinite": nonfinite}
-        pieces = options.pieces(elastic, pieces, role, policy, propagation, given)
-        if role.num_workers == 1 and is_fixed(policy):
-            # People try a program alone before they give it a cluster.
-            policy = FullSync()
-        self._aggregate = pieces or policy.replicas_to_aggregate(role.num_workers)
-        options.check_faults(min_workers, detection_seconds, role.num_workers)
-        self._pieces = pieces
-        deals_batches = whole_batches and not pieces
-        self._slices_batches = not deals_batches
-        options.check_order(deterministic, policy)
-        options.check_planner(policy, role)
-        self._waits_for_all = waits_for_all(policy)
-        if synchronize_batch_norm:
-            options.check_batch_norm(policy, partial)
-        # Workers compare this text when they join.
-        variant = f"(pieces={pieces})" if pieces else ""
-        variant += f"(compression={low_rank})" if low_rank else ""
-
-        def config() -> SessionConfig:
-            return SessionConfig(
-                cutoff=serialize(policy),
-                history_rounds=history_rounds,
-                history_bytes=history_bytes,
-                deterministic=deterministic,
-                min_workers=min_workers,
-                propagation=serialize_propagation(propagation),
-                credit_bytes=getattr(propagation, "credit_bytes", 0),
-                steps_ahead=int(is_prioritized),
-                timeline=options.timeline(timeline, role),
-                strategy=type(self).__name__ + variant,
-                elastic=elastic,
-                cluster=(role.workers, role.aggregators),
-                **connection.session(role),
-            )
-
-        trace = options.record_trace(record_trace, role)
-        self._join(cluster_resolver, role, connection, config, trace)
-        devices = local_devices()
-        kinds = (StepTracer, RunController)
-        if partial:
-            kinds = (PartialTracer, PartialController)
-        elif pieces:
-            kinds = (ElasticTracer, functools.partial(ElasticController, pieces=pieces))
-        has_peers = self._member is not None
-        step_options = StepOptions(
-            has_cutoff=not self._waits_for_all,
-            has_backup_workers=self._aggregate < role.num_workers,
+        given = ReplicaOptions(
+            cutoff=options.policy(backup_workers, cutoff),
+            propagation=options.propagation(propagation),
             partial=partial,
-            elastic=bool(pieces),
-            prioritized=is_prioritized and has_peers,
-            whole_batches=deals_batches and has_peers,
+            elastic=elastic,
+            pieces=pieces,
+            whole_batches=whole_batches,
+            synchronize_batch_norm=synchronize_batch_norm,
+            bucket_bytes=bucket_bytes,
+            compression=compression,
+            deterministic=deterministic,
+            nonfinite=nonfinite,
+            history_rounds=history_rounds,
+            history_bytes=history_bytes,
+            min_workers=min_workers,
+            timeline=timeline,
+            connection=ConnectionOptions.checked(
+                insecure=insecure,
+                tls_cert=tls_cert,
+                tls_key=tls_key,
+                tls_ca=tls_ca,
+                token=token,
+                transport=transport,
+                limit_gbps=limit_gbps,
+                detection_seconds=detection_seconds,
+                connect_timeout_seconds=connect_timeout_seconds,
+                timeout_seconds=timeout_seconds,
+                print_report=print_report,
+                status_port=status_port,
+            ),
         )
-        capabilities = capabilities_of(step_options)
-        options.check_devices(devices, capabilities.uses_several_devices)
-        host = self._tracer_host(self._aggregate)
-        if low_rank is None:
-            tracer = kinds[0](host, capabilities, options.COMPRESSIONS[compression])
-        else:
-            tracer = LowRankTracer(host, capabilities, low_rank.rank)
-        tracer.batch_statistics.synchronizes_all = synchronize_batch_norm
-        hooks = ReplicaFitHooks(self._worker, tracer, self._aggregate, elastic, deals_batches)
-        super().__init__(tracer, hooks, devices)
+        role = joining.resolve(cluster_resolver, given.connection, elastic, max_workers)
+        chosen = given.in_cluster(role)
+        self._pieces, self._chooses_pieces = chosen.pieces, given.pieces is None
+        self._aggregate = chosen.parts_of_batch(role.num_workers)
+        self._slices_batches = not chosen.deals_batches
+        self._waits_for_all = waits_for_all(chosen.cutoff)
         self._is_input_for_fit = self._optimizer_sums_gradients = False
+        config = functools.partial(chosen.session_config, role, type(self).__name__)
+        trace = options.record_trace(record_trace, role)
+        self._join(cluster_resolver, role, chosen.connection, config, trace)
+        devices = local_devices()
+        tracer = self._make_tracer(chosen, devices)
+        hooks = ReplicaFitHooks(
+            self._worker, tracer, self._aggregate, elastic, chosen.deals_batches
+        )
+        super().__init__(tracer, hooks, devices)
         if self._member is not None:
-            self._start_rounds(
-                CommonState(self._worker.registry, accumulates_sums=bool(pieces)),
-                propagation,
-                bucket_bytes,
-                kinds[1],
-                is_compressed=low_rank is not None,
-                nonfinite=nonfinite,
-                overlaps=getattr(propagation, "overlap", True),
-                chooses=isinstance(propagation, AutoPropagation),
+            self._start_training(chosen)
+
+    def _make_tracer(self, chosen: ReplicaOptions, devices: Sequence[str]) -> StepTracer:
+        host, capabilities = (
+            self._tracer_host(self._aggregate),
+            chosen.capabilities(self.num_workers),
+        )
+        options.check_devices(devices, capabilities.uses_several_devices)
+        if (low_rank := chosen.low_rank()) is not None:
+            tracer = LowRankTracer(host, capabilities, low_rank.rank)
+        else:
+            kind = (
+                PartialTracer if chosen.partial else ElasticTracer if chosen.pieces else StepTracer
             )
-            self._member.attach(self._controller, self._final_report)
-            self._loop_checks = LoopChecks(lambda: tracer.replicas_in_update, tracer.say)
-            self._worker.inputs.on_uneven_batch = self._on_uneven_batch
-            self._eager_runs = EagerSteps(self._tracer, self._controller)
+            tracer = kind(host, capabilities, options.COMPRESSIONS[chosen.compression])
+        tracer.batch_statistics.synchronizes_all = chosen.synchronize_batch_norm
+        return tracer
+
+    def _start_training(self, chosen: ReplicaOptions) -> None:
+        """Creates the parts that only a job of several workers has."""
+        make_controller, tracer = RunController, self._tracer
+        if chosen.partial:
+            make_controller = PartialController
+        elif chosen.pieces:
+            make_controller = functools.partial(ElasticController, pieces=chosen.pieces)
+        self._start_rounds(
+            CommonState(self._worker.registry, accumulates_sums=bool(chosen.pieces)),
+            chosen.propagation,
+            chosen.bucket_bytes,
+            make_controller,
+            is_compressed=chosen.low_rank() is not None,
+            nonfinite=chosen.nonfinite,
+            overlaps=getattr(chosen.propagation, "overlap", True),
+            chooses=isinstance(chosen.propagation, AutoPropagation),
+        )
+        self._member.attach(self._controller, self._final_report)
+        self._loop_checks = LoopChecks(lambda: tracer.replicas_in_update, tracer.say)
+        self._worker.inputs.on_uneven_batch = self._on_uneven_batch
+        self._eager_runs = EagerSteps(tracer, self._controller)
 
     def _on_traced(self, traced_step: TracedStep) -> None:
         super()._on_traced(traced_step)
@@ -549,7 +539,7 @@ class SyncReplicasStrategy(KerasStrategy):
             dataset, self._order_of(dataset, call), call.fit_input(), rotation
         )
         # Unshuffled arrays are the same in every epoch, so nothing needs to be skipped.
-        start = InputStart(lambda: 0 if call.examples else epochs, is_resumed=True)
+        start = InputStart(0 if call.examples else epochs, is_resumed=True)
         return found.distribute(self._begin_input, start)
 
     def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
@@ -574,7 +564,7 @@ class SyncReplicasStrategy(KerasStrategy):
             found.preparer,
             found.prepares_all,
         )
-        return found.distribute(self._begin_input, self._hooks.input_start(call))
+        return found.distribute(self._begin_input, call.seekable_start() if call else InputStart())
 
     def _grouped(self, dataset: tf.data.Dataset, ends: bool) -> tuple[tf.data.Dataset, int]:
         if not self._hooks.is_elastic:

@@ -47,7 +47,7 @@ def main(cases):
     for name in task.ARGUMENTS["cases"]:
         if STRATEGY and STRATEGY.is_open and task.ARGUMENTS.get("repeats_warnings"):
             # A strategy prints each warning only once, and a new one takes seconds to start.
-            STRATEGY._controller._said.clear()
+            STRATEGY._controller.notices.handled.clear()
         keras.utils.set_random_seed(1)
         with contextlib.redirect_stderr(io.StringIO()) as messages:
             results[name] = cases[name]()

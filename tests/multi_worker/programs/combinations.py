@@ -71,6 +71,8 @@ def two_optimizers():
         def compile(self, *args, **kwargs):
             super().compile(*args, **kwargs)
             self.second = sgd()
+            # Keras would otherwise decide for which variables the first one has state.
+            self.optimizer.build(self.trainable_variables[:1])
 
         def train_step(self, data):
             with tf.GradientTape() as tape:

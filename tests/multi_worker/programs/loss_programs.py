@@ -197,7 +197,7 @@ def main():
         messages = io.StringIO()
         sites, on_traced = [], strategy.extended.tracer.on_traced
         strategy.extended.tracer.on_traced = lambda site: (sites.append(site), on_traced(site))  # noqa: B023
-        controller._said.clear()
+        controller.notices.handled.clear()
         with contextlib.redirect_stderr(messages):
             results[name] = train(name, strategy.scope)
         strategy.extended.tracer.on_traced = on_traced

@@ -154,7 +154,7 @@ def verdict(form):
         before, plain, expected = train(reference)
     messages = io.StringIO()
     if strategy.num_workers > 1:
-        strategy._controller._said.clear()
+        strategy._controller.notices.handled.clear()
     with contextlib.redirect_stderr(messages), strategy.scope():
         _, weights, logged = train(form)
     lines = messages.getvalue().splitlines()

@@ -47,7 +47,7 @@ class Failures(keras.callbacks.Callback):
         if index == 0 and present == [0, 1]:
             self.common_epochs += 1
             if self.common_epochs == 4:
-                strategy._controller.mend(1, ["on purpose"])
+                strategy._controller.state.resync(1, ["on purpose"])
             if self.common_epochs == 8:
                 self.model.stop_training = True
 

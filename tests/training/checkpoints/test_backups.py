@@ -37,7 +37,8 @@ def test_a_killed_job_ends_as_if_it_had_not_been_killed(tmp_path: Path) -> None:
     assert resumed.common("rounds") == 2 * STEPS
     assert re.search("resuming in epoch 3 from .* on worker 1", resumed.logs["worker 0"])
     assert resumed.common("iterations") == EPOCHS * STEPS
-    assert not resumed.common("left"), "backups are deleted at the end"
+    assert resumed.common("left"), "backups outlive `fit`"
+    assert not [*tmp_path.glob("own-*")], "each host deletes them at the end of the script"
     # A later fit begins where it is told to.
     assert resumed.common("again", "epochs") == [0]
     assert resumed.common("again", "losses") == 1

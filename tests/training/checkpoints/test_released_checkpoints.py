@@ -47,7 +47,8 @@ def uninterrupted(tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    ("commit", "version", "saved_steps"), [("d285cc4", 1, 8), ("64c94d3b", 2, 10)]
+    ("commit", "version", "saved_steps"),
+    [("d285cc4", 1, 8), ("64c94d3b", 2, 10), ("f4f9b42e", 2, 10)],
 )
 def test_a_released_directory_resumes(commit, version, saved_steps, uninterrupted, tmp_path):
     folder = shutil.copytree(Path(__file__).parent / "released" / commit, tmp_path / "backups")
@@ -57,6 +58,11 @@ def test_a_released_directory_resumes(commit, version, saved_steps, uninterrupte
     assert steps == 16 - saved_steps
     for own, expected in zip(weights, uninterrupted, strict=True):
         np.testing.assert_allclose(own, expected, atol=1e-5)
+    assert b"tf_syncdist backup 3" in max(folder.iterdir()).read_bytes()
+    # Earlier releases, with which this file runs as a script, lack this module.
+    from tf_syncdist.training.checkpoints.script_backups import script_backups
+
+    script_backups.on_script_end()
     assert not os.path.exists(folder)
 
 

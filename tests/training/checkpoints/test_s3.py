@@ -23,7 +23,8 @@ def test_a_job_resumes_from_s3_and_reports_errors_before_it_trains(tmp_path):
     assert done.returncode == 0, done.stderr
     results = json.loads((tmp_path / "results.json").read_text())
     assert results["interrupted"] == [[0, 1], "interrupted"]
-    (key,) = results["objects"]
+    key, of_completed_call = results["objects"]
+    assert of_completed_call.startswith("whole/")
     assert re.fullmatch(r"digits/backup-\S+\.npz", key)
     assert results["resumed"] == [[2, 3], results["whole"][1]]
     assert results["objects at the end"] == []

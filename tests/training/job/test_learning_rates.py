@@ -23,7 +23,7 @@ def test_a_worker_says_only_what_was_set_within_an_epoch(
 ) -> None:
     with strategy.scope():
         rate = tf.Variable(1.0)
-    state = types.SimpleNamespace(step_of=lambda kind, fit: 6 if fit == 2 else None)
+    state = types.SimpleNamespace(is_due=lambda kind, fit, step: fit == 2 and step >= 6)
     session = types.SimpleNamespace(rates=0, job_state=state)
     controller, said = types.SimpleNamespace(run=0), []
     agreed: list[tuple[int, bool]] = []

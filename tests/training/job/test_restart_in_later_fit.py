@@ -22,10 +22,12 @@ def test_both_workers_end_with_the_same_state(tmp_path, script, options):
         processes.start("launcher", ["-m", "tf_syncdist.launch", *flags], {})
         processes.wait(360, {})
     chief, restarted = (json.loads((tmp_path / f"worker-{w}.json").read_text()) for w in range(2))
-    assert (restarted["second"], restarted["third"]) == (chief["second"], chief["third"])
+    assert restarted == chief
     if script != "fine_tuning":
         assert chief["first_afterwards"] == chief["first"]
     log = processes.text("launcher")
-    assert log.count("restarting it") == log.count("worker 1 skips a `fit`") == 1, log
+    assert (
+        log.count("restarting it") == log.count("worker 1 restores the result of `fit` call 1") == 1
+    ), log
     assert log.count("training metrics omit") == ("elastic" in options), log
     assert log.count("diverged") == log.count("on purpose") == 1, log

@@ -6,6 +6,7 @@ import keras
 import numpy as np
 import pytest
 
+from tf_syncdist.training.job.decisions import LocalDecisions
 from tf_syncdist.training.keras_hooks import fit_callbacks
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 
@@ -19,13 +20,13 @@ def test_later_fits_begin_as_they_are_told(begin: int | None, expected: list[int
         seen: list[int] = []
         events = types.SimpleNamespace(
             begin_fit=lambda *_, first=first: first,
-            begin_epoch=lambda call, epoch, seen=seen: seen.append(epoch),
-            end_batch=lambda: None,
-            end_epoch=lambda: None,
+            after_epoch_begin=seen.append,
+            after_batch=lambda: None,
+            after_epoch_end=lambda *_: None,
         )
-        stopping = types.SimpleNamespace(stopped=False, request=lambda stops: None)
+        stopping = LocalDecisions()
         call = KerasCall("fit", model)
-        last = [fit_callbacks.FitCallback(events, call)]
+        last = [fit_callbacks.LastCallback(events)]
         with fit_callbacks.added(call, [], last), fit_callbacks.stopping_together(model, stopping):
             model.fit(x, x[:, :1], epochs=4, verbose=0, **call.arguments)
         assert seen == epochs

@@ -83,6 +83,9 @@ def test_an_ordinary_program_reaches_every_patch(strategy, monkeypatch, tmp_path
     model.train_on_batch(X, X), model.test_on_batch(X, X)
     model.predict(X, verbose=0), model.predict_on_batch(X), model.get_weights()
     model.save(tmp_path / "model.keras"), model.save_weights(tmp_path / "model.weights.h5")
+    model.save(tmp_path / "model.h5"), model.load_weights(tmp_path / "model.weights.h5")
+    for name in ("model.keras", "model.h5"):
+        keras.saving.load_model(tmp_path / name, compile=False)
     with pytest.raises(ValueError, match="format"):
         model.export(tmp_path / "exported", format="unknown")
     assert [patch.name for patch in unreached] == []

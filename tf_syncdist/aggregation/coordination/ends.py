@@ -5,7 +5,7 @@ from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 _LOG_LINES = {
-    pb.RATES_AGREED: "workers synchronize their learning rates in fit {about} after {step} steps",
+    pb.SCRIPT_ENDS: "the script of the chief, worker {worker}, has ended",
     pb.PASS_ENDS: "input pass {about} ends at step {step}",
     pb.JOB_ENDS: "the job ends after {step} steps because worker {worker}'s script finished",
 }
@@ -26,7 +26,7 @@ class Ends(JobPart):
     def __init__(self, shard: Shard) -> None:
         super().__init__(shard)
         shard.route(epoch_begun=self._on_epoch_begun, enter_pass=self._on_enter_pass)
-        self._is_over = False
+        self.finished_workers: set[int] = set()
         # The newest input pass, and each worker's latest `EnterPass` message.
         self._pass = 0
         self._entered: dict[int, pb.EnterPass] = {}
@@ -36,21 +36,18 @@ class Ends(JobPart):
     @property
     def is_over(self) -> bool:
         """Whether the job has ended because a worker's script finished."""
-        return self._is_over or self._quorum.state.job_over is not None
+        return bool(self.finished_workers) or self._quorum.state.job_over is not None
 
     def _on_epoch_begun(self, worker: int, message: pb.EpochBegun, *_: object) -> None:
         if self._quorum.state.lacks(message) and not self._rounds.follows:
             self._quorum.write(epoch=message)
 
-    def agree_on_rates(self, worker: int, step: int) -> None:
-        """Schedules a learning-rate synchronization after callbacks set diverging rates."""
-        epoch = self._quorum.state.epoch
-        if epoch.fit and step >= epoch.step and self._step_of(pb.RATES_AGREED, epoch.fit) is None:
-            self._write(pb.RATES_AGREED, epoch.fit, self._rounds.end(step), worker)
+    def script_ended(self, chief: int) -> None:
+        self._write(pb.SCRIPT_ENDS, 0, 0, chief)
 
     def finished(self, worker: int, step: int) -> None:
         """Ends the job because `worker`'s script finished after `step` steps."""
-        self._is_over = True
+        self.finished_workers.add(worker)
         # A script that exits before its first step does not determine the job's length.
         end, over = self._rounds.end(step), self._quorum.state.job_over
         if step and (over is None or (end, worker) < (over.step, over.worker)):

@@ -1,4 +1,4 @@
-"""Decides where a `fit` stops or takes a checkpoint, and whether an exception fails it for all."""
+"""Decides where a `fit` stops, saves or synchronizes learning rates, and records how it ends."""
 
 from typing import NamedTuple
 
@@ -22,16 +22,17 @@ class _Vote(NamedTuple):
 
 
 class FitEnds(JobPart):
-    """Records the end of a `fit` in the job metadata. Only the coordinator shard decides.
+    """Writes the decisions about a `fit` to the job state. Only the coordinator shard decides.
 
-    If all workers request a stop after the same step, training stops there. Otherwise some worker
-    may have begun another step, so it stops at the first step that no worker can have begun. The
-    step of a requested checkpoint is chosen in the same way.
+    If all workers request a stop or a checkpoint after the same step, it applies there. Any other
+    decision is *pending* until the next all-reduce closes, and applies after that step. Workers
+    receive the job state before that result, so none can pass the step unaware. Steps without an
+    all-reduce, as in gradient accumulation, give no such guarantee.
     """
 
     def __init__(self, shard: Shard, collectives: CollectiveHost) -> None:
         super().__init__(shard)
-        shard.route(stop_request=self._on_stop_request)
+        shard.route(stop_request=self._on_stop_request, fit_completed=self._on_fit_completed)
         self._collectives = collectives
         # By the kind of the decision: FIT_STOPS or CHECKPOINT_DUE.
         self._votes: dict[pb.Change, _Vote] = {}
@@ -43,27 +44,49 @@ class FitEnds(JobPart):
             self._fail(worker, request)
             return
         kind = pb.CHECKPOINT_DUE if request.checkpoint else pb.FIT_STOPS
-        decided = self._quorum.state.step_of(kind, request.fit)
-        if decided is not None and (kind == pb.FIT_STOPS or decided >= request.step):
-            return
+        state = self._quorum.state
+        if state.step_of(kind, request.fit) is not None:
+            is_past = state.is_due(kind, request.fit, request.step - 1)
+            if kind == pb.FIT_STOPS or not is_past:
+                return
         vote = self._votes.get(kind) or _Vote(request.fit, request.step, self._clock(), set())
         if request.waits and (vote.fit, vote.step) == (request.fit, request.step):
             vote.workers.add(worker)
             self._votes[kind] = vote
             self.decide()
         else:
-            step = self._later_step(kind, request.step)
-            # SIGTERM cannot wait for the end of a gradient accumulation.
-            is_urgent = request.checkpoint and request.waits
-            self._conclude(kind, request.fit, step, worker, may_postpone=not is_urgent)
+            self._conclude(kind, request.fit, self._later_step(kind, request.step), worker)
+
+    def _on_fit_completed(self, worker: int, message: pb.FitCompleted, *_: object) -> None:
+        fit, step = message.fit, message.step
+        if not self._rounds.follows and self._quorum.state.step_of(pb.FIT_COMPLETES, fit) is None:
+            self._write(pb.StepDecision(kind=pb.FIT_COMPLETES, about=fit, step=step, worker=worker))
+
+    def agree_on_rates(self, worker: int, step: int) -> None:
+        """Schedules a learning-rate synchronization after callbacks set diverging rates."""
+        state = self._quorum.state
+        fit, is_current = state.epoch.fit, step >= state.epoch.step and not self._rounds.follows
+        if fit and is_current and state.step_of(pb.RATES_AGREED, fit) is None:
+            self._log(f"workers synchronize their learning rates in fit {fit}")
+            self._conclude(pb.RATES_AGREED, fit, self._rounds.end(step), worker)
+
+    def before_result(self, step: int) -> None:
+        """Fixes the step of pending decisions. Call it before sending a result of `step`."""
+        # With deferred updates, a worker reads that result only in the following step.
+        due = step + 1 + self._rounds.steps_ahead
+        for one in self._quorum.state.pending:
+            if one.step <= due and not self._rounds.follows:
+                self._write(
+                    pb.StepDecision(kind=one.kind, about=one.about, step=due, worker=one.worker)
+                )
 
     def decide(self) -> None:
-        """Resolves pending stop and checkpoint requests if possible. Call it after each event."""
+        """Resolves open stop and checkpoint requests if possible. Call it after each event."""
         for kind, vote in list(self._votes.items()):
             step = self._result_of(kind, vote)
             if step is not None:
-                may_postpone = kind == pb.FIT_STOPS and step > vote.step
-                self._conclude(kind, vote.fit, step, min(vote.workers), may_postpone)
+                is_unanimous = step == vote.step and self._roster.needed <= vote.workers
+                self._conclude(kind, vote.fit, step, min(vote.workers), is_unanimous)
 
     def _result_of(self, kind: pb.Change, vote: _Vote) -> int | None:
         rounds, missing = self._rounds, self._roster.needed - vote.workers
@@ -87,15 +110,15 @@ class FitEnds(JobPart):
         return self._rounds.end(step + 1 if kind == pb.CHECKPOINT_DUE else step)
 
     def _conclude(
-        self, kind: pb.Change, fit: int, step: int, worker: int, may_postpone: bool
+        self, kind: pb.Change, fit: int, step: int, worker: int, is_unanimous: bool = False
     ) -> None:
         if kind in self._votes and self._votes[kind].fit == fit:
             del self._votes[kind]
         if kind == pb.FIT_STOPS:
-            self._log(f"worker {worker} requested a stop; fit {fit} ends after step {step}")
+            self._log(f"worker {worker} requested a stop of fit {fit} after step {step}")
         decision = pb.StepDecision(kind=kind, about=fit, step=step, worker=worker)
         # Between the rounds of model averaging, `steps_ahead` already covers the next all-reduce.
-        decision.awaits_all_reduce = may_postpone and self._rounds.steps_ahead <= 1
+        decision.is_pending = not is_unanimous and self._rounds.steps_ahead <= 1
         self._write(decision)
 
     def _fail(self, worker: int, request: pb.StopRequest) -> None:

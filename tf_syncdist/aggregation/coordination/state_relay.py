@@ -36,21 +36,22 @@ class Request(NamedTuple):
 
 
 class _Start:
-    """A run before which worker 0 gives its variables to all, once all have the same ones."""
+    """The broadcast of new variables before a step. Its source is the lowest worker."""
 
     def __init__(self) -> None:
         self.manifests: dict[int, tuple[Variable, ...]] = {}
         self.hashes: dict[int, tuple[int, ...]] = {}
+        self.source = 0
         self.agreed = False
         self.given = False
         self.failed = False
 
     @property
     def differing(self) -> list[int]:
-        """The numbers of the variables that worker 0 is to give, since not all hold them alike."""
-        own = self.hashes[0]
-        if len(own) != len(self.manifests[0]):
-            return list(range(len(self.manifests[0])))
+        """The positions of the variables whose values differ between workers."""
+        own, count = self.hashes[self.source], len(self.manifests[self.source])
+        if len(own) != count:
+            return list(range(count))
         others = set(self.hashes.values()) - {own}
         return [n for n, one in enumerate(own) if any(h[n : n + 1] != (one,) for h in others)]
 
@@ -114,49 +115,49 @@ class StateRelay(JobPart):
         start = self._starts.setdefault(run, _Start())
         start.manifests[worker] = Variable.all_of(message)
         start.hashes[worker] = tuple(message.hashes)
-        if worker == 0 and start.agreed and not (start.given or start.failed):
+        if worker == start.source and start.agreed and not (start.given or start.failed):
             # It has not heard that all agree, and that it is to give them.
             self._tell_verdict(run, "")
         self.decide()
 
     @property
     def _expected(self) -> frozenset[int]:
-        # Nothing can start without worker 0, so it is waited for as long as it may come back.
-        return self._roster.present | self._roster.counted | (self._roster.away & {0})
+        roster = self._roster
+        # A source that has only lost its connection keeps its role: the script may have loaded
+        # weights on worker 0 alone, and a source does not listen for another worker's values.
+        sources = {0, *(start.source for start in self._starts.values() if not start.given)}
+        # These take no part in a broadcast, and wait until the others have completed its step.
+        joining = {worker for worker, (asked, _) in self._pending.items() if asked.needs_step}
+        return (roster.present | roster.counted | (roster.away & sources)) - joining
 
     def decide(self) -> None:
-        """Tells the verdicts for which nobody is waited for any more."""
+        """Starts each broadcast for which all workers are ready, or whose source has been lost."""
         expected = self._expected
-        for run, start in self._starts.items():
-            if start.failed:
+        for step, start in self._starts.items():
+            is_settled = start.failed or start.given or (start.agreed and start.source in expected)
+            if is_settled or not expected or not expected <= start.manifests.keys():
                 continue
-            if 0 not in expected and not start.given:
-                start.failed = True
-                error = (
-                    "Training cannot start: worker 0 has left the job without broadcasting the "
-                    "initial variables. Check its log, then restart the job."
-                )
-                self._tell_verdict(run, error)
-            elif not start.agreed and expected | {0} <= start.manifests.keys():
-                start.agreed = True
-                error = first_difference(start.manifests)
-                start.failed = bool(error)
-                self._tell_verdict(run, error)
-                if not error and not start.differing:
-                    self._give(start)
+            start.agreed, start.source = True, min(expected)
+            error = first_difference(start.manifests, start.source)
+            start.failed = bool(error)
+            self._tell_verdict(step, error)
+            if not error and not start.differing:
+                self._give(start)
 
     def _tell_verdict(self, run: int, error: str) -> None:
         self._log(error or f"all workers train the same variables starting at step {run}")
         start = self._starts[run]
-        names = [v.name for v in start.manifests.get(0, ())]
+        names = [v.name for v in start.manifests[start.source]]
         differing = [] if error else start.differing
-        verdict = pb.ManifestVerdict(step=run, error=error, names=names, differing=differing)
+        verdict = pb.ManifestVerdict(
+            step=run, error=error, names=names, differing=differing, source=start.source
+        )
         self._streams.tell_all(pb.ToWorker(manifest_verdict=verdict))
 
     def _give(self, start: _Start) -> None:
         """Takes note that all workers hold the variables of a start alike."""
         start.given = True
-        self._hold(v.fingerprint for v in start.manifests[0])
+        self._hold(v.fingerprint for v in start.manifests[start.source])
 
     # States on their way.
 
@@ -178,10 +179,11 @@ class StateRelay(JobPart):
             self._hand_on(relayed, self._streams.keys() & {receiver})
             return
         start = self._starts.get(message.step)
-        if worker != 0 or start is None or not start.agreed:
+        if start is None or not start.agreed or worker != start.source:
             raise RoundError(
-                "Expected the initial variables from worker 0, and only after all workers have "
-                f"reported matching variable lists. Received: worker={worker}, step={message.step}."
+                f"Expected the initial variables from worker {start.source if start else 0}, and "
+                "only after all workers have reported matching variable lists. Received: "
+                f"worker={worker}, step={message.step}."
             )
         self._hand_on(relayed, self._streams.keys() - {worker})
         if is_last and not start.given:
@@ -209,6 +211,8 @@ class StateRelay(JobPart):
 
     def _on_state_manifest(self, worker: int, message: pb.StateManifest, *_: object) -> None:
         """Hands on what the following pieces of a worker's state are."""
+        # The source may have completed the receiver's `fit` since it was asked.
+        self._cancel_overtaken()
         receiver = self._receiver(worker, message.request)
         if receiver is not None:
             self._streams.tell(receiver, pb.ToWorker(state_manifest=message))
@@ -241,11 +245,21 @@ class StateRelay(JobPart):
         _check_waiting(receiver, mine, _MOST_REQUESTS)
         at, position = self._rounds.position(receiver), self._rounds.position
         able = [w for w in self._roster.state_sources if w != receiver and position(w) >= at]
+        if asked.needs_step:
+            able = [w for w in able if position(w) > asked.step or w in self._roster.done]
         further = [w for w in able if position(w) > at]
         # With deferred updates, the receiver can be one step ahead of a healthy worker.
         nearby = [w for w in self._roster.state_sources if w != receiver and position(w) >= at - 1]
         _, since = self._pending.pop(receiver, (asked, self._clock()))
         is_named = asked.HasField("source")
+        if (end := self._end_of_fit(asked)) is not None:
+            # The peers' variables may have changed since, so only the result of that `fit` will do.
+            reply = pb.StateManifest(step=end, rounds=self._rounds.rounds, is_overtaken=True)
+            self._streams.tell(receiver, pb.ToWorker(state_manifest=reply))
+            return
+        if asked.needs_step and nearby:
+            # A peer that is still tracing that step may take long.
+            since = self._clock()
         if is_named and asked.source in able:
             giver = asked.source
         elif further or (able and (is_named or asked.level_will_do)):
@@ -266,8 +280,19 @@ class StateRelay(JobPart):
         self._log(f"worker {giver} sends its training state to worker {receiver}")
         self._streams.tell(giver, pb.ToWorker(give_state=pb.GiveState(request=request)))
 
+    def _end_of_fit(self, asked: pb.StateRequest) -> int | None:
+        """Returns the last step of the receiver's `fit`, if the job has completed it."""
+        return self._quorum.state.step_of(pb.FIT_COMPLETES, asked.fit)
+
+    def _cancel_overtaken(self) -> None:
+        for number, request in list(self._requests.items()):
+            if self._end_of_fit(request.asked) is not None:
+                del self._requests[number]
+                self.ask(request.receiver, request.asked)
+
     def tick(self) -> None:
         """Asks again for the workers that could be given nothing before."""
+        self._cancel_overtaken()
         self._let_more_come()
         for receiver, (asked, since) in list(self._pending.items()):
             if self._clock() - since > _NOBODY_SECONDS and receiver in self._streams:
@@ -286,9 +311,9 @@ class StateRelay(JobPart):
     def enter(self, worker: int, fingerprints: Iterable[int]) -> None:
         """Takes note of a worker that comes back, and of what it holds in common with others."""
         more = Counter(fingerprints) - Counter(self._quorum.state.message.variables)
-        for start in self._starts.values() if more and not worker else ():
+        for start in self._starts.values() if more else ():
             # Its stream broke before it had given all. So the others have to ask for it.
-            start.given |= start.agreed
+            start.given |= start.agreed and start.source == worker
         self._hold(more.elements())
 
     def drop(self, worker: int) -> None:

@@ -130,7 +130,7 @@ class Quota:
             if self._bodies[body] > most:
                 raise self._too_much(f"at most {most} `{body}` messages per worker")
         elif body == "enter_pass":
-            most = rounds.position(self._worker) + _RUNS_AHEAD
+            most = max(rounds.position(self._worker), rounds.runs_over) + _RUNS_AHEAD
             if message.end > most:
                 what = f"the input to end by step {most}, {_RUNS_AHEAD} steps ahead of the worker"
                 raise self._too_much(what, f"end={message.end}")

@@ -205,20 +205,16 @@ class LaunchedJob:
             task.announce_failure()
             if self.options.stop_on_failure and not any(other.signalled for other in self.tasks):
                 self._stop_all(signal.SIGTERM, signal.SIGKILL)
-        elif task.signalled and self._signals is None:
+        elif task.signalled and self._signals is None and not task.is_abandoned:
             self._say_workers(f"{task.name} has ended")
         self._stop_services_if_unused()
 
     def _cancel_late_restarts(self) -> None:
-        """Gives up planned restarts once the other workers have finished training."""
-        waiting = [task for task in self._workers if task.restart_at is not None]
-        if not waiting or any(task.running for task in self._workers):
-            return
-        if verdict.finishers(self._workers):
-            for task in waiting:
-                task.restart_at = None
-                self._failed.append(task)
-                self.relay.say(f"not restarting {task.name}, because training has finished")
+        """Gives up the restarts that can no longer join the job."""
+        for task in verdict.late_restarts(self._workers):
+            task.abandon_restart()
+            self._failed.append(task)
+            self.relay.say(f"not restarting {task.name}, because training has finished")
             self._stop_services_if_unused()
 
     def _stop_services_if_unused(self) -> None:
@@ -345,6 +341,11 @@ class LaunchedJob:
             self.relay.say(
                 "the only aggregator ended with worker 0; to let a job on one host "
                 "survive that, add --num_ps=1 or --max_restarts"
+            )
+        elif verdict.lacks_chief(self.tasks):
+            self.relay.say(
+                "no chief has run the script to its end, so files may be missing. Run the same "
+                "command again; with `BackupAndRestore`, completed `fit` calls are not repeated"
             )
         self.relay.say(f"job failed: {first.describe_end()}", quoted=first.name)
         code = first.returncode or 0

@@ -9,7 +9,12 @@ from typing import Protocol
 
 from tf_syncdist.cluster import failed_tasks
 from tf_syncdist.cluster.child_process import ChildProcess, let_others_finish
-from tf_syncdist.cluster.departures import RESTARTS_LEFT_VARIABLE, Departure, DepartureFile
+from tf_syncdist.cluster.departures import (
+    RESTARTS_LEFT_VARIABLE,
+    RESTARTS_VARIABLE,
+    Departure,
+    DepartureFile,
+)
 from tf_syncdist.cluster.launcher.environment import with_threads
 from tf_syncdist.cluster.launcher.output import TERMINAL_VARIABLE
 from tf_syncdist.cluster.launcher.relay import Relay
@@ -19,9 +24,6 @@ from tf_syncdist.cluster.service_process import UNFINISHED_STATUS
 # The pause before a restart doubles each time, so that a transient cause has time to clear.
 _FIRST_PAUSE_SECONDS = 0.5
 _MAX_PAUSE_SECONDS = 30.0
-
-RESTARTS_VARIABLE = "TF_SYNCDIST_RESTARTS"
-"""Environment variable with the number of times that a task has been restarted."""
 
 
 class Process(Protocol):
@@ -88,6 +90,7 @@ class Task:
         signalled: Whether the launcher has sent it a signal, in which case its end is no failure.
         restart_at: Time of the planned restart, if any.
         lost: How the launcher lost contact with the task, if its exit code is unknown.
+        is_abandoned: Whether its restart came too late, so that the previous failure counts.
     """
 
     task_type: str
@@ -103,6 +106,9 @@ class Task:
     place: Place | None = None
     lost: str = ""
     _process: Process | None = None
+    # The exit code, `lost` and departure of the process before the latest restart.
+    _previous_end: tuple[int | None, str, Departure | None] = (None, "", None)
+    is_abandoned: bool = False
 
     def __post_init__(self) -> None:
         self.name = f"{self.task_type} {self.index}"
@@ -143,6 +149,7 @@ class Task:
         self, guard: subprocess.Popen[bytes], relay: Relay, workers: int, max_restarts: int
     ) -> None:
         """Starts the task on its host, whose cores are then shared by `workers` workers."""
+        self._previous_end = (self.returncode, self.lost, self.departure)
         self.returncode, self.signalled, self.lost = None, False, ""
         if self.restart_at is not None:
             self.restart_at = None
@@ -169,7 +176,14 @@ class Task:
         if self.returncode is None:
             return False
         relay.end(self.name)
+        if self.is_abandoned:
+            self.returncode, self.lost, self._process.departure = self._previous_end
         return True
+
+    def abandon_restart(self) -> None:
+        """Cancels a planned restart, or kills a restarted process that has no job to join."""
+        self.restart_at, self.is_abandoned = None, True
+        self.send_signal(signal.SIGKILL)
 
     def plan_restart(self, now: float, max_restarts: int) -> str:
         """Schedules a restart and describes it; returns "" if the task has no restarts left."""
@@ -194,7 +208,8 @@ class Task:
     def close(self) -> None:
         if self._process is not None:
             self._process.close()
-            self.returncode = self._process.poll()
+            if not self.is_abandoned:
+                self.returncode = self._process.poll()
 
 
 def signal_name(signum: int) -> str:

@@ -9,8 +9,9 @@ from tf_syncdist.cluster.launcher.task import Task
 def fatal_failures(failed: Sequence[Task], tasks: Sequence[Task]) -> list[Task]:
     """Returns the tasks in `failed` whose failure the job did not survive, in the same order.
 
-    The job survived a failure if other workers trained on afterwards and exited with 0. A worker
-    that fails after the last step is fatal, because it may have been saving the model.
+    The job survived a failure if other workers trained on afterwards and exited with 0, one of
+    them as the chief. A failure after the last step is fatal, because the worker may have been
+    saving the model.
     """
     departures = finishers(tasks)
     return [task for task in failed if not _was_survived(task, departures)]
@@ -25,8 +26,25 @@ def finishers(tasks: Sequence[Task]) -> list[Departure]:
     ]
 
 
+def lacks_chief(tasks: Sequence[Task]) -> bool:
+    """Returns whether workers have finished their scripts, but none of them as the chief."""
+    departures = finishers(tasks)
+    return bool(departures) and not any(departure.is_chief for departure in departures)
+
+
+def late_restarts(workers: Sequence[Task]) -> list[Task]:
+    """Returns the workers that are being restarted although all others have finished."""
+    departures = finishers(workers)
+    absent = {address for one in departures if one.is_chief for address in one.absent}
+    remaining = [task for task in workers if task.goes_on and not task.is_abandoned]
+    are_late = all(
+        not task.running or (task.restarts and task.address in absent) for task in remaining
+    )
+    return remaining if departures and are_late else []
+
+
 def _was_survived(task: Task, departures: Sequence[Departure]) -> bool:
-    if not departures:
+    if not any(departure.is_chief for departure in departures):
         return False
     if task.departure is not None:
         return task.departure.step < max(departure.step for departure in departures)

@@ -34,6 +34,21 @@ class BackgroundWriter:
         with self._changed:
             return self._changed.wait_for(lambda: not self._is_writing, seconds)
 
+    def after_writes(self, clean_up: Callable[[], None], seconds: float) -> threading.Event:
+        """Calls `clean_up` after `wait`, in the background if necessary; then sets the event."""
+        done = threading.Event()
+
+        def finish() -> None:
+            self.wait(seconds)
+            clean_up()
+            done.set()
+
+        if self.wait(0):
+            finish()
+        else:
+            threading.Thread(target=finish, name="tf_syncdist_backup").start()
+        return done
+
     def _run(self) -> None:
         while (write := self._take()) is not None:
             try:

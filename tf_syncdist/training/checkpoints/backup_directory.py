@@ -45,6 +45,7 @@ class BackupDirectory:
 
     Attributes:
         path: The path or URL, for messages.
+        location: The absolute path, or the URL.
         latest: The newest checkpoint that the job has restored or named. The directory deletes
             only this checkpoint and earlier ones of the same training.
     """
@@ -57,6 +58,7 @@ class BackupDirectory:
         limits: StorageLimits = _LIMITS,
     ) -> None:
         self.path = locations.normalized(path)
+        self.location = self.path if locations.is_url(self.path) else os.path.abspath(self.path)
         self.latest: BackupName | None = None
         self._storage = locations.storage_at(path)
         self._can_rename = self._storage.can_rename
@@ -214,6 +216,12 @@ class BackupDirectory:
         for file in (*leftovers, *own):
             self._delete_one(file)
         return backup_names.checkpoints_in(file for file in files if file not in own)
+
+    def describe_failed_cleanup(self, reason: str) -> str:
+        return (
+            f"training is complete, but its backups in {self.path} could not be deleted: {reason}. "
+            "Delete them, or the next run will resume from them"
+        )
 
     def delete_if_empty(self) -> None:
         # An empty directory does no harm.

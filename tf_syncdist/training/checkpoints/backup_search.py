@@ -4,21 +4,26 @@ All workers run the search together and decide from the same messages, so they a
 checkpoint or the same error. The job starts from scratch only if every directory was listed.
 """
 
+import collections
+import dataclasses
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 from tf_syncdist.errors import BackupError
-from tf_syncdist.training.checkpoints import backup_names, backup_roster
+from tf_syncdist.training.checkpoints import backup_matching, backup_names, backup_roster
 from tf_syncdist.training.checkpoints.backup_directory import BackupDirectory
+from tf_syncdist.training.checkpoints.backup_matching import BackupOwner
 from tf_syncdist.training.checkpoints.backup_names import DAMAGED, INCOMPLETE, BackupName
 from tf_syncdist.training.checkpoints.backup_roster import Roster
 from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 
-# Limits the size of a worker's report, and so how far back a job can fall.
+# Limits the size of a worker's report, and so how far back a training can fall.
 _MAX_OFFERED = 16
 _MAX_ERROR_CHARACTERS = 1000
 
 _VALID, _DAMAGED, _INCOMPLETE, _INACCESSIBLE = "valid", "damaged", "incomplete", "inaccessible"
+# A verdict, a text, and for a valid file its bytes and its checkpoint.
+_Read = tuple[str, str, bytes | None, Checkpoint | None]
 
 
 class Team(Protocol):
@@ -37,6 +42,23 @@ class FoundBackup(NamedTuple):
     checkpoint: Checkpoint
 
 
+@dataclasses.dataclass
+class DirectoryHistory:
+    """What this process knows of a directory from its earlier `fit` calls.
+
+    Attributes:
+        closed: The trainings of its completed calls. No later call may resume them.
+        unclear: The trainings that it could not assign to a call, and must keep.
+        owners: The owner of each checkpoint that it has read.
+        wait_for_write: Waits until the last result has been written.
+    """
+
+    closed: set[int] = dataclasses.field(default_factory=set)
+    unclear: set[int] = dataclasses.field(default_factory=set)
+    owners: dict[BackupName, BackupOwner] = dataclasses.field(default_factory=dict)
+    wait_for_write: Callable[[], object] = lambda: None
+
+
 class BackupSearch:
     """One worker's part in the search.
 
@@ -46,8 +68,11 @@ class BackupSearch:
         roster: The workers that take part.
         worker: This worker's index.
         warn: Called with a message for the user.
+        call: The `fit` call that is starting. The first worker's counts.
+        history: What this process knows of the directory.
 
     Attributes:
+        of_other_calls: The newest checkpoint and the owner of each training of another call.
         can_write: False if this worker's trial write has failed.
         files: The files that this worker has found; none if another worker lists its directory.
         incomplete: The files of this worker whose write turned out to have been interrupted.
@@ -61,7 +86,13 @@ class BackupSearch:
         roster: Roster,
         worker: int,
         warn: Callable[[str], None],
+        call: BackupOwner,
+        history: DirectoryHistory,
     ) -> None:
+        self.of_other_calls: dict[int, tuple[BackupName, BackupOwner]] = {}
+        self._call, self._history = call, history
+        # The files that were read for their owners: the last valid one, and all others.
+        self._reads: dict[BackupName, _Read] = {}
         self.can_write = True
         self.files: list[str] = []
         self.incomplete: list[BackupName] = []
@@ -85,13 +116,48 @@ class BackupSearch:
         held = {w: backup_names.checkpoints_in(report["names"]) for w, report in reports.items()}
         candidates = backup_roster.resume_order(held)
         self.highest_number = max((name.number for name, _ in candidates), default=-1)
-        found = self._first_valid(candidates)
+        own_trainings = self._match(reports, [name for name, _ in candidates])
+        found = self._first_valid([one for one in candidates if one[0].training in own_trainings])
         if found is None and (lost := [w for w in self._searchers if w not in reports]):
             raise BackupError(
                 f"Worker {lost[0]} was lost while it looked for backups, so the job cannot tell "
                 "whether to resume. Start the job again."
             )
         return found
+
+    def _match(self, reports: dict[int, Any], names: list[BackupName]) -> list[int]:
+        """Returns the trainings of this call; `names` are those of all hosts, newest first."""
+        if not reports:
+            return []
+        closed = {training for report in reports.values() for training in report["closed"]}
+        newest = {name.training: name for name in reversed(names) if name.training not in closed}
+        described = sorted(pair for report in reports.values() for pair in report["owners"])
+        known = {training: BackupOwner.parse(owner) for (_, training), owner in described}
+        call = BackupOwner.parse(reports[min(reports)]["call"])
+        found = backup_matching.match(call, {training: known.get(training) for training in newest})
+        for training in newest.keys() & known.keys() - set(found.own):
+            self.of_other_calls[training] = (newest[training], known[training])
+        if self._worker == min(reports):
+            unclear = [newest[t] for t in found.unclear if t not in self._history.unclear]
+            self._explain(unclear, [newest[training] for training in found.outdated])
+        self._history.unclear.update(found.unclear)
+        self._history.unclear.difference_update(found.own)
+        return found.own
+
+    def _explain(self, unclear: list[BackupName], outdated: list[BackupName]) -> None:
+        if unclear:
+            self._warn(
+                f"it is unclear whether {self._directory.place(max(unclear))} belongs to this "
+                "`fit` call, so the call starts from the beginning and keeps that backup. If a "
+                "later call resumes from it, this is harmless. Otherwise give each call its own "
+                "directory"
+            )
+        if outdated:
+            self._warn(
+                f"{self._directory.place(max(outdated))} is a result of this `fit` call with "
+                "another model, input or number of epochs, so the call starts from the beginning. "
+                "If the script shuffles or splits its data at random, give it a seed"
+            )
 
     def _survey(self) -> dict[str, Any]:
         """Tests this worker's directory with a write, and lists it."""
@@ -120,8 +186,32 @@ class BackupSearch:
                 f"worker {self._worker} cannot write backups to {directory.path}: {reason}. Its "
                 "host keeps no copy of them in this training"
             )
-        newest = backup_names.checkpoints_in(self.files)[-_MAX_OFFERED:]
-        return {"error": "", "names": [str(name) for name in newest]}
+        by_training: dict[int, list[BackupName]] = collections.defaultdict(list)
+        for name in backup_names.checkpoints_in(self.files):
+            by_training[name.training] = [name, *by_training[name.training]][:_MAX_OFFERED]
+        closed = by_training.keys() & self._history.closed
+        unclosed = (names for training, names in by_training.items() if training not in closed)
+        return {
+            "error": "",
+            "names": [str(name) for names in by_training.values() for name in names],
+            "owners": [*filter(None, map(self._find_owner, unclosed))],
+            "closed": sorted(closed),
+            "call": self._call,
+        }
+
+    def _find_owner(self, names: list[BackupName]) -> tuple[BackupName, BackupOwner] | None:
+        """Returns the first readable checkpoint of a training with its owner, if it names one."""
+        for name in names:
+            if name not in self._history.owners:
+                self._reads = {n: read for n, read in self._reads.items() if read[0] != _VALID}
+                *_, checkpoint = self._reads[name] = self._read(name)
+                if checkpoint is None:
+                    continue
+                if checkpoint.owner is None:
+                    return None
+                self._history.owners[name] = BackupOwner.parse(checkpoint.owner)
+            return name, self._history.owners[name]
+        return None
 
     def _first_valid(self, candidates: list[tuple[BackupName, list[int]]]) -> FoundBackup | None:
         damage: list[tuple[int, BackupName, str]] = []
@@ -163,7 +253,8 @@ class BackupSearch:
         """Gives all workers one copy of a checkpoint: a verdict, a text, and the checkpoint."""
         message = checkpoint = None
         if holder == self._worker:
-            verdict, text, data, checkpoint = self._read(name)
+            read = self._reads.pop(name) if name in self._reads else self._read(name)
+            verdict, text, data, checkpoint = read
             message = verdict, text, data
         if (received := self._team.broadcast(message)) is None:
             return _INACCESSIBLE, f"{name} cannot be read, because worker {holder} was lost", None
@@ -172,7 +263,7 @@ class BackupSearch:
             return verdict, text, None
         return verdict, text, checkpoint or Checkpoint.from_bytes(data)
 
-    def _read(self, name: BackupName) -> tuple[str, str, bytes | None, Checkpoint | None]:
+    def _read(self, name: BackupName) -> _Read:
         place = self._directory.place(name)
         located = f"{place} on worker {self._worker}" if len(self._roster) > 1 else place
         try:

@@ -2,14 +2,12 @@
 
 import collections
 import copy
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import keras
 
 from tf_syncdist.training.checkpoints import state_tree
-from tf_syncdist.training.checkpoints.checkpoint_team import CheckpointTeam
-from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.tf_internals import adapter
 
 _ATTRIBUTES = {
@@ -22,13 +20,13 @@ _ATTRIBUTES = {
 
 
 def has_state(callbacks: Iterable[Any]) -> bool:
-    return any(_stateful(callbacks))
+    return any(stateful(callbacks))
 
 
 def read_states(callbacks: Iterable[Any]) -> dict[str, Any]:
     """Returns a snapshot of the state of each stateful callback."""
     states = {}
-    for key, callback in _stateful(callbacks):
+    for key, callback in stateful(callbacks):
         # Keras replaces the best weights instead of changing them, so they need no copy.
         attributes = {
             name: value if name == "best_weights" else copy.deepcopy(value)
@@ -43,7 +41,7 @@ def read_states(callbacks: Iterable[Any]) -> dict[str, Any]:
 
 def restore_states(callbacks: Iterable[Any], states: Mapping[str, Any]) -> None:
     """Restores each callback that has a state in `states`."""
-    for key, callback in _stateful(callbacks):
+    for key, callback in stateful(callbacks):
         state = states.get(key, {})
         for name, value in state.get("attributes", {}).items():
             if name in _attributes_of(callback):
@@ -52,21 +50,12 @@ def restore_states(callbacks: Iterable[Any], states: Mapping[str, Any]) -> None:
             callback.set_backup_state(copy.deepcopy(state["own"]))
 
 
-def share_states(worker: Worker, team: CheckpointTeam, callbacks: Sequence[Any]) -> None:
-    """Sends the callbacks' states to rejoined workers. All workers must call it."""
-    lacks = worker.epochs.lacks_callback_state
-    received = team.broadcast(None if lacks else read_states(callbacks))
-    if lacks and received is not None:
-        restore_states(callbacks, received)
-    worker.epochs.lacks_callback_state = worker.epochs.any_lacks_callback_state = False
-
-
 def storable(logs: Mapping[str, Any] | None) -> dict[str, Any]:
     """Returns the entries of some logs that a checkpoint can hold."""
     return {name: value for name, value in (logs or {}).items() if not _why_not_storable(value)}
 
 
-def _stateful(callbacks: Iterable[Any]) -> Iterator[tuple[str, Any]]:
+def stateful(callbacks: Iterable[Any]) -> Iterator[tuple[str, Any]]:
     """Yields `(key, callback)` for each stateful callback; the key identifies it in a checkpoint.
 
     A key stays the same if callbacks of other classes or monitors are added or removed.
@@ -96,6 +85,6 @@ def _own_state(callback: Any) -> Any:
 def _why_not_storable(value: Any) -> str:
     try:
         state_tree.check(value)
-    except TypeError as error:
+    except (TypeError, RecursionError) as error:
         return str(error)
     return ""

@@ -10,7 +10,7 @@ import numpy as np
 from tf_syncdist.propagation.variable_names import unnumbered
 from tf_syncdist.training.checkpoints import state_tree
 
-_FORMAT_1, _FORMAT_2 = "tf_syncdist backup 1", "tf_syncdist backup 2"
+_FORMAT_1, _FORMAT_2, _FORMAT_3 = (f"tf_syncdist backup {number}" for number in (1, 2, 3))
 
 
 @dataclasses.dataclass
@@ -33,6 +33,11 @@ class Checkpoint:
         metrics: By key, each metric variable combined over all workers, and whether it is a sum.
         num_workers: The size of the job.
         local: By worker and key, the values that differ between workers; see `worker_state.py`.
+        owner: The `BackupOwner` that wrote it. This and the next three are new in format 3.
+        script_steps: How many steps a single worker has taken in the whole script.
+        earlier: The directory and name of each result of the script's earlier `fit` calls.
+        result: The `FitResult`, if training has completed. Callbacks may have changed the variables
+            after the last epoch, but a call with more epochs continues from `variables`.
     """
 
     epoch: int
@@ -50,6 +55,18 @@ class Checkpoint:
     metrics: dict[str, tuple[np.ndarray, bool]] = dataclasses.field(default_factory=dict)
     num_workers: int = 1
     local: dict[int, dict[str, np.ndarray]] = dataclasses.field(default_factory=dict)
+    owner: tuple | None = None
+    script_steps: int = 0
+    earlier: list[tuple[str, Any]] = dataclasses.field(default_factory=list)
+    result: dict[str, Any] | None = None
+
+    def with_result(self, result: dict[str, Any]) -> "Checkpoint":
+        """Returns a copy with a result, in which unchanged variables take no further space."""
+        variables = [
+            (path, own if np.array_equal(own, final) else final)
+            for (path, final), (_, own) in zip(result["variables"], self.variables, strict=True)
+        ]
+        return dataclasses.replace(self, result=result | {"variables": variables})
 
     @property
     def nbytes(self) -> int:
@@ -57,11 +74,11 @@ class Checkpoint:
         return sum(value.nbytes for _, value in self.variables)
 
     def write(self, file: IO[bytes]) -> None:
-        state_tree.write(file, {"format": _FORMAT_2, **vars(self)})
+        state_tree.write(file, {"format": _FORMAT_3, **vars(self)})
 
     @classmethod
     def from_bytes(cls, data: bytes) -> "Checkpoint":
-        """Parses a file in the current or the older format; raises a `ValueError` if it cannot."""
+        """Parses a file in the current or an older format; raises a `ValueError` if it cannot."""
         try:
             with np.load(io.BytesIO(data), allow_pickle=False) as archive:
                 return cls._read(archive)
@@ -77,7 +94,7 @@ class Checkpoint:
         if document.get("format") == _FORMAT_1:
             return _from_format_1(document, archive)
         fields = state_tree.read(archive) if "dict" in document else {}
-        if fields.pop("format", None) != _FORMAT_2:
+        if fields.pop("format", None) not in (_FORMAT_2, _FORMAT_3):
             raise ValueError("it has an unknown format")
         return cls(**fields)
 
@@ -100,7 +117,7 @@ def _is_same_path(first: str, second: str) -> bool:
 
 
 def _from_format_1(document: Mapping[str, Any], archive: Mapping[str, np.ndarray]) -> Checkpoint:
-    """Parses a checkpoint in the older format: only the epoch and model and optimizer variables."""
+    """Parses a checkpoint in format 1: only the epoch and model and optimizer variables."""
     variables = [
         (path, archive[f"variable_{index}"].view(dtype).reshape(shape))
         for index, (path, dtype, shape) in enumerate(document["variables"])

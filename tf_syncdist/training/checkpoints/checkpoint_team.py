@@ -28,7 +28,7 @@ class CheckpointTeam:
     def __init__(self, worker: Worker, kind: Collective, *point: Hashable) -> None:
         self._collectives, self._controller = worker.session.collectives, worker.controller
         self._kind = kind
-        self._index = (worker.stopping.fit, worker.controller.run, stable_hash(point))
+        self._index = (worker.fit, worker.controller.run, stable_hash(point))
         self._numbers = itertools.count()
 
     def reduce(self, terms: Sequence[Term], weight: float = 1.0) -> list[Any]:

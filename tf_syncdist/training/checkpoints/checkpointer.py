@@ -8,10 +8,11 @@ for example during validation, a snapshot is held in memory, so that SIGTERM can
 """
 
 import dataclasses
+import functools
 import socket
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import tensorflow as tf
 
@@ -21,14 +22,22 @@ from tf_syncdist.errors import BackupError
 from tf_syncdist.training.checkpoints import callback_state
 from tf_syncdist.training.checkpoints.background_writer import BackgroundWriter
 from tf_syncdist.training.checkpoints.backup_directory import BackupDirectory
+from tf_syncdist.training.checkpoints.backup_matching import CallIdentity
+from tf_syncdist.training.checkpoints.backup_names import BackupName
 from tf_syncdist.training.checkpoints.backup_schedule import BackupOptions, BackupSchedule
 from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.training.checkpoints.checkpoint_team import RESTORING, SAVING, CheckpointTeam
 from tf_syncdist.training.checkpoints.job_backups import JobBackups, SavePlan, TeamOfOne
+from tf_syncdist.training.checkpoints.script_backups import (
+    KeptResult,
+    can_outlive_fit,
+    script_backups,
+)
 from tf_syncdist.training.checkpoints.storage import locations
 from tf_syncdist.training.checkpoints.worker_state import Snapshot, WorkerState
 from tf_syncdist.training.data.order.input_order import InputOrder, StoredOrder
-from tf_syncdist.training.job.checkpoint_requests import CheckpointRequests
+from tf_syncdist.training.job.decisions import LocalDecisions
+from tf_syncdist.training.job.fit_lifecycle import Fit, FitResult, ResultOwner
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.tf_internals.variables import read
@@ -53,6 +62,9 @@ class Trainee(Protocol):
     def further_optimizers(self) -> dict[str, list[int]]:
         """Returns the indices of the variables that each additional optimizer trains."""
 
+    def optimized_variables(self) -> list[Any]:
+        """Returns the variables of the optimizers, and those that they train."""
+
     def metric_variables(self) -> list[Any]: ...
 
     def recurrent_states(self) -> list[tf.Variable]: ...
@@ -63,6 +75,22 @@ class Trainee(Protocol):
         """Returns the factor by which the all-reduce divides accumulated gradients."""
 
     def callbacks(self) -> list[Any]: ...
+
+
+class SavedResult(ResultOwner, Protocol):
+    """What a `Checkpointer` needs of a `TrainingResult`."""
+
+    backup: tuple[int, int] | None
+
+    def share_callbacks(self, team: CheckpointTeam) -> None: ...
+
+
+class _Taken(NamedTuple):
+    """A checkpoint in memory, or `None` if this worker writes none; and the workers in it."""
+
+    checkpoint: Checkpoint | None
+    plan: SavePlan | None = None
+    workers: Collection[int] = ()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,6 +104,7 @@ class Setting:
         is_elastic: Whether the workers that are present share each batch.
         writes: Without a `worker`, whether this process reads and writes the files.
         has_error_feedback: Whether workers hold parts of earlier gradients, which are not saved.
+        count_steps: Returns how many steps this process has taken as a single worker.
     """
 
     worker: Worker | None = None
@@ -84,10 +113,19 @@ class Setting:
     is_elastic: bool = False
     writes: bool = True
     has_error_feedback: bool = False
+    count_steps: Callable[[], int] = int
 
 
 class Checkpointer:
     """The checkpoints of one training. Its methods are listed in the order of their use.
+
+    Args:
+        options: The user's arguments.
+        setting: How the strategy trains.
+        trainee: What is trained.
+        identity: Describes the call, so that it finds its checkpoints among those of others.
+        fit: Its place in the life cycle; `None` without a strategy of this package.
+        result: Captures its result; `None` likewise.
 
     Attributes:
         restored: The checkpoint from which training resumes, until its first step.
@@ -97,7 +135,15 @@ class Checkpointer:
         order: The order of the input, if it can be reproduced.
     """
 
-    def __init__(self, options: BackupOptions, setting: Setting, trainee: Trainee) -> None:
+    def __init__(
+        self,
+        options: BackupOptions,
+        setting: Setting,
+        trainee: Trainee,
+        identity: CallIdentity,
+        fit: Fit | None,
+        result: SavedResult | None,
+    ) -> None:
         self.restored: Checkpoint | None = None
         self.settings: dict[str, int | None] = {}
         self.data_sums: dict[str, str] = {}
@@ -111,7 +157,8 @@ class Checkpointer:
         self._index = 0 if worker is None else worker.role.task_index
         # Containers may have the same address or the same name, but hardly both.
         host = f"{socket.gethostname()} {self._peer and machine_of(self._peer.role.address)}"
-        self._backups = JobBackups(self._directory, self._index, host, say)
+        self._history = script_backups.history_of(self._directory)
+        self._backups = JobBackups(self._directory, self._index, host, say, identity, self._history)
         self._writer = BackgroundWriter(self._warn_of_failed_write)
         self._is_ending = False
         self._deletes_at_end = options.delete_checkpoint
@@ -123,14 +170,26 @@ class Checkpointer:
         self._path = ""
         self._epoch = self._step = 0
         # Is written if an exception keeps the current epoch from ending.
-        self._fallback: Callable[[], bool] | None = None
-        self._requests: CheckpointRequests | None = None
-        if (peer := self._peer) is not None:
-            self._requests = CheckpointRequests(peer.session, peer.controller, peer.stopping.fit)
+        self._fallback: _Taken | None = None
+        # The checkpoint after the last epoch, to which `finish` adds the result.
+        self._final: _Taken | None = None
+        self._decisions = LocalDecisions() if fit is None else fit.decisions
+        self._is_late = self._peer is not None and fit is not None and fit.start.is_late
+        self._result = result
+        # The workers of an asynchronous job have no common result.
+        is_common = worker is not None and (worker.member is None or worker.is_synchronous)
+        self._saves_result = is_common and (can_outlive_fit() or not options.delete_checkpoint)
+        self._is_finished = False
 
     @property
     def _is_chief(self) -> bool:
         return self._setting.writes if self._worker is None else self._worker.is_chief
+
+    @property
+    def _script_steps(self) -> int:
+        if self._worker is None or self._worker.member is not None:
+            return 0
+        return self._setting.count_steps() + self._worker.restored_steps
 
     # The start.
 
@@ -140,6 +199,9 @@ class Checkpointer:
         Raises:
             BackupError: If the job cannot save, or cannot tell from where to resume.
         """
+        if self._is_late:
+            # This worker restores the state of a peer instead.
+            return
         if self._peer is not None:
             found = self._backups.start(CheckpointTeam(self._peer, RESTORING, "search"))
         elif self._is_chief:
@@ -151,6 +213,15 @@ class Checkpointer:
             return
         if found is not None:
             self.restored, self._path = found.checkpoint, found.place
+        for name in self._backups.stale_results:
+            self._delete_at_end(self._directory.path, name)
+        for path, name in () if found is None else found.checkpoint.earlier:
+            self._delete_at_end(path, BackupName(*name))
+
+    def stored_result(self, epochs: int) -> FitResult | None:
+        """Returns the result in the loaded checkpoint, if a call with `epochs` has completed."""
+        restored = self.restored
+        return restored.result if restored is not None and restored.epoch == epochs else None
 
     def _warn_of_single_copy(self) -> None:
         workers = () if self._worker is None else self._worker.role.workers
@@ -189,6 +260,8 @@ class Checkpointer:
         if _is_past(restored, epochs):
             # It holds the progress of a longer training, or of a later `fit` of this program.
             self._deletes_at_end = False
+        if self._worker is not None and restored.script_steps:
+            self._worker.restored_steps = restored.script_steps - self._setting.count_steps()
         self._assign_rates(restored)
         if restored.first_epoch is not None:
             self.first_epoch = restored.first_epoch
@@ -279,7 +352,7 @@ class Checkpointer:
     def begin_epoch(self, epoch: int, step: int) -> None:
         """Records an epoch's start. Call it after the metrics' reset, before the first step."""
         self._epoch, self._step = epoch, step
-        self._ignore_past_request()
+        self._decisions.ignore_past_checkpoints()
         restored = self.restored
         if restored is None:
             return
@@ -304,22 +377,16 @@ class Checkpointer:
         is_due = self._schedule.is_due_by_steps(previous, step)
         if self._peer is not None and self._peer.controller.is_ahead:
             # This worker is skipping steps to catch up, and has nothing to contribute.
-            self._ignore_past_request()
+            self._decisions.ignore_past_checkpoints()
             self._exit_if_terminated()
         elif not stops and (self._is_due_on_request(is_due) or is_due):
             self._save(self._take("step", logs))
 
-    def _ignore_past_request(self) -> None:
-        if self._requests is not None:
-            self._requests.ignore_past()
-
     def _is_due_on_request(self, is_due_anyway: bool) -> bool:
         """Returns whether a timer or SIGTERM, on any worker, calls for a checkpoint now."""
         is_overdue = self._is_chief and self._schedule.is_due_by_time(time.monotonic())
-        if self._requests is None:
-            return is_overdue or self._is_terminated
         asks = not is_due_anyway
-        return self._requests.is_due(asks and is_overdue, asks and self._is_terminated)
+        return self._decisions.is_checkpoint_due(asks and is_overdue, asks and self._is_terminated)
 
     def finish_without_steps(self) -> dict[str, Any] | None:
         """Completes a resumed epoch that had no steps left, and returns its logs; else `None`."""
@@ -343,8 +410,8 @@ class Checkpointer:
         """Keeps an in-memory checkpoint, to be written if SIGTERM arrives before the epoch ends."""
         is_ahead = self._peer is not None and self._peer.controller.is_ahead
         if self._termination is not None and self._setting.is_data_parallel and not is_ahead:
-            submit = self._fallback = self._take("last step", logs)
-            self._termination.hold(lambda: self._submit_last(submit))
+            taken = self._fallback = self._take("last step", logs)
+            self._termination.hold(lambda: self._submit_last(taken))
 
     def during_epoch_end(self) -> None:
         """Keeps a completed epoch from being lost if a later callback raises an exception."""
@@ -355,7 +422,7 @@ class Checkpointer:
             self._epoch, self._step = epoch, step
 
     def after_epoch(self, is_final: bool, epochs: int, has_converged: bool = False) -> None:
-        """Saves an epoch-end checkpoint, unless it is a final one that would be deleted anyway.
+        """Saves an epoch-end checkpoint. The final one waits for the result; see `finish`.
 
         Args:
             is_final: Whether no other epoch follows.
@@ -369,33 +436,87 @@ class Checkpointer:
         is_obsolete = is_final and self._options.delete_checkpoint
         # After early stopping, a resumed job must not train the remaining epochs.
         self._epoch, self._step = epochs if is_obsolete or has_converged else self._epoch + 1, 0
-        submit = self._take("epoch", None)
+        taken = self._take("epoch", None)
         if self._termination is not None:
             self._termination.hold(None)
-        if not is_obsolete or self._is_terminated:
-            self._save(submit)
+        if is_final and self._saves_result:
+            self._hold_final(taken)
+        elif not is_obsolete or self._is_terminated:
+            self._save(taken)
+
+    def _hold_final(self, taken: _Taken) -> None:
+        self._final = taken
+        if self._is_terminated:
+            # The callbacks at the end of training may take longer than the grace period.
+            self._submit_last(taken)
+            if (plan := taken.plan) is not None and plan.name is not None:
+                self._final = taken._replace(plan=plan._replace(name=plan.name.successor))
+        elif not self._options.delete_checkpoint:
+            self._fallback = taken
 
     # The end.
 
     def finish(self) -> None:
-        """Waits for the last write, and deletes the backups if `delete_checkpoint` is set."""
+        """Saves the result, or deletes the backups if they cannot outlive the call."""
+        result, latest = self._result, self._directory.latest
+        outlives = self._saves_result and self._deletes_at_end
+        if result is not None and outlives and latest is not None:
+            result.backup = latest
+        if result is not None and self._final is not None and not result.has_missed_epochs:
+            self._fallback = None
+            self._submit(self._final, result.capture)
+        self._restore_generators()
+        self._final = self.restored = None
+        if outlives and not self._is_terminated:
+            # The script continues during the write.
+            self._is_finished = True
+            written = self._writer.after_writes(self._backups.close, _FLUSH_SECONDS)
+            self._history.wait_for_write = functools.partial(written.wait, _FLUSH_SECONDS)
+            self._stop_deferring()
+            return
         self._flush()
         self._stop_deferring()
-        if self._deletes_at_end and (self._peer is not None or self._is_chief):
+        if self._deletes_at_end and not outlives and (self._peer is not None or self._is_chief):
             self._backups.clear()
+            self._history.closed.update([latest.training] if latest else [])
         self._backups.close()
+
+    def _restore_generators(self) -> None:
+        """Restores this worker's own state from a checkpoint that has left nothing to train."""
+        restored = self.restored
+        if restored is not None and (state := self._worker_state(restored.optimizers)) is not None:
+            state.restore(restored, is_within_epoch=False)
+
+    def keep_until_script_ends(self) -> None:
+        """Schedules the deletion of the result. Call it once this worker has the job's result."""
+        if self._is_finished and self._result is not None and self._result.backup is not None:
+            name = BackupName(*self._result.backup)
+            self._history.closed.add(name.training)
+            nbytes = sum(
+                value.nbytes for value in read(v.value for v in self._trainee.variables({}))
+            )
+            self._delete_at_end(self._directory, name, nbytes)
+
+    def _delete_at_end(self, where: BackupDirectory | str, name: BackupName, size: int = 0) -> None:
+        worker, backups = self._worker, self._backups
+        if worker is None or not can_outlive_fit():
+            return
+        directory = BackupDirectory(where, 1, say) if isinstance(where, str) else where
+        result = KeptResult(directory, name, size, backups.is_writer, backups.has_private_copy)
+        script_backups.delete_at_end(worker, result)
 
     def close(self) -> None:
         """Waits for the last write, and lets a deferred SIGTERM end the program."""
-        self._flush()
-        self._backups.close()
-        self._stop_deferring()
+        if not self._is_finished:
+            self._flush()
+            self._backups.close()
+            self._stop_deferring()
 
     def _flush(self) -> None:
         self._is_ending = True
         fallback, self._fallback = self._fallback, None
         if fallback is not None and not self._is_terminated:
-            fallback()
+            self._submit(fallback)
         if not self._writer.wait(_FLUSH_SECONDS):
             say(f"a backup is still being written after {_FLUSH_SECONDS:g} s; check the disk")
 
@@ -426,12 +547,8 @@ class Checkpointer:
             self._worker, variables, metrics, recurrent, is_elastic, trainee.gradient_scale()
         )
 
-    def _take(self, point: str, logs: Mapping[str, Any] | None) -> Callable[[], bool]:
-        """Collects a checkpoint in memory with all workers; returns a function that writes it.
-
-        Returns:
-            A function that starts writing it, and returns whether this worker does write it.
-        """
+    def _take(self, point: str, logs: Mapping[str, Any] | None) -> _Taken:
+        """Collects a checkpoint in memory, together with all workers."""
         worker, team = self._worker, None
         if self._peer is not None:
             self._peer.controller.settle()
@@ -439,7 +556,7 @@ class Checkpointer:
             if self._setting.is_data_parallel:
                 self._complete_callbacks(self._peer, team)
         if team is None and not self._is_chief:
-            return lambda: False
+            return _Taken(None)
         plan = self._backups.plan(team or TeamOfOne(self._index), self._is_terminated)
         # The commit needs the other workers, and they may leave once the snapshot is complete.
         writes = plan.is_writer and (worker is None or worker.may_save(point != "step"))
@@ -453,7 +570,7 @@ class Checkpointer:
         checkpoint = self._checkpoint(snapshot, optimizers, logs) if writes else None
         if team is not None and len(plan.writers) > 1:
             checkpoint = self._as_on_first_writer(checkpoint, plan, team)
-        return lambda: self._submit(checkpoint, plan, snapshot.local.keys())
+        return _Taken(checkpoint, plan, snapshot.local.keys())
 
     def _as_on_first_writer(
         self, own: Checkpoint | None, plan: SavePlan, team: CheckpointTeam
@@ -471,23 +588,31 @@ class Checkpointer:
         common = Checkpoint(**received)
         return dataclasses.replace(common, variables=own.variables, local=own.local)
 
-    def _submit(
-        self, checkpoint: Checkpoint | None, plan: SavePlan, workers: Collection[int]
-    ) -> bool:
-        """Starts to write a checkpoint that `workers` have taken; returns whether it does."""
+    def _submit(self, taken: _Taken, capture: Callable[[], FitResult] | None = None) -> bool:
+        """Starts to write a checkpoint, with any result; returns whether this worker does."""
+        checkpoint, plan, workers = taken
+        if plan is None:
+            return False
         # Every worker keeps the schedule, because any of them may become a writer.
         is_admitted = self._schedule.admit(time.monotonic(), workers)
         if plan.is_for_signal:
             self._schedule.expect_end()
         if not is_admitted or checkpoint is None:
             return False
-        self._writer.submit(lambda: self._backups.save(checkpoint, plan))
+        result = None if capture is None else capture()
+        self._writer.submit(functools.partial(self._write, checkpoint, plan, result))
         if self._worker is None:
             # Without a strategy of this package, nothing waits for the write if `fit` fails.
             self._writer.wait(_FLUSH_SECONDS)
         elif checkpoint.nbytes <= _SMALL_BYTES:
             self._writer.wait(_SMALL_SECONDS)
         return True
+
+    def _write(self, checkpoint: Checkpoint, plan: SavePlan, result: FitResult | None) -> str:
+        if result is not None:
+            checkpoint = checkpoint.with_result(result)
+            checkpoint.owner = self._backups.owner._replace(is_closed=self._deletes_at_end)
+        return self._backups.save(checkpoint, plan)
 
     def _warn_of_failed_write(self, error: Exception) -> None:
         saved = self._backups.saved
@@ -503,8 +628,8 @@ class Checkpointer:
     def _complete_callbacks(self, worker: Worker, team: CheckpointTeam) -> None:
         """Shares callback state, so that a chief that has rejoined does not save empty state."""
         (any_lacks,) = team.reduce([(Combination.LARGEST, worker.epochs.lacks_callback_state)])
-        if any_lacks:
-            callback_state.share_states(worker, team, self._trainee.callbacks())
+        if any_lacks and self._result is not None:
+            self._result.share_callbacks(team)
 
     def _checkpoint(
         self, snapshot: Snapshot, optimizers: dict[str, list[int]], logs: Mapping[str, Any] | None
@@ -531,18 +656,21 @@ class Checkpointer:
             metrics=snapshot.metrics,
             num_workers=1 if self._worker is None else self._worker.role.num_workers,
             local=snapshot.local,
+            owner=self._backups.owner,
+            script_steps=self._script_steps,
+            earlier=script_backups.kept,
         )
 
-    def _save(self, submit: Callable[[], bool]) -> None:
+    def _save(self, taken: _Taken) -> None:
         if self._is_terminated:
-            self._submit_last(submit)
+            self._submit_last(taken)
         else:
-            submit()
+            self._submit(taken)
         self._exit_if_terminated()
 
-    def _submit_last(self, submit: Callable[[], bool]) -> None:
+    def _submit_last(self, taken: _Taken) -> None:
         """Writes the checkpoint for SIGTERM, and waits for it."""
-        is_written = submit()
+        is_written = self._submit(taken)
         self._writer.wait(_FLUSH_SECONDS)
         if is_written and self._writer.last_path:
             say(f"received SIGTERM and saved {self._writer.last_path}")

@@ -13,9 +13,15 @@ from typing import Any, NamedTuple
 from tf_syncdist.errors import BackupError
 from tf_syncdist.training.checkpoints import backup_names, backup_roster
 from tf_syncdist.training.checkpoints.backup_directory import BackupDirectory, new_training
+from tf_syncdist.training.checkpoints.backup_matching import BackupOwner, CallIdentity
 from tf_syncdist.training.checkpoints.backup_names import BackupName
 from tf_syncdist.training.checkpoints.backup_roster import Roster, RosterEntry
-from tf_syncdist.training.checkpoints.backup_search import BackupSearch, FoundBackup, Team
+from tf_syncdist.training.checkpoints.backup_search import (
+    BackupSearch,
+    DirectoryHistory,
+    FoundBackup,
+    Team,
+)
 from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.training.checkpoints.storage import locations
 
@@ -62,14 +68,28 @@ class JobBackups:
         worker: This worker's index.
         host: The same for all workers on this worker's host.
         warn: Called with a message for the user.
+        identity: Describes the `fit` call.
+        history: What this process knows of the directory from earlier calls.
 
     Attributes:
+        owner: What the checkpoints record of that call.
+        stale_results: The results in the directory that other calls of an earlier run have left.
         saved: The path of the checkpoint that this worker has last restored or written, or "".
     """
 
     def __init__(
-        self, directory: BackupDirectory, worker: int, host: str, warn: Callable[[str], None]
+        self,
+        directory: BackupDirectory,
+        worker: int,
+        host: str,
+        warn: Callable[[str], None],
+        identity: CallIdentity | None = None,
+        history: DirectoryHistory | None = None,
     ) -> None:
+        self._history = history or DirectoryHistory()
+        self.owner = BackupOwner(identity or CallIdentity(), len(self._history.closed))
+        self.stale_results: list[BackupName] = []
+        self._of_other_calls = set(self._history.closed)
         self.saved = ""
         self._directory, self._worker, self._warn = directory, worker, warn
         path = directory.path
@@ -96,15 +116,20 @@ class JobBackups:
         """
         # If the job starts from scratch, it adopts the first worker's proposal.
         self._entry = self._entry._replace(training=new_training())
+        self._history.wait_for_write()
         # This also waits until the previous `fit` has cleaned up on all workers.
         roster = self._gather_roster(team)
-        search = BackupSearch(self._directory, team, roster, self._worker, self._warn)
+        search = BackupSearch(
+            self._directory, team, roster, self._worker, self._warn, self.owner, self._history
+        )
         try:
             found = search.run()
         except BackupError:
             if search.files:
                 self._directory.release(self._entry.token)
             raise
+        self._of_other_calls.update(search.of_other_calls)
+        self.stale_results = [name for name, of in search.of_other_calls.values() if of.is_closed]
         training = roster[min(roster)].training if found is None else found.name.training
         self._directory.latest = BackupName(search.highest_number, training)
         self._is_searched = any(e.location == self._entry.location for e in roster.values())
@@ -201,6 +226,19 @@ class JobBackups:
     def has_other_writers(self) -> bool:
         return len(backup_roster.writers(self._roster)) > 1
 
+    @property
+    def is_writer(self) -> bool:
+        """Whether this worker wrote, or would have written, the latest checkpoint."""
+        has_own_directory = (
+            self._worker in backup_roster.writers(self._roster) and not self._follows
+        )
+        return has_own_directory or bool(self._undeletable)
+
+    @property
+    def has_private_copy(self) -> bool:
+        """Whether this worker writes to a directory besides that of worker 0."""
+        return self.is_writer and self._has_written and 0 in backup_roster.writers(self._roster)
+
     def _spare_newer(self, files: list[str], current: BackupName) -> None:
         """Keeps the checkpoints from which the job would have resumed, had it known of them."""
         found = backup_names.checkpoints_in(files)
@@ -217,7 +255,8 @@ class JobBackups:
     def _warn_of_other_trainings(self, files: list[str]) -> None:
         latest = self._directory.latest
         assert latest is not None
-        others = {n for n in backup_names.checkpoints_in(files) if n.training != latest.training}
+        known = {latest.training, *self._of_other_calls}
+        others = {name for name in backup_names.checkpoints_in(files) if name.training not in known}
         if new := others - self._reported:
             self._reported |= new
             self._warn(
@@ -252,6 +291,7 @@ class JobBackups:
         except OSError as error:
             self._warn_of_failed_cleanup(str(error))
             return
+        remaining = [name for name in remaining if name.training not in self._of_other_calls]
         if remaining and is_first:
             self._warn(
                 f"training is complete, but {directory.place(remaining[-1])} is kept, because "
@@ -260,10 +300,7 @@ class JobBackups:
             )
 
     def _warn_of_failed_cleanup(self, reason: str) -> None:
-        self._warn(
-            f"training is complete, but its backups in {self._directory.path} could not be "
-            f"deleted: {reason}. Delete them, or the next run will resume from them"
-        )
+        self._warn(self._directory.describe_failed_cleanup(reason))
 
     def close(self) -> None:
         """Deletes this worker's claim."""

@@ -52,6 +52,6 @@ def lone_input(
             is_for_fit=reads_single_steps,
             prefetch_devices=tuple(devices) if reads_single_steps and are_gpus(devices) else (),
         ),
-        seek=Seek(lambda: position_after(start.epochs(), fit, batches), start.steps),
+        seek=Seek(lambda: position_after(start.epochs, fit, batches), lambda: start.steps),
         passes=Passes(OrderedPipeline(order, dataset, spare_iterators), count_steps),
     )

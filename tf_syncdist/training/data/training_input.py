@@ -38,18 +38,21 @@ from tf_syncdist.transport.session.session import Session
 _log = logging.getLogger("tf_syncdist")
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass
 class InputStart:
-    """Where a worker starts to read. It is known only when the first epoch begins.
+    """Where a worker starts to read.
+
+    Keras creates its iterator before callbacks choose the first epoch. So `epochs` and `steps` may
+    be set until that epoch begins.
 
     Attributes:
-        epochs: Returns how many epochs were complete when this worker joined or resumed.
-        steps: Returns how many steps of the next epoch a checkpoint contains.
+        epochs: How many epochs were complete when this worker joined or resumed.
+        steps: How many steps of the next epoch a checkpoint contains.
         is_resumed: Whether all workers start there, and not only one that has to catch up.
     """
 
-    epochs: Callable[[], int]
-    steps: Callable[[], int] = lambda: 0
+    epochs: int = 0
+    steps: int = 0
     is_resumed: bool = False
 
 
@@ -253,7 +256,7 @@ class ReplicaInput:
         # `watch` assigns a step to each batch that it sees, so it must not see the skipped ones.
         is_watched = plan.agrees_on_end or plan.replayed is ReplayedInput.KEPT
         return Seek(
-            lambda: position_after(start.epochs(), self._fit, plan.batches),
-            start.steps,
+            lambda: position_after(start.epochs, self._fit, plan.batches),
+            lambda: start.steps,
             without_first if start.is_resumed and is_watched else None,
         )

@@ -74,6 +74,8 @@ class Inference:
             started = worker.session.wait_started()
         except (AggregatorUnreachableError, ServiceError) as error:
             return f"it has lost the aggregator: {error}"
+        if worker.controller.state.lacks_state:
+            return "it is catching up with the job; the result is the same"
         if started.in_progress and not worker.session.exchanges.finished:
             return "it has joined a running job, and gets the job's weights only when it trains"
         return ""

@@ -9,7 +9,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.hashing import stable_hash
-from tf_syncdist.training.keras_hooks import training_settings
+from tf_syncdist.training.checks import training_settings
 from tf_syncdist.training.tf_internals import adapter
 
 # Above this size, TensorFlow's faster hash makes up for the cost of calling an operation.

@@ -53,14 +53,19 @@ class FitFailures:
         self._timer: threading.Timer | None = None
 
     @contextlib.contextmanager
-    def shared(self, fit: int) -> Iterator[None]:
-        """Makes a `fit` fail on all workers if it fails on one."""
+    def shared(self, fit: int, listens: bool = True) -> Iterator[None]:
+        """Makes a `fit` fail on all workers if it fails on one.
+
+        Args:
+            fit: Its number.
+            listens: Whether another worker's exception interrupts this worker's waits.
+        """
         session = self._session
         self.first_step = self._controller.run
 
         def check() -> None:
             outer_check()
-            if session.job_state.failure_of(fit) is not None:
+            if listens and session.job_state.failure_of(fit) is not None:
                 raise FitAborted(f"{FitAborted.__name__}: `fit` has failed on another worker.")
 
         # A callback may call `fit` on another model.
@@ -106,10 +111,9 @@ class FitFailures:
         session, finished = self._session, self._session.exchanges.finished
         if self._timer is not None:
             self._timer.cancel()
-        started = session.wait_started()
         # A restarted worker repeats the exceptions of its program, but not the job's steps.
-        is_restarted = started.in_progress and not finished
-        if is_restarted and fit < started.epoch.fit:
+        is_restarted = self._controller.state.lacks_state
+        if is_restarted and fit < session.job_state.epoch.fit:
             return
         session.ends.report_failure(fit, error, waits=True)
         if session.job_state.failure_of(fit) is None:

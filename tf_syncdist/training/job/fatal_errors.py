@@ -6,10 +6,9 @@ Continuing would train on a part of the data, and hide the error in one worker's
 """
 
 import contextlib
-import os
 from typing import NamedTuple
 
-from tf_syncdist.cluster.departures import RESTARTS_LEFT_VARIABLE
+from tf_syncdist.cluster.departures import will_restart
 from tf_syncdist.errors import RemoteError, ServiceError, SyncDistError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.job.failures import describe
@@ -75,11 +74,10 @@ def report_if_fatal(session: Session, cause: ExitCause, steps: int) -> None:
         return
     # If the aggregator is unreachable, the job is ending anyway or has already evicted this worker.
     with contextlib.suppress(ServiceError):
-        has_restarts = os.environ.get(RESTARTS_LEFT_VARIABLE, "0") != "0"
         failure = WorkerFailure(
             steps,
             cause.is_rejection,
-            will_be_replaced=has_restarts or session.config.elastic,
+            will_be_replaced=will_restart() or session.config.elastic,
             follows_healthy_process=session.started.in_progress and _may_have_trained(session),
         )
         if failure.ends_job:

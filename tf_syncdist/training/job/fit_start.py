@@ -1,11 +1,10 @@
-"""Makes all workers start a `fit` with worker 0's settings and weights."""
+"""Makes all workers start a `fit` with the lowest worker's settings and weights."""
 
 import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
 from tf_syncdist.errors import ModelMismatchError
-from tf_syncdist.hashing import stable_hash
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.transport.collectives.description import Collective
@@ -31,16 +30,18 @@ def agree(worker: Worker, terms: Sequence[Term], difference: str) -> list[Any]:
     controller, collectives = worker.controller, worker.session.collectives
     controller.settle()
     # Weights that worker 0 has loaded since the last step apply to all workers.
-    controller.keep_state(False)
-    place, weights = (controller.run, worker.stopping.fit), worker.epochs.fingerprints()
+    controller.state.freeze(False)
+    place, weights = (controller.run, worker.fit), worker.epochs.fingerprints()
     reduced = collectives.reduce(
-        _START.at(*place), [(Combination.LARGEST, bool(difference)), *terms, weights.term]
+        _START.at(*place),
+        [(Combination.LARGEST, bool(difference)), *terms, weights.term],
+        weight=float(not controller.is_ahead),
     )
     has_mismatch, *results, _ = reduced.values
     if has_mismatch:
         first_difference = collectives.broadcast(_MISMATCH.at(*place), difference or None)
         raise _mismatch_error(difference or first_difference or "a worker with other settings")
-    if worker.epochs.last_step:
+    if controller.run:
         _broadcast_weights(worker, weights.diverged(reduced), reduced.source)
     return results
 
@@ -48,25 +49,24 @@ def agree(worker: Worker, terms: Sequence[Term], difference: str) -> list[Any]:
 def _broadcast_weights(worker: Worker, diverged: list[str], source: int) -> None:
     """Sends the source's variables to all workers, if those of any worker have diverged.
 
-    A regular state transfer would make that worker miss the first step and its examples. It is the
-    fallback if workers have different sets of variables, or if one is ahead of the others.
+    A regular state transfer would make that worker miss the first step and its examples.
     """
     controller, state = worker.controller, worker.common_state
-    collectives, place = worker.session.collectives, (controller.run, worker.stopping.fit)
-    # A float64 represents 53 bits exactly.
-    layout = 0 if controller.is_ahead else stable_hash(state.specs()) % 2**53
-    terms = [
-        (Combination.LARGEST, bool(diverged)),
-        (Combination.LARGEST, layout),
-        (Combination.SMALLEST, layout),
-    ]
-    has_any_diverged, highest, lowest = collectives.reduce(_DIVERGENCE.at(*place), terms).values
+    collectives, place = worker.session.collectives, (controller.run, worker.fit)
+    terms = [(Combination.LARGEST, bool(diverged))]
+    (has_any_diverged,) = collectives.reduce(_DIVERGENCE.at(*place), terms).values
     values = None
-    if has_any_diverged and highest == lowest == layout:
-        own = state.read() if worker.role.task_index == source else None
+    if has_any_diverged:
+        own = state.read_by_key() if worker.role.task_index == source else None
         values = collectives.broadcast(_WEIGHTS.at(*place), own)
-    if diverged:
-        controller.mend(source, diverged, values)
+    if not diverged:
+        return
+    controller.state.warn_of_divergence(source, diverged)
+    if values is None:
+        # This worker was too late to report it, so it restores the state in its first step.
+        controller.state.lacks_state = True
+    else:
+        state.assign_by_key(values)
 
 
 def _mismatch_error(difference: str) -> ModelMismatchError:

@@ -52,8 +52,7 @@ class CommonRates:
 
         Call it after all callbacks.
         """
-        begin = self._session.job_state.step_of(pb.RATES_AGREED, self._fit)
-        if begin is not None and self._controller.run >= begin:
+        if self._session.job_state.is_due(pb.RATES_AGREED, self._fit, self._controller.run):
             self._agree(self._rates, not self._has_met)
             self._has_met = True
         elif self._count() > self._assigned:

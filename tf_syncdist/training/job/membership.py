@@ -1,15 +1,18 @@
 """How a worker's part in a job begins and ends."""
 
 import atexit
+import contextlib
+import dataclasses
 import logging
 import os
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
-from typing import Any, ClassVar
+from collections.abc import Callable, Collection
+from typing import Any, ClassVar, NamedTuple
 
+from tf_syncdist.cluster import departures, failed_tasks
 from tf_syncdist.cluster.interrupts import InterruptWatcher, exit_now
 from tf_syncdist.cluster.ports import STATUS_PORT_VARIABLE, STATUS_PROXY_VARIABLE, machine_of
 from tf_syncdist.cluster.roles import ClusterRole, mark_as_worker
@@ -33,6 +36,9 @@ _STANDBY_SECONDS = 10.0
 
 # How long a worker waits before it asks whether the service of the job before has ended.
 _PAUSE_SECONDS = 0.2
+
+# How long a chief that has raised waits until the other workers know that its script has ended.
+_SCRIPT_END_SECONDS = 2.0
 
 # Why a worker leaves before its program is done, by the signal that it has received.
 _REASONS = {None: pb.FAILED, signal.SIGTERM: pb.PREEMPTED, signal.SIGINT: pb.INTERRUPTED}
@@ -59,6 +65,21 @@ class Interrupted(SyncDistError, StopIteration):
     """
 
 
+class ScriptEnd(NamedTuple):
+    """How the script is ending on a worker.
+
+    Attributes:
+        is_chief: See `Departure`.
+        is_by_itself: Whether it has reached its last line, or has raised outside of training and
+            will not be restarted. A signal or a failure of the job is neither.
+        has_results: Whether a restarted worker could restore results from this one.
+    """
+
+    is_chief: bool
+    is_by_itself: bool = False
+    has_results: bool = False
+
+
 class Membership:
     """Connects a worker to its job, starting the service where that is this worker's duty."""
 
@@ -80,6 +101,9 @@ class Membership:
         self._pid = os.getpid()
         # Is called with the exception that ends the script, before this worker leaves the job.
         self.on_error: Callable[[ExitCause], None] = lambda cause: None
+        self.script_end: Callable[[], ScriptEnd] = lambda: ScriptEnd(self.is_chief)
+        self.after_leaving = contextlib.ExitStack()
+        self._departure = departures.Departure(0, [])
         self._record_trace = record_trace
         self._status_port = status_port
         self._config = config
@@ -88,6 +112,8 @@ class Membership:
         self._print_report = print_report
         self.attach(None)
         self.is_closed = False
+        # Whether this worker has left while the chief was still running its script.
+        self.has_outwaited_chief = False
         self._child: ChildAggregator | None = None
         self._goodbye = threading.Lock()
         self._ending = threading.Lock()
@@ -228,7 +254,55 @@ class Membership:
     def _say_goodbye(self, reason: int) -> None:
         if self._goodbye.acquire(blocking=False):
             run = self._controller.run if self._controller is not None else 0
-            self.session.goodbye(reason, run)
+            end = self.script_end()
+            self.session.goodbye(reason, run, end.is_chief and end.is_by_itself)
+            members = self._addresses(self.session.final_members())
+            self._departure = departures.Departure(run, members, end.is_chief)
+            departures.record(self._departure)
+
+    def _addresses(self, workers: Collection[int]) -> list[str]:
+        return [address for worker, address in enumerate(self.role.workers) if worker in workers]
+
+    def _stay(self, for_chief: bool) -> None:
+        """Serves the workers that are behind or being restarted, until the job has ended."""
+        session, began_at = self.session, time.monotonic()
+        serves_restarts = self.script_end().has_results and departures.job_has_restarts()
+        # The launcher reports a failure if one of these does not finish its script.
+        final_members = session.final_members()
+
+        def restarting() -> set[int]:
+            is_recent = time.monotonic() - began_at < _STAY_SECONDS
+            awaited = {0, *(final_members if is_recent else ())} - {self.role.task_index}
+            return {
+                worker
+                for worker, address in enumerate(self.role.workers if serves_restarts else ())
+                if worker in awaited and not failed_tasks.how_it_failed(address)
+            }
+
+        is_host = self._child is not None and self.role.address in session.is_served_at
+        seconds = _STAY_SECONDS
+        if is_host or serves_restarts or for_chief:
+            seconds = max(seconds, session.config.timeout_seconds)
+        if session.wait_all_gone(seconds, self._controller.answer_state_requests, restarting):
+            absent = self._addresses(session.absent_at_end)
+            departures.record(dataclasses.replace(self._departure, absent=absent))
+            session.dismiss()
+        elif not session.has_failed:
+            self.has_outwaited_chief = 0 not in session.absent_at_end
+            say(
+                f"some workers had not finished {seconds:g} s after this worker; leaving the job "
+                "without waiting for them"
+            )
+
+    def _publish_script_end(self) -> None:
+        """Keeps the aggregator alive until the other hosts know that they can delete backups."""
+        session = self.session
+        if all(self.script_end()):
+            with session.changed:
+                session.changed.wait_for(
+                    lambda: session.job_state.has_script_ended or session.has_failed,
+                    _SCRIPT_END_SECONDS,
+                )
 
     def report(self) -> Report:
         reply, cutoff = self.session.report(), None
@@ -256,7 +330,7 @@ class Membership:
         for member in [m for m in cls._open if m.role.addresses == role.addresses]:
             member.close()
 
-    def close(self) -> None:
+    def close(self, stays_for_chief: bool = False) -> None:
         """Says goodbye, stays for workers that are behind, and reports. May be called twice."""
         if os.getpid() != self._pid:
             # A forked child shares the worker's connections, and must not close them as it exits.
@@ -282,18 +356,10 @@ class Membership:
             failed = failed or self.interrupted is signal.SIGTERM
             is_chief = self.is_chief
             self._say_goodbye(_REASONS[self.interrupted] if failed else pb.FINISHED)
-            if not failed:
-                seconds = _STAY_SECONDS
-                if self._child is not None and self.role.address in self.session.is_served_at:
-                    seconds = max(seconds, self.session.config.timeout_seconds)
-                gone = self.session.wait_all_gone(seconds, controller.answer_state_requests)
-                if gone:
-                    self.session.dismiss()
-                elif not self.session.has_failed:
-                    say(
-                        f"some workers had not finished {seconds:g} s after this worker; leaving "
-                        "the job without waiting for them"
-                    )
+            if failed:
+                self._publish_script_end()
+            else:
+                self._stay(stays_for_chief)
                 if self._print_report and is_chief and run:
                     print(self._final_report(), flush=True)
         except Exception as e:  # noqa: BLE001 - the program is over; this must not hide its result
@@ -303,6 +369,7 @@ class Membership:
             self._on_close()
             self._left.update(self.session.services)
             self.session.close()
+            self.after_leaving.close()
             if self._child is not None:
                 self._child.close()
 

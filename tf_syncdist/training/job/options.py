@@ -250,8 +250,6 @@ def check_faults(min_workers: int, detection_seconds: float, num_workers: int) -
 
 CONNECT_TIMEOUT_VARIABLE = "TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS"
 
-_CREDENTIALS = ("tls_cert", "tls_key", "tls_ca", "token", "insecure")
-
 
 class ConnectionOptions(NamedTuple):
     """Arguments common to all strategies; 0 disables the bandwidth limit or the status page."""
@@ -266,24 +264,36 @@ class ConnectionOptions(NamedTuple):
     status_port: int
 
     @classmethod
-    def among(cls, arguments: Mapping[str, Any]) -> "ConnectionOptions":
-        """Extracts the connection options from the `locals()` of a strategy's constructor."""
-        # Gossip has neither option, because it sends almost nothing through the service.
-        transport, limit_gbps = arguments.get("transport", "grpc"), arguments.get("limit_gbps")
+    def checked(
+        cls,
+        *,
+        detection_seconds: float,
+        connect_timeout_seconds: float,
+        timeout_seconds: float,
+        print_report: bool,
+        status_port: int | None,
+        transport: str = "grpc",
+        limit_gbps: float | None = None,
+        **credentials: Any,
+    ) -> "ConnectionOptions":
+        """Validates a strategy's arguments, and completes them from the environment.
+
+        The two defaults are for gossip, which sends almost nothing through the aggregator.
+        """
         check_choice("transport", transport, TRANSPORTS)
         if limit_gbps is not None and not 0 < limit_gbps <= 1000:
             raise ValueError(
                 f"`limit_gbps` must be above 0 and at most 1000. Received: limit_gbps={limit_gbps}."
             )
         return cls(
-            Credentials.from_environment(**{name: arguments[name] for name in _CREDENTIALS}),
+            Credentials.from_environment(**credentials),
             transport,
-            arguments["detection_seconds"],
+            detection_seconds,
             limit_gbps or 0.0,
-            max(arguments["connect_timeout_seconds"], _least_connect_timeout()),
-            arguments["timeout_seconds"],
-            arguments["print_report"],
-            port_of_page(arguments["status_port"]),
+            max(connect_timeout_seconds, _least_connect_timeout()),
+            timeout_seconds,
+            print_report,
+            port_of_page(status_port),
         )
 
     def session(self, role: ClusterRole) -> dict[str, Any]:

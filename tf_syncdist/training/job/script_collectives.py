@@ -10,9 +10,11 @@ import contextlib
 import copy
 import dataclasses
 import enum
+import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
+from tf_syncdist.cluster import departures, failed_tasks
 from tf_syncdist.errors import CollectiveError, SyncDistError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.collectives import result_store, value_trees
@@ -22,6 +24,9 @@ from tf_syncdist.transport.session.session import Session
 # Separate names keep frequent calls in training from displacing the results of the script's setup.
 _IN_SETUP = Collective("script's call", pb.WAIT_FOR_LIVE, Yields.LAST, is_replayable=True)
 _IN_TRAINING = dataclasses.replace(_IN_SETUP, name="script's call in training")
+
+# The pause between two attempts of a `broadcast` whose chief is being restarted.
+_RETRY_SECONDS = 2.0
 
 _SAME_CALLS = (
     "Every worker must make the same calls in the same order, so do not put them under "
@@ -105,14 +110,31 @@ class ScriptCollectives:
 
     def broadcast(self, value: Any, caller: str, timeout: float | None) -> Any:
         own = self._entry("broadcast", caller)
-        entries = self._exchange_values(own, value if own.is_chief else None, timeout)
-        for entry in entries.values():
-            if entry.is_chief:
-                return copy.deepcopy(entry.value)
+        follows_fit = self._section[0] > 0 and self._section[1] == ScriptPhase.OUTSIDE_FIT
+        is_repeatable = follows_fit and self._count_steps() == self._first_step
+        if is_repeatable and self._worker == 0:
+            # See `Worker.is_chief_of_script`.
+            own = own._replace(is_chief=True)
+        deadline = time.monotonic() + (timeout or self._session.config.timeout_seconds)
+        while True:
+            entries = self._exchange_values(own, value if own.is_chief else None, timeout)
+            for entry in entries.values():
+                if entry.is_chief:
+                    return copy.deepcopy(entry.value)
+            if not (is_repeatable and self._expects_worker_0) or time.monotonic() > deadline:
+                break
+            # A restarted worker replays the attempts that it has missed without a pause.
+            time.sleep(_RETRY_SECONDS * (self._worker in entries))
         raise CollectiveError(
             f"The chief left the job before it reached {_describe(own)}, so there is no value to "
             "receive. Check the chief's log, and restart the job."
         )
+
+    @property
+    def _expects_worker_0(self) -> bool:
+        if not departures.job_has_restarts():
+            return False
+        return not failed_tasks.how_it_failed(self._session.config.workers[0])
 
     def all_gather(self, value: Any, caller: str, timeout: float | None) -> list[Any]:
         entries = self._exchange_values(self._entry("all_gather", caller), value, timeout)
@@ -194,7 +216,8 @@ class ScriptCollectives:
             return {}
         _check(own, entries, gathered.skipped)
         missing = (self._previous_workers | {self._worker}) - entries.keys()
-        if missing:
+        # A `broadcast` without the chief has not completed.
+        if missing and (own.method != "broadcast" or any(e.is_chief for e in entries.values())):
             self._warn(
                 f"{_describe(own)} was completed without {_names(missing)}, which had left the "
                 "job or not joined it yet"
@@ -228,7 +251,8 @@ class ScriptCollectives:
         if step is None:
             # Without common steps, only a later call shows that a worker has passed this one.
             return dataclasses.replace(kind.at(None, *index), is_ordered=True)
-        return kind.at(min(step, self._session.exchanges.finished), *index)
+        # A worker that has restored a result is at its step, although it has finished none.
+        return kind.at(max(min(step, self._session.exchanges.finished), self._first_step), *index)
 
 
 def _check(own: _Entry, entries: dict[int, _Entry], skipped: list[int]) -> None:

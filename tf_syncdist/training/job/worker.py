@@ -1,26 +1,30 @@
 """Per-worker state of a job: its connection, step controller and coordination helpers."""
 
 import functools
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Collection
 from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.cluster import departures
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.cluster.roles import ClusterRole
+from tf_syncdist.errors import SyncDistError
 from tf_syncdist.propagation import Propagation
 from tf_syncdist.propagation.policies import cutter
 from tf_syncdist.training.data.order.agreement import OrderAgreement
 from tf_syncdist.training.data.training_input import JobInputs
 from tf_syncdist.training.job import fatal_errors
-from tf_syncdist.training.job.failures import FitFailures
+from tf_syncdist.training.job.chief_duty import ChiefDuty
+from tf_syncdist.training.job.fit_lifecycle import FitLifecycle, JobLifecycle
 from tf_syncdist.training.job.joining import join_or_serve
 from tf_syncdist.training.job.learning_rates import CommonRates, copy_rates
-from tf_syncdist.training.job.membership import Membership, say
+from tf_syncdist.training.job.membership import Membership, ScriptEnd, say
 from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.job.script_collectives import ScriptCollectives, ScriptPhase
+from tf_syncdist.training.job.script_collectives import ScriptCollectives
 from tf_syncdist.training.job.seeds import Seeds
-from tf_syncdist.training.job.stopping import Stopping
+from tf_syncdist.training.job.sync_lifecycle import SyncLifecycle
 from tf_syncdist.training.metrics.epoch_state import EpochState
 from tf_syncdist.training.metrics.step_logs import StepLogs
 from tf_syncdist.training.runtime.controller import RunController
@@ -40,24 +44,23 @@ class Worker:
     Attributes:
         registry: The variables that were created in the strategy's scope.
         seeds: Gives each replica's random generators a state of their own.
+        lifecycle: Tracks where this worker is in the script.
+        restored_steps: How many steps checkpoints have saved a single worker. The order of its
+            input depends on the number of steps before a `fit`.
         member: The connection to the job; `None` if this is the only worker. All attributes below
-            exist only with a connection, and the last three only if workers are synchronous.
+            exist only with a connection, and the last two only if workers are synchronous.
         controller: Takes the worker through its steps.
         common_state: The variables that all workers hold.
         epochs: Combines metrics and compares weights after an epoch.
-        stopping: Agrees on where a `fit` stops.
         logs: Combines the logs that are not metrics.
         rates: Agrees on learning rates that callbacks set.
-        failures: Raises one worker's exception on all workers.
     """
 
     controller: RunController
     common_state: CommonState
     epochs: EpochState
-    stopping: Stopping
     logs: StepLogs
     rates: CommonRates
-    failures: FitFailures
 
     def __init__(self, role: ClusterRole, is_synchronous: bool, slices_batches: bool) -> None:
         self.role = role
@@ -65,6 +68,9 @@ class Worker:
         self.registry = VariableRegistry()
         self.seeds = Seeds(self.registry, role.task_index)
         self.member: Membership | None = None
+        self.lifecycle = FitLifecycle()
+        self.restored_steps = 0
+        self._duty = ChiefDuty()
         self._slices_batches = slices_batches
         self._job_seed: int | None = None
         self._logged_alone: set[str] = set()
@@ -77,6 +83,7 @@ class Worker:
         if self.role.num_workers > 1:
             prints, port = connection.print_report, connection.status_port
             self.member = Membership(self.role, config(), prints, record_trace, port)
+            self.member.script_end = self.script_end
 
     def start_rounds(
         self,
@@ -103,30 +110,55 @@ class Worker:
         self.controller = make_controller(session, state, cut, self._before_step, say, **options)
         self.common_state = state
         self.epochs = EpochState(session, state, self.controller)
-        self.stopping = Stopping(session, self.controller)
         self.logs = StepLogs(session, self.controller, self.epochs)
         agree = functools.partial(copy_rates, session, self.controller, self.epochs)
         self.rates = CommonRates(session, self.controller, agree)
-        self.failures = FitFailures(session, self.controller, self._forget_steps)
+        may_restart = departures.job_has_restarts() is not False
+        self._sync = SyncLifecycle(session, self.controller, self, may_restart, say)
+        self.lifecycle = self._sync
         assert self.member is not None
+        self.member.after_leaving.callback(self._sync.results.close)
         self.member.on_error = self._report_if_fatal
         session.on_wait = functools.partial(fatal_errors.check, session)
         self.share_seed()
 
     def _report_if_fatal(self, cause: fatal_errors.ExitCause) -> None:
-        steps = self.controller.run - self.failures.first_step
+        steps = self.controller.run - self._sync.failures.first_step
         fatal_errors.report_if_fatal(self.session, cause, steps)
 
     def _before_step(self) -> None:
         fatal_errors.check(self.session)
-        self.failures.recover()
+        self._sync.before_step()
         self.epochs.begin_step()
-        self.stopping.before_step()
 
-    def _forget_steps(self) -> None:
+    # `LifecycleObserver`.
+
+    def on_fit_begin(self, fit: int) -> None:
+        self._duty.end_section(self.controller.run)
+        self.epochs.retire_metrics()
+        self.common_state.begin_fit(fit)
+
+    def on_fit_end(self) -> None:
+        self.epochs.retire_metrics()
+        self.common_state.end_fit()
+
+    def on_steps_skipped(self) -> None:
         self.epochs.forget_steps()
         self.logs.forget_steps()
-        self.stopping.forget_steps()
+
+    def on_fit_failed(self) -> None:
+        self.on_steps_skipped()
+        self.common_state.forget_steps()
+
+    def on_workers_met(self, workers: Collection[int]) -> None:
+        self._duty.confirm(workers)
+
+    # The job.
+
+    @property
+    def fit(self) -> int:
+        """The number of the latest `fit`."""
+        return self.lifecycle.number
 
     @property
     def session(self) -> Session:
@@ -147,6 +179,39 @@ class Worker:
     def is_chief(self) -> bool:
         return self.role.task_index == 0 if self.member is None else self.member.is_chief
 
+    def is_chief_of_script(self) -> bool:
+        """Answers the script's question, and records what the script leaves to another worker."""
+        if not self.has_rounds or not self.fit or self.lifecycle.current is not None:
+            return self.is_chief
+        if self.role.task_index == 0:
+            # Even while a successor is the chief, a restarted worker 0 must repeat the code that
+            # its previous process may not have completed.
+            return True
+        chief = self.session.chief
+        if chief != self.role.task_index:
+            self._duty.leave_to(chief, self.controller.run)
+        return chief == self.role.task_index
+
+    def script_end(self) -> ScriptEnd:
+        """Describes how the script is ending on this worker."""
+        has_results = self.has_rounds and self.fit > 0
+        if has_results:
+            self._duty.end_section(self.controller.run)
+        is_chief = self.role.task_index == 0 or (self.is_chief and self._duty.is_fulfilled)
+        return ScriptEnd(is_chief, self._ends_by_itself(), has_results)
+
+    def _ends_by_itself(self) -> bool:
+        in_fit, error = self.lifecycle.last_error, getattr(sys, "last_value", None)
+        if self.member is not None and self.member.interrupted is not None:
+            return False
+        if in_fit is not None and issubclass(in_fit, SystemExit | KeyboardInterrupt):
+            return False
+        if error is None:
+            return True
+        was_training = in_fit is not None or self.lifecycle.current is not None
+        is_of_script = isinstance(error, Exception) and not isinstance(error, SyncDistError)
+        return is_of_script and not was_training and not departures.will_restart()
+
     @functools.cached_property
     def inputs(self) -> JobInputs:
         return JobInputs(self.session, self.controller)
@@ -156,22 +221,10 @@ class Worker:
         count_steps = self.inputs.count_steps
         return OrderAgreement(self.session, count_steps, self.is_synchronous, self._slices_batches)
 
-    @functools.cached_property
+    @property
     def script_collectives(self) -> ScriptCollectives:
-        def count_steps() -> int | None:
-            return self.controller.run if self.is_synchronous else None
-
-        def prepare() -> None:
-            if self.is_synchronous:
-                self.recover()
-                self.controller.settle()
-
-        return ScriptCollectives(self.session, count_steps, prepare, say)
-
-    def begin_section(self, fit: int, phase: ScriptPhase, epoch: int = 0) -> None:
-        """Restarts the numbering of the script's collectives; see `script_collectives.py`."""
-        if self.member is not None:
-            self.script_collectives.begin_section(fit, phase, epoch)
+        assert isinstance(self.lifecycle, JobLifecycle)
+        return self.lifecycle.script
 
     def share_seed(self) -> None:
         """Seeds the global generators with the job's seed, if that is new to this worker.
@@ -184,43 +237,15 @@ class Worker:
 
     def recover(self) -> None:
         """Rejoins the other workers if the last `fit` has failed; call it before any exchange."""
-        if self.has_rounds:
-            self.failures.recover()
-
-    def begin_fit(self) -> None:
-        """Counts a `fit` call, or the loop of a `ResumableLoop`."""
-        self.stopping.begin_fit()
-        if self.has_rounds:
-            self.epochs.begin_fit()
-
-    def warn_of_skipped_fit(self) -> None:
-        say(
-            f"worker {self.role.task_index} skips a `fit` or training loop that the job completed "
-            "before this process joined. On this worker, the history is empty, and the model stays "
-            "untrained unless a later training step uses it. Its scores, saved files and "
-            "predictions are then wrong, as is the whole job's result if the script trains on "
-            "those predictions. Load the model's weights from a file before you use it"
-        )
-
-    def is_past_fit(self) -> bool:
-        """Returns whether the job had completed the current `fit` when this worker joined."""
-        if not self.has_rounds:
-            return False
-        started = self.session.wait_started()
-        return started.in_progress and self.stopping.fit < started.epoch.fit
-
-    def is_late_for_fit(self) -> bool:
-        """Returns whether the current `fit` was in progress when this worker joined."""
-        if not self.has_rounds:
-            return False
-        started = self.session.wait_started()
-        return started.in_progress and self.stopping.fit == started.epoch.fit
+        self.lifecycle.recover()
 
     def may_save(self, is_epoch_end: bool) -> bool:
         """Returns whether a checkpoint may be written: the job will not recompute the last step."""
         if not (self.has_rounds and self.is_open):
             return True
         self.controller.settle()
+        if self.controller.is_ahead:
+            return False
         if self.session.commits.wait_committed(compares_history=not is_epoch_end):
             return True
         index = self.role.task_index
@@ -228,7 +253,7 @@ class Worker:
         return False
 
     def say_once(self, text: str) -> None:
-        """Logs a message that applies to all workers, once and only on worker 0."""
+        """Logs a message that applies to all workers, once and only on one of them."""
         if self.member is not None:
             self.controller.say_once(text)
         elif text not in self._logged_alone:

@@ -8,67 +8,69 @@ from typing import Any, Protocol
 import keras
 import tensorflow as tf
 
-from tf_syncdist.training.job.stopping import Stopping
+from tf_syncdist.training.job.decisions import LocalDecisions
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators
 
-# In place of a first epoch: the `fit` does one batch of its last epoch, to fetch the others' model.
-ONE_BATCH = -1
-
 
 class FitEvents(Protocol):
-    """What `FitCallback` reports; see `FitHooks`."""
+    """The events of a `fit`, before or after the script's callbacks have handled them."""
 
-    def begin_fit(self, call: KerasCall, epochs: int, steps_per_epoch: int | None) -> int | None:
-        """Starts a `fit`; returns the epoch to start at, or `None` to leave that to Keras.
+    def begin_fit(self, epochs: int, steps_per_epoch: int | None) -> int | None:
+        """Returns the epoch to start at, or `None` to leave that to Keras."""
 
-        It returns `ONE_BATCH` if the worker must only resync.
-        """
+    def before_epoch_begin(self, epoch: int) -> None: ...
 
-    def begin_epoch(self, call: KerasCall, epoch: int) -> None: ...
+    def after_epoch_begin(self, epoch: int) -> None: ...
 
-    def end_batch(self) -> None: ...
+    def after_batch(self) -> None: ...
 
-    def end_epoch(self) -> None: ...
+    def before_epoch_end(self, epoch: int) -> None: ...
+
+    def after_epoch_end(self, epoch: int, logs: dict | None) -> None: ...
+
+    def before_train_end(self, logs: dict | None) -> None: ...
 
 
-class FitCallback(keras.callbacks.Callback):
-    """Reports the progress of a `fit`, after all of the program's callbacks have been called."""
-
-    def __init__(self, events: FitEvents, call: KerasCall) -> None:
+class _ForwardsEvents(keras.callbacks.Callback):
+    def __init__(self, events: FitEvents) -> None:
         super().__init__()
         self._events = events
-        self._call = call
-        self._does_one_batch = False
+
+
+class FirstCallback(_ForwardsEvents):
+    """Precedes the script's callbacks."""
+
+    def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
+        self._events.before_epoch_begin(epoch)
+
+    def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
+        self._events.before_epoch_end(epoch)
+
+    def on_train_end(self, logs: dict | None = None) -> None:
+        self._events.before_train_end(logs)
+
+
+class LastCallback(_ForwardsEvents):
+    """Follows the script's callbacks."""
 
     def on_train_begin(self, logs: dict | None = None) -> None:
         epochs = self.params["epochs"]
-        first = self._events.begin_fit(self._call, epochs, self.params.get("steps"))
-        self._does_one_batch = first == ONE_BATCH
-        if self._does_one_batch:
-            first = max(0, epochs - 1)
+        first = self._events.begin_fit(epochs, self.params.get("steps"))
         if first is not None:
             epoch_iterators.set_initial_epoch(self.model, min(first, epochs))
 
-    def on_train_end(self, logs: dict | None = None) -> None:
-        if self._does_one_batch:
-            # As far as the program can tell, nothing has stopped this `fit`.
-            self.model.stop_training = False
+    def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
+        self._events.after_epoch_begin(epoch)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
-        if self._does_one_batch:
-            self.model.stop_training = True
-        else:
-            self._events.end_batch()
-
-    def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
-        self._events.begin_epoch(self._call, epoch)
+        self._events.after_batch()
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
-        self._events.end_epoch()
+        self._events.after_epoch_end(epoch, logs)
 
 
-_stopping_of: weakref.WeakKeyDictionary[Any, Stopping] = weakref.WeakKeyDictionary()
+_stopping_of: weakref.WeakKeyDictionary[Any, LocalDecisions] = weakref.WeakKeyDictionary()
 
 
 @contextlib.contextmanager
@@ -93,7 +95,7 @@ def added(
 
 
 @contextlib.contextmanager
-def stopping_together(model: Any, stopping: Stopping) -> Iterator[None]:
+def stopping_together(model: Any, stopping: LocalDecisions) -> Iterator[None]:
     """Lets all workers stop a `fit` after the same step."""
     with contextlib.ExitStack() as stack:
         _stopping_of[model] = stopping
@@ -126,4 +128,4 @@ class StopTraining:
         vars(model)["stop_training"] = value
         stopping = _stopping_of.get(model)
         if stopping is not None:
-            stopping.request(value)
+            stopping.request_stop(value)

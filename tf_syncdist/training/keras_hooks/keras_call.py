@@ -22,6 +22,7 @@ from tf_syncdist.training.data.iterators import WorkerDataset
 from tf_syncdist.training.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.training.data.peeking import read_first
 from tf_syncdist.training.data.py_datasets import OrderedPyDataset
+from tf_syncdist.training.data.training_input import InputStart
 from tf_syncdist.training.tf_internals import adapter
 
 TRAINING_METHODS = ("fit", "train_on_batch")
@@ -42,6 +43,7 @@ class KerasCall:
         order: The order in which all workers read the inputs of a `fit`.
         epoch_iterator: Keras' iterator over the training input.
         can_seek: Whether the training input can start at the position of a checkpoint.
+        input_start: Where the training input starts.
         cleanup: Is closed when the method returns.
         data: The argument `x` as the program passed it.
         first_epoch: The `initial_epoch` of a `fit`.
@@ -59,6 +61,7 @@ class KerasCall:
     order: InputOrder | None = None
     epoch_iterator: Any = None
     can_seek: bool = False
+    input_start: InputStart = dataclasses.field(default_factory=InputStart)
     cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 
     def __post_init__(self) -> None:
@@ -73,15 +76,15 @@ class KerasCall:
         """The number of batches if the input is arrays; otherwise 0."""
         return -(-(self.examples or 0) // (self.batch_size or 1))
 
-    @property
-    def is_resumed(self) -> bool:
-        """Whether the training input starts at the position of a checkpoint."""
-        return self.order is not None and any(self.order.start or ())
+    def replica_batch_size(self, replicas_in_update: int) -> int | None:
+        """Returns the number of examples that a replica has of a full batch, if that is known."""
+        size = self.global_batch_size or self.batch_size
+        return size and -(-size // (int(replicas_in_update) if self.trains else 1))
 
-    def resumed_steps(self, epoch: int) -> int:
-        """Returns how many steps of an epoch were completed before the job was restarted."""
-        start = self.order.start if self.order is not None and self.can_seek else None
-        return start[1] if start is not None and start[0] == epoch else 0
+    def seekable_start(self) -> InputStart:
+        """Returns `input_start` to a training input that can start in the middle of an epoch."""
+        self.can_seek = self.order is not None and self.order.start is not None
+        return self.input_start
 
     @property
     def trains(self) -> bool:

@@ -19,6 +19,7 @@ from tf_syncdist.training.keras_hooks import building, keras_call
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks, hooks_of
 from tf_syncdist.training.keras_hooks.keras_call import TRAINING_METHODS, KerasCall
 from tf_syncdist.training.keras_hooks.shared_files import written_whole
+from tf_syncdist.training.results import model_saves
 from tf_syncdist.training.step.update import accumulating
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators
 
@@ -123,6 +124,7 @@ def save(hooks: FitHooks, original: Callable, /, *args: Any, **kwargs: Any) -> A
         return original(*args, **kwargs)  # Keras reports the mistake.
     hooks.before_reading_model()
     given = bound.arguments
+    model_saves.drop_private_copy(given.get("filepath"))
     writes_folder = given.get("zipped") is False or given.get("max_shard_size") is not None
     asks_user = not given.get("overwrite", True)
     if writes_folder or asks_user or "filepath" not in given or not hooks.worker.is_open:
@@ -130,6 +132,18 @@ def save(hooks: FitHooks, original: Callable, /, *args: Any, **kwargs: Any) -> A
     with written_whole(given["filepath"], hooks.worker.role.task_index) as path:
         given["filepath"] = path
         return original(*bound.args, **bound.kwargs)
+
+
+def load_model(original: Callable, /, filepath: Any, *args: Any, **kwargs: Any) -> Any:
+    """Reads the version of a `ModelCheckpoint` file that belongs to this point of the script."""
+    return original(model_saves.path_to_read(filepath), *args, **kwargs)
+
+
+def load_weights(
+    original: Callable, model: keras.Model, /, filepath: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """The same for `Model.load_weights`."""
+    return original(model, model_saves.path_to_read(filepath), *args, **kwargs)
 
 
 @for_our_models
@@ -176,11 +190,11 @@ def build(
         data_batch = call.first_batch if is_read else epoch_iterators.replica_spec(iterator)
     call.batch_spec = data_batch
     kind = "train" if call.trains else "test"
-    own_size = hooks.own_batch_size(call) or _SOME_BATCH_SIZE
+    own_size = call.replica_batch_size(hooks.tracer.replicas_in_update) or _SOME_BATCH_SIZE
     building.build_for_step(hooks.tracer, model, kind, data_batch, own_size)
-    if iterator is not None and call.method == "fit":
+    if iterator is not None and call.method == "fit" and hooks.driver is not None:
         call.epoch_iterator = iterator
-        hooks.share_files(call)
+        hooks.driver.share_files()
 
 
 @for_our_models

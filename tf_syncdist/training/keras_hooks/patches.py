@@ -88,6 +88,19 @@ PATCHES = [
         )
         for name in ("save", "save_weights")
     ),
+    *(
+        Patch(
+            owner,
+            name,
+            replacement,
+            "After a restored `fit`, a later one may have overwritten the best model's file.",
+        )
+        for owner, name, replacement in (
+            (keras.Model, "load_weights", method_hooks.load_weights),
+            (adapter.SAVING_LIB, "load_model", method_hooks.load_model),
+            (adapter.H5_FORMAT, "load_model_from_hdf5", method_hooks.load_model),
+        )
+    ),
     Patch(
         _definer(keras.Model, "make_train_function"),
         "make_train_function",

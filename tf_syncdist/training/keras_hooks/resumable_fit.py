@@ -8,14 +8,18 @@ from typing import Any
 import keras
 import tensorflow as tf
 
+from tf_syncdist.training.checkpoints.backup_matching import CallIdentity
 from tf_syncdist.training.checkpoints.backup_schedule import BackupOptions
 from tf_syncdist.training.checkpoints.checkpointer import Checkpointer, Setting
+from tf_syncdist.training.checks import training_settings
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.py_datasets import OrderedPyDataset
+from tf_syncdist.training.job.fit_lifecycle import Fit
 from tf_syncdist.training.job.membership import say
-from tf_syncdist.training.keras_hooks import training_settings
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.keras_hooks.shared_files import each_callback
+from tf_syncdist.training.results import call_identity
+from tf_syncdist.training.results.training_result import TrainingResult
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators, variables
 
 
@@ -31,7 +35,7 @@ class BackupCallback(keras.callbacks.Callback):
     fit: "ResumableFit | None" = None
 
 
-class _TrainedModel:
+class TrainedModel:
     """The `Trainee` of a `fit`."""
 
     def __init__(self, model: keras.Model, call: KerasCall | None) -> None:
@@ -58,6 +62,10 @@ class _TrainedModel:
                     found[name] = [indices[key] for key in trained]
         return found
 
+    def optimized_variables(self) -> list[Any]:
+        built = [one for one in variables.optimizers_of(self._model).values() if one.built]
+        return [v for one in built for v in (*one.variables, *adapter.trained_by(one))]
+
     def metric_variables(self) -> list[Any]:
         return list(self._model.metrics_variables)
 
@@ -83,7 +91,8 @@ class ResumableFit(keras.callbacks.Callback):
         setting: How the strategy trains.
         model: The model.
         call: The `fit`; `None` without a strategy of this package.
-        is_late: Whether this worker joins a running `fit`, and so copies its state from a peer.
+        fit: Its place in the life cycle; `None` likewise.
+        result: Captures its result; `None` likewise.
     """
 
     def __init__(
@@ -92,15 +101,16 @@ class ResumableFit(keras.callbacks.Callback):
         setting: Setting,
         model: keras.Model,
         call: KerasCall | None = None,
-        is_late: bool = False,
+        fit: Fit | None = None,
+        result: TrainingResult | None = None,
     ) -> None:
         super().__init__()
         self.set_model(model)
-        self.checkpointer = Checkpointer(options, setting, _TrainedModel(model, call))
-        self._setting, self._call, self._is_late = setting, call, is_late
+        trainee, identity = TrainedModel(model, call), _identity_of(model, call)
+        self.checkpointer = Checkpointer(options, setting, trainee, identity, fit, result)
+        self._setting, self._call, self._fit = setting, call, fit
         self._steps_at_end = 0
-        if not is_late:
-            self.checkpointer.load()
+        self.checkpointer.load()
 
     def saves(self, optimizer: Any, trained: Sequence[Any]) -> bool:
         """Returns whether checkpoints contain an optimizer and the variables that it trains."""
@@ -129,7 +139,7 @@ class ResumableFit(keras.callbacks.Callback):
             checkpointer.data_sums = training_settings.of_arrays(call.arguments, compares=True)
             checkpointer.first_epoch = call.first_epoch
             checkpointer.order = call.order if self._setting.is_data_parallel else None
-        restored = None if self._is_late else checkpointer.restore(self._epochs)
+        restored = checkpointer.restore(self._epochs)
         # Keras would otherwise keep the epoch of an earlier `fit`.
         epoch_iterators.set_initial_epoch(model, restored and restored.epoch or None)
         if restored is None:
@@ -172,7 +182,7 @@ class ResumableFit(keras.callbacks.Callback):
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
         call = self._call
-        step = call.resumed_steps(epoch) if call is not None else 0
+        step = 0 if self._fit is None else self._fit.start.steps_done(epoch)
         if call is not None and step:
             epoch_iterators.start_at_step(call.epoch_iterator, step)
         self.checkpointer.begin_epoch(epoch, step)
@@ -207,7 +217,23 @@ class ResumableFit(keras.callbacks.Callback):
 
     def on_train_end(self, logs: dict | None = None) -> None:
         epoch_iterators.set_initial_epoch(self.model, None)
-        self.checkpointer.finish()
+        if self._fit is None:
+            # Otherwise the driver does this, once the result is complete.
+            self.checkpointer.finish()
+
+
+def _identity_of(model: keras.Model, call: KerasCall | None) -> CallIdentity:
+    arguments = {} if call is None else call.arguments
+    inputs = ("x", "y", "sample_weight", "batch_size", "steps_per_epoch", "validation_split")
+    progress = [
+        arguments.get("initial_epoch"),
+        [int(optimizer.iterations) for optimizer in variables.optimizers_of(model).values()],
+        variables.read(variables.learning_rates(model)),
+    ]
+    shapes = [(tuple(weight.shape), weight.trainable) for weight in model.weights]
+    data = [*map(arguments.get, inputs), str(arguments.get("class_weight"))]
+    settings = training_settings.settings_of(model)
+    return call_identity.identify((settings, shapes), data, arguments.get("epochs"), progress)
 
 
 def _settings_of(call: KerasCall) -> dict[str, int | None]:

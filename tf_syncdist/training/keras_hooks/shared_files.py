@@ -6,6 +6,7 @@ ever, so what they remember and decide is the same on every worker.
 """
 
 import contextlib
+import dataclasses
 import functools
 import os
 import platform
@@ -15,7 +16,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import keras
 import tensorflow as tf
@@ -28,6 +29,7 @@ from tf_syncdist.errors import (
 )
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.job.fit_lifecycle import Fit
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.transport.collectives.description import Collective, Yields
 from tf_syncdist.transport.session.session import Session
@@ -98,67 +100,83 @@ _PATHS = {
     keras.callbacks.BackupAndRestore: "backup_dir",
 }
 
-# What worker 0 announces about each `fit`, in this order. A restarted worker finds the
+# What the leader announces about each `fit`, in this order. A restarted worker finds the
 # announcements of the last two calls in the job state.
 _FILES, _SETTINGS, _FILES_COMPLETE = range(3)
-_ANNOUNCEMENT = Collective(
-    "announcement of worker 0", pb.WAIT_FOR_ALL, among=[0], is_ordered=True, pinned=6
-)
+_ANNOUNCEMENT = Collective("announcement of the chief", pb.WAIT_FOR_ALL, is_ordered=True, pinned=6)
 # The chief may lack the callback that writes the file.
 _FILE_WRITTEN = Collective("written file", pb.WAIT_FOR_LOWEST, Yields.FIRST)
 
 
+class CallbackOutput(Protocol):
+    """Can write the files of a `fit` in place of a leader that is lost or late."""
+
+    @property
+    def has_missed_epochs(self) -> bool: ...
+
+    def silence(self, callbacks: list) -> None:
+        """Records the callbacks whose files the leader writes."""
+
+    def write_for_chief(self, chief: int) -> None: ...
+
+
 class SharedFiles:
-    """Finds out which files worker 0 writes; who does not wait asks in the first fit only."""
+    """Finds out which files the leader of a `fit` writes, which is normally worker 0.
+
+    Unless the job is synchronous (`waits`), a worker waits for that only in the first `fit`.
+    """
 
     def __init__(self, session: Session, waits: bool) -> None:
-        self._session = session
-        self._waits = waits
-        self._is_chief = session.config.worker == 0
-        # Fingerprints of all that worker 0 has written, as far as this worker has heard.
+        self._session, self._waits = session, waits
+        self._worker = session.config.worker
+        # The fingerprints of all files that a leader has announced to this worker.
         self._of_chief: set[int] = set()
+
+    def _announces(self, fit: Fit) -> bool:
+        # A worker that rejoins does not know the leader, and waits for worker 0.
+        return self._worker in (0, fit.leader)
 
     @contextlib.contextmanager
     def fitting(
-        self, fit: int, callbacks: Any, is_past: bool, count_steps: Callable[[], int]
+        self, fit: Fit, callbacks: Any, count_steps: Callable[[], int], output: CallbackOutput
     ) -> Iterator[None]:
-        """Keeps callbacks from writing what worker 0 writes, for the time of a fit.
-
-        It asks worker 0, so it begins when the fit surely does: for a mistake in its arguments
-        nobody is to wait. If the job `is_past` this fit, this worker only goes through it.
-        """
-        files = _files_of(callbacks)
-        # Without an answer, as in earlier fits.
-        of_chief = self._of_chief
-        if self._is_chief:
-            self._announce(fit, _FILES, [file for _, file in files])
-        elif files and not is_past and (self._waits or fit == 1 or self._is_announced(fit, _FILES)):
-            found = self._announce(fit, _FILES)
-            if found is not None:
-                of_chief = set(found)
-                self._of_chief |= of_chief
-        if self._session.chief == self._session.config.worker:
-            # Worker 0's heir writes what worker 0 would.
-            of_chief = set()
-        quiet = [c for c, file in files if is_past or file in of_chief]
+        """Keeps callbacks from writing the leader's files, and waits until those are complete."""
+        files, announces = _files_of(callbacks), self._announces(fit)
+        of_leader = self._files_of_leader(fit, [file for _, file in files])
+        is_writer = announces or self._session.chief == self._worker
+        quiet = [callback for callback, file in files if file in of_leader and not is_writer]
+        output.silence(quiet)
         try:
             with _left_out(quiet, callbacks), contextlib.ExitStack() as stack:
-                is_writer = self._session.chief == self._session.config.worker
-                for callback, file in files if self._waits and not is_past else ():
+                for callback, file in files if self._waits else ():
                     if is_writer or (callback in quiet and _may_be_read(callback, callbacks)):
-                        wait = functools.partial(self._await_file, (fit, file), count_steps)
+                        wait = functools.partial(self._await_file, (fit.number, file), count_steps)
                         stack.enter_context(_after_each_write(callback, wait))
                 yield
         except Exception:
-            if self._is_chief and self._waits:
-                # The program may go on after it, and others wait.
+            if announces and self._waits:
+                # The script may catch the exception, and the other workers wait.
                 with contextlib.suppress(SyncDistError):
                     self._announce(fit, _FILES_COMPLETE)
             raise
-        if self._waits and (self._is_chief or (quiet and not is_past)):
-            # Who reads the file next is to find all of it. The training is done, whatever comes.
-            with contextlib.suppress(AggregatorUnreachableError, ServiceError, WaitTimeoutError):
-                self._announce(fit, _FILES_COMPLETE)
+        if not (self._waits and (announces or quiet)):
+            return
+        are_complete = not output.has_missed_epochs if announces else None
+        # Training is complete, whatever happens to the job now.
+        with contextlib.suppress(AggregatorUnreachableError, ServiceError, WaitTimeoutError):
+            are_complete = self._announce(fit, _FILES_COMPLETE, are_complete)
+        if quiet and not are_complete:
+            output.write_for_chief(fit.leader)
+
+    def _files_of_leader(self, fit: Fit, own: list[int]) -> set[int]:
+        """Returns the announced files; without an announcement, those of earlier calls."""
+        if self._announces(fit):
+            self._announce(fit, _FILES, own)
+        elif own and (self._waits or fit.number == 1 or self._is_announced(fit, _FILES)):
+            if (found := self._announce(fit, _FILES)) is not None:
+                self._of_chief.update(found)
+                return set(found)
+        return self._of_chief
 
     def _await_file(self, key: tuple[int, int], count_steps: Callable[[], int]) -> None:
         """Waits until the chief has written a file after the current step. The chief reports it."""
@@ -170,21 +188,24 @@ class SharedFiles:
         files = _files_of(callbacks) if self._of_chief else []
         return _left_out([c for c, file in files if file in self._of_chief], callbacks)
 
-    def settings_of_chief(self, fit: int, own: bytes, waits: bool) -> bytes:
-        """Returns with which settings worker 0 begins a fit; nothing if that will not be known.
-
-        If this worker `waits`, it is there from the beginning of the fit.
-        """
-        if not waits and not self._is_announced(fit, _SETTINGS):
+    def settings_of_leader(self, fit: Fit, own: bytes) -> bytes:
+        """Returns the settings with which the leader begins a `fit`; none if they are unknown."""
+        if fit.start.is_late and not self._is_announced(fit, _SETTINGS):
             return b""
-        return self._announce(fit, _SETTINGS, own if self._is_chief else None) or b""
+        return self._announce(fit, _SETTINGS, own if self._announces(fit) else None) or b""
 
-    def _announce(self, fit: int, topic: int, value: Any = None) -> Any:
-        """Returns worker 0's value, or `None` if worker 0 is lost or has skipped the topic."""
-        return self._session.collectives.broadcast(_ANNOUNCEMENT.at(None, fit, topic), value)
+    def _announce(self, fit: Fit, topic: int, value: Any = None) -> Any:
+        """Returns the leader's value, or `None` if the leader is lost or has skipped the topic."""
+        collective = dataclasses.replace(_ANNOUNCEMENT, among=[fit.leader])
+        return self._session.collectives.broadcast(collective.at(None, fit.number, topic), value)
 
-    def _is_announced(self, fit: int, topic: int) -> bool:
-        return self._session.collectives.has_result(_ANNOUNCEMENT.at(None, fit, topic))
+    def _is_announced(self, fit: Fit, topic: int) -> bool:
+        return self._session.collectives.has_result(_ANNOUNCEMENT.at(None, fit.number, topic))
+
+
+def without_output(callbacks: Any) -> contextlib.AbstractContextManager[None]:
+    """Keeps the callbacks of a restored `fit` from overwriting the files of the original one."""
+    return _left_out([callback for callback, _ in _files_of(callbacks)], callbacks)
 
 
 def each_callback(callbacks: Any) -> Iterator[keras.callbacks.Callback]:

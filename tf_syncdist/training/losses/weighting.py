@@ -4,6 +4,8 @@ from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.training.tf_internals import adapter
+
 
 def times(values: Any, factor: Any) -> Any:
     """Multiplies a nest of tensors or `IndexedSlices` by a scalar of any dtype."""
@@ -18,7 +20,7 @@ def times(values: Any, factor: Any) -> Any:
 def with_gradient_times(values: Any, factor: tf.Tensor) -> Any:
     """Returns the same values, but multiplies the gradients that flow through them."""
 
-    @tf.custom_gradient
+    @adapter.custom_gradient
     def identity(value: tf.Tensor) -> tuple:
         return tf.identity(value), lambda upstream: times(upstream, factor)
 

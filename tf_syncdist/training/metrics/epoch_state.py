@@ -5,7 +5,8 @@ outside of an optimizer, such as the statistics of batch normalization. Fingerpr
 find a worker that has diverged.
 """
 
-from collections.abc import Sequence
+import weakref
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -25,6 +26,8 @@ from tf_syncdist.transport.session.session import Session
 _METRICS = Collective("metrics")
 _ASSIGNED_WEIGHTS = Collective("assigned weights")
 
+_VariablesById = weakref.WeakValueDictionary[int, tf.Variable]
+
 
 class EpochState:
     """Combines metrics across workers when they are read, and caches them until the next step.
@@ -43,16 +46,19 @@ class EpochState:
         self._state = state
         self._controller = controller
         self._lost_metrics = LostMetrics(session, controller)
-        self._metrics: dict[int, tf.Variable] = {}
+        self._metrics = _VariablesById()
         # State that layers and user code update in training, and the subset that is always
         # averaged. Recurrent states are never combined, because they belong to each worker's own
         # examples.
-        self._kept: dict[int, tf.Variable] = {}
-        self._averages: set[int] = set()
+        self._kept = _VariablesById()
+        self._averages = _VariablesById()
         # Optimizer variables. They are remembered because a nested tf.function is traced only once,
         # so its updates are not seen when the outer function is retraced.
-        self._owned: dict[int, tf.Variable] = {}
+        self._owned = _VariablesById()
         self._rules: dict[int, UpdateRule] = {}
+        # All workers must reduce the same variables, whenever their garbage collectors run.
+        self._retained: dict[int, tf.Variable] = {}
+        self._watched: set[int] = set()
         self.last_step = self.weight = 0
         self.present: Sequence[int] = ()
         # How many steps this worker had computed at the last reduction.
@@ -61,7 +67,7 @@ class EpochState:
         self._assignments = 0
         # For each metric variable: the combined value, and this worker's local values at that time.
         self._sums: dict[int, tuple[np.ndarray, list[np.ndarray]]] = {}
-        # The same from before the latest `fit`, valid until a step uses the variable again.
+        # The same from earlier `fit` calls, valid until a step uses the variable again.
         self._earlier_sums: dict[int, tuple[np.ndarray, list[np.ndarray]]] = {}
 
     def add(
@@ -76,13 +82,14 @@ class EpochState:
 
         `rules` maps the `id` of a variable's first per-device copy to the way the step updates it.
         """
-        self._averages |= {id(v) for v in averages}
+        self._averages |= {id(v): v for v in averages}
         self._owned |= {id(v): v for v in owned}
         for variable in written:
             may_differ = variables.is_kept(variable) or variables.is_recurrent_state(variable)
             if may_differ and id(variable) not in self._owned:
                 self._kept[id(variable)] = variable
         for variable in used:
+            self._watch(variable)
             rule = rules.get(id(adapter.components(variable)[0]))
             if rule is not None:
                 self._rules[id(variable)] = joint({rule, self._rules.get(id(variable), rule)})
@@ -92,6 +99,18 @@ class EpochState:
                 doubt = combining.doubt(variable, self._rules.get(id(variable)))
                 if doubt:
                     self._controller.say_once(doubt)
+        self._retained |= {id(v): v for v in used if self.combines(v)}
+
+    def _watch(self, variable: tf.Variable) -> None:
+        """Forgets a variable once it is freed, because a new one may get its `id`."""
+        if id(variable) not in self._watched:
+            self._watched.add(id(variable))
+            weakref.finalize(variable, self._forget, id(variable)).atexit = False
+
+    def _forget(self, variable: int) -> None:
+        self._watched.discard(variable)
+        for known in (self._rules, self._sums, self._earlier_sums):
+            known.pop(variable, None)
 
     def synchronize(self, compares: bool = True) -> None:
         """Combines metrics and layer state across workers, if a step has run since the last time.
@@ -105,7 +124,7 @@ class EpochState:
             self.weight = computed - self._computed
             self.last_step, self._computed = done, computed
             self._reduce(compares)
-            self._controller.keep_state(compares)
+            self._controller.state.freeze(compares)
 
     def fingerprints(self, excluded: Sequence[tf.Variable] = ()) -> WeightFingerprints:
         """Returns the fingerprints of all variables that must be identical on all workers."""
@@ -127,27 +146,30 @@ class EpochState:
         return [self._term(variable, _values(variable)) for variable in combined], weight
 
     def forget_steps(self) -> None:
-        """Excludes all steps so far from the next metric aggregation, after a failed `fit`."""
+        """Excludes all steps so far from the next reduction, after a failed or skipped `fit`."""
         self.last_step, self._computed = self._controller.runs_done
-        self._state.usage.forget_steps()
-        self.forget_sums()
+        self._sums.clear()
+        self.retire_metrics()
 
-    def begin_fit(self) -> None:
-        """Stops combining the metrics of earlier steps, but keeps their combined values."""
+    def retire_metrics(self) -> None:
+        """Stops combining the metrics of the steps so far, but keeps their combined values."""
         usage = self._state.usage
-        earlier = {key: s for key, s in self._earlier_sums.items() if key not in usage.current}
-        self._earlier_sums, self._sums = earlier | self._sums, {}
-        usage.begin_fit()
+        for variable in usage.current.copy():
+            self._earlier_sums.pop(variable, None)
+        self._earlier_sums |= self._sums
+        self._sums, self._retained = {}, {}
+        usage.clear()
 
     def begin_step(self) -> None:
         """Drops the combined values of the current metrics, which the step will change."""
         self._sums.clear()
         self._lost_metrics.begin_step()
 
-    def forget_sums(self) -> None:
-        """Drops the cached cross-worker metric values when an evaluation begins."""
-        self._sums.clear()
-        self._earlier_sums.clear()
+    def forget_sums(self, metrics: Iterable[tf.Variable]) -> None:
+        """Drops the combined values of a model's metric variables when its evaluation begins."""
+        for variable in metrics:
+            self._sums.pop(id(variable), None)
+            self._earlier_sums.pop(id(variable), None)
 
     def read(self, variable: tf.Variable, may_all_reduce: bool) -> tf.Tensor | None:
         """Returns a metric variable's value over all workers, or `None` to use the local value.
@@ -171,6 +193,7 @@ class EpochState:
     def hold(self, metrics: Sequence[tf.Variable], values: Sequence[np.ndarray]) -> None:
         """Makes `read` return `values` for these metric variables until the variables change."""
         for variable, value in zip(metrics, values, strict=True):
+            self._watch(variable)
             self._sums[id(variable)] = (value, _values(variable))
 
     def _reduce(self, compares: bool) -> None:
@@ -185,6 +208,7 @@ class EpochState:
         )
         kept = [v for v in kept if not variables.is_recurrent_state(v)]
         every = [*metrics, *kept]
+        self._retained |= {id(v): v for v in every}
         held = [_values(v) for v in every]
         terms = [self._term(v, copies) for v, copies in zip(every, held, strict=True)]
         names = [

@@ -13,6 +13,7 @@ import tensorflow as tf
 
 from tf_syncdist.mixing import averaging
 from tf_syncdist.training.model_mixing.learners import Learners, LearnerStep, LearnerTracer
+from tf_syncdist.training.runtime.divergence import VariableKey
 from tf_syncdist.training.step.common_variables import CommonState, optimizer_variables
 from tf_syncdist.training.step.traced_step import TracedStep
 from tf_syncdist.training.tf_internals import adapter
@@ -48,7 +49,7 @@ class MixingState(CommonState):
         super().assign(values)
         self._learners.restart()
 
-    def fingerprints(self, leave_out: set[int]) -> list[tuple[str, int]]:
+    def fingerprints(self, leave_out: set[int]) -> list[tuple[VariableKey, int]]:
         return super().fingerprints(leave_out | self._owned)
 
 

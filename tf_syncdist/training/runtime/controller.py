@@ -13,9 +13,11 @@ import numpy as np
 from tf_syncdist.observability.reports import LocalReport
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.runtime.common_notices import CommonNotices
 from tf_syncdist.training.runtime.input_passes import InputPasses
 from tf_syncdist.training.runtime.interfaces import StepRecord, VariableStore
 from tf_syncdist.training.runtime.propagation_chooser import PropagationChooser
+from tf_syncdist.training.runtime.state_sync import StateSync
 from tf_syncdist.training.runtime.step_exchanges import RunExchanges, RunTimeline, zeros
 from tf_syncdist.transport.session.session import Session
 
@@ -57,8 +59,8 @@ class RunController:
     Attributes:
         offers_early: Whether parts of an exchange may be offered before all of it is there.
         share: How much of its last run's batch this worker has computed.
-        steps_since_all_reduce: How many of the latest steps had no all-reduce, as during gradient
-            accumulation.
+        state: Restores and serves the training state.
+        notices: Logs messages once; `say_once` is its method.
     """
 
     def __init__(
@@ -74,15 +76,15 @@ class RunController:
         chooses: bool = False,
     ) -> None:
         self.run, self.share = 0, 0.0
-        self.steps_since_all_reduce = 0
         self.error: BaseException | None = None
         self.is_running = False
         self._session = session
-        self._store = store
+        self.state = StateSync(session, store, self, on_notice)
+        self.notices = CommonNotices(session, on_notice)
+        self.say_once = self.notices.say_once
         self._exchanges = RunExchanges(session, nonfinite)
         self.input = InputPasses(session)
         self._updates_at_once = False
-        self._said: set[str] = set()
         # The functions of which it was said that they are executed whole.
         self._explained: weakref.WeakSet[StepRecord] = weakref.WeakSet()
         self.offers_early = overlaps and not self._exchanges.looks
@@ -102,9 +104,6 @@ class RunController:
         self._lock = threading.RLock()
         self._settles = False
         self._is_past_end = self._is_idle = False
-        self._resume_at = 0
-        # The common variables as they were when workers compared them last, until the next run.
-        self._kept: tuple[list[np.ndarray], list[tuple[str, str, tuple[int, ...]]]] | None = None
         self._computed = 0
         self._first_end = self._last_end = 0.0
 
@@ -126,10 +125,9 @@ class RunController:
         self.input.times.begin_run()
         with remember_first_error(self):
             self._on_begin()
-            self._store.record_step(site)
+            self.state.record_step(site)
             self._session.begin_run()
             self._exchanges.begin(self.run, site)
-            self._kept = None
             self.answer_state_requests()
             if self._pending is not None and self._pending.site is not site:
                 self.settle()
@@ -266,18 +264,18 @@ class RunController:
             self._timeline.applied()
             if self._is_past_end:
                 return
+            state = self.state
             if self._exchanges.lost or self._session.exchanges.is_void:
-                self._refresh()
-                while self._resume_at <= self.run:
+                state.catch_up()
+                while not state.skips_step:
                     # Only the run before is in that state. This one is left to the others.
                     self._session.send_late(self.run)
                     self._session.wait_over(self.run)
-                    self._refresh()
+                    state.catch_up()
             elif self._session.exchanges.differs and not self.is_ahead:
-                self._take_over(may_keep=True)
-            if self.run < self._resume_at:
+                state.follow_majority()
+            if state.skips_step:
                 self.run += 1
-                self.steps_since_all_reduce = 0
                 return
             computed = self._mode is Mode.COMPUTE
             if computed:
@@ -285,8 +283,6 @@ class RunController:
                 self._computed += 1
             ended = self._exchanges.ended
             count, outcome, _ = ended
-            has_all_reduce = count > 0 or self._exchanges.settings is not None
-            self.steps_since_all_reduce = 0 if has_all_reduce else self.steps_since_all_reduce + 1
             if site.local_steps is not None:
                 site.local_steps.note(computed, count > 0, outcome == pb.CONTRIBUTED)
             # A thread that reads ahead may give this worker's state as soon as the run is finished.
@@ -325,7 +321,7 @@ class RunController:
             finally:
                 self._settles = False
             if pending.lost:
-                self._refresh()
+                self.state.catch_up()
 
     def update_at_once(self, why: str) -> None:
         self.settle()
@@ -335,11 +331,9 @@ class RunController:
             f"one: {why}"
         )
 
-    def say_once(self, text: str, is_common: bool = True) -> None:
-        """Tells the user something once; worker 0 does, if it is the same on all workers."""
-        if text not in self._said and not (is_common and self._session.config.worker):
-            self._on_notice(text)
-        self._said.add(text)
+    def drop_deferred_update(self) -> None:
+        """Discards the deferred update, because a restored state contains it."""
+        self._pending = None
 
     def is_pending(self, variable: int) -> bool:
         pending = None if self.is_running else self._pending
@@ -361,13 +355,13 @@ class RunController:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether this worker's variables are those of a later run, so that it skips runs."""
-        return self.run < self._resume_at
+        """Whether this worker's variables are not those of its step, so that it skips steps."""
+        return self.state.skips_step or self.state.lacks_state
 
     def replays(self, run: int) -> bool:
         """Returns whether a coming run is surely not going to be computed."""
         site, started = self._exchanges.site, self._session.started
-        if run < max(self._resume_at, started.run - 1 if started else 0):
+        if run < max(self.state.resume_at, started.run - 1 if started else 0):
             return True
         if site is None or site.unlike_replay or site.outputs is None:
             return False
@@ -392,31 +386,15 @@ class RunController:
 
         Not while a run updates them. A worker that skips runs holds the state after these.
         """
-        if self._exchanges.lost or not self._session.state_requests:
-            return
-        requests = self._session.take_state_requests()
-        if requests:
-            self.settle()
-        for request in requests:
-            run = max(self.run, self._resume_at)
-            rounds = sum(self._session.counts.values())
-            values, specs = self._kept or (self._store.read(), self._store.specs())
-            last_fits = self._store.last_fits()
-            self._session.give_variables(request, run, values, specs, rounds, last_fits)
-
-    def keep_state(self, keeps: bool = True) -> None:
-        """Has other workers given the variables as they are now, whatever the program writes.
-
-        A callback may write some for a while, on this worker alone. Who is given a state has the
-        same callbacks ahead of it, if it has them at all. It lasts until the next run.
-        """
-        self._kept = (self._store.read(), self._store.specs()) if keeps else None
+        if self._session.state_requests and not self._exchanges.lost:
+            self.state.serve()
 
     def abort(self) -> None:
         """Drops the step in progress and any deferred update, because a `fit` has failed."""
         with self._lock:
             self.error, self.is_running = None, False
-            self._pending = self._kept = None
+            self._pending = None
+            self.state.freeze(False)
 
     def abandon(self, until: int) -> None:
         """Skips all steps before one, after `abort`. Every worker must skip to the same step."""
@@ -428,21 +406,6 @@ class RunController:
     def start_at(self, run: int) -> None:
         """Counts this worker's runs from a later one: it has come while the job was in progress."""
         self.run = max(self.run, run)
-
-    def mend(
-        self, giver: int, names: Sequence[str], values: Sequence[np.ndarray] | None = None
-    ) -> None:
-        """Takes over the variables of a worker from which this one differs, unless it has them."""
-        more = f" and {len(names) - 1} more variable(s)" if len(names) > 1 else ""
-        self.settle()
-        self._on_notice(
-            f"worker {self._session.config.worker} diverged from worker {giver} in "
-            f"{names[0]!r}{more} after {self.run} step(s); resynchronizing from worker {giver}"
-        )
-        if values is None:
-            self._take_over(giver)
-        else:
-            self._store.assign(values)
 
     # How.
 
@@ -464,8 +427,8 @@ class RunController:
             )
         if self._is_past_end:
             return Mode.SKIP
-        self._synchronise(site)
-        if self.run < self._resume_at:
+        self.state.prepare(site)
+        if self.state.skips_step:
             return Mode.SKIP
         if self._session.exchanges_of(self.run) is None:
             local = site.local_steps
@@ -473,7 +436,7 @@ class RunController:
             return Mode.REPLAY if rests else Mode.COMPUTE
         there = self._session.exchanges_of(self.run) == 0 or self._session.wait_results(self.run)
         if there is False:
-            self._refresh()
+            self.state.catch_up()
         if not there:
             return self._decide(site)
         return Mode.COMPUTE if site.outputs is None else Mode.REPLAY
@@ -486,71 +449,3 @@ class RunController:
                 "it replays completed steps, so it will catch up more slowly. It cannot skip the "
                 f"computation because {site.unlike_replay}"
             )
-
-    def _synchronise(self, site: StepRecord) -> None:
-        """Takes over worker 0's values of variables that this site trains for the first time."""
-        if site.synchronized:
-            return
-        specs = self._store.unsynchronized(site)
-        site.synchronized = not specs
-        if not specs:
-            return
-        self._session.wait_started()
-        # A worker that takes over a state has to do so on all shards.
-        self._session.spread()
-        others_train = self._session.agree(self.run, specs, self._store.read_new())
-        if not others_train and self._session.config.worker == 0:
-            self._session.give_variables(0, self.run, self._store.read_new())
-        elif not others_train:
-            state = self._session.receive_variables(specs)
-            others_train = state is None
-            if state is not None:
-                self._store.assign_new(state.values)
-                if list(state.names) != [name for name, _, _ in specs]:
-                    # Worker 0 has built other models besides, so Keras counts from elsewhere there.
-                    self._store.rename_new(state.names)
-        self._store.commit()
-        site.synchronized = True
-        if others_train:
-            self._session.hold(specs)
-            self._take_over(level_will_do=True)
-            self._on_notice(
-                f"worker {self._session.config.worker} restored its training state from a peer "
-                f"and resumes at step {self._resume_at}"
-            )
-            self._warn_of_missed_broadcast()
-
-    def _warn_of_missed_broadcast(self) -> None:
-        """Warns if a worker that started with the job had to restore its variables from a peer.
-
-        Such a worker is connected while it catches up, so the job may not report it as absent.
-        """
-        config = self._session.config
-        if config.elastic or self._session.wait_started().in_progress:
-            return
-        self._on_notice(
-            f"worker {config.worker} missed the broadcast of the initial variables because its "
-            "connection broke. The job skips its share of each batch until it has caught up, so "
-            "the result may differ from a run without failures. Restart the job if you need an "
-            "exact result"
-        )
-
-    def _refresh(self) -> None:
-        """Takes over the state of an up-to-date worker."""
-        self._take_over()
-        self._on_notice(
-            f"worker {self._session.config.worker} was too far behind at step {self.run}; it "
-            f"restored its training state from a peer and skips to step {self._resume_at}"
-        )
-
-    def _take_over(self, giver: int | None = None, **how: bool) -> None:
-        """Takes over another worker's state; runs before it are skipped."""
-        self._session.request_variables(self.run, giver, **how)
-        state = self._session.receive_variables(self._store.specs(), self._store.last_fits())
-        if not state.told.keep:
-            # The state has the pending update.
-            self._pending = self._kept = None
-            self._store.assign(state.values)
-            self._resume_at = state.run
-        missed = state.rounds - sum(self._session.counts.values())
-        self._session.resume(state.run, max(0, missed), state.told)

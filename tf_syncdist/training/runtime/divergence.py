@@ -1,6 +1,5 @@
 """Finds a worker whose weights have diverged, from fingerprints that accompany a reduction."""
 
-import collections
 from collections.abc import Sequence
 
 import numpy as np
@@ -10,27 +9,28 @@ from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.transport.collectives.reductions import Combination, Term
 from tf_syncdist.transport.session.collectives import Reduced
 
+# The name of a variable, and the latest `fit` that used it; see `variable_matching.py`.
+VariableKey = tuple[str, int]
+
 
 class WeightFingerprints:
     """The fingerprints of one worker's variables.
 
     Args:
-        fingerprints: The name of each variable, and a hash of its value.
+        fingerprints: The key of each variable, and a hash of its value.
         worker: The index of this worker.
         controller: Its step controller.
     """
 
     def __init__(
-        self, fingerprints: Sequence[tuple[str, int]], worker: int, controller: RunController
+        self,
+        fingerprints: Sequence[tuple[VariableKey, int]],
+        worker: int,
+        controller: RunController,
     ) -> None:
         self._worker, self._controller = worker, controller
-        self._names = [name for name, _ in fingerprints]
-        # A worker that joined late may have fewer variables, or have them in a different order.
-        occurrences: collections.Counter[str] = collections.Counter()
-        self._rows = []
-        for name, fingerprint in fingerprints:
-            self._rows.append((stable_hash([name, occurrences[name]]), fingerprint))
-            occurrences[name] += 1
+        self._names = [name for (name, _), _ in fingerprints]
+        self._rows = [(stable_hash(key), fingerprint) for key, fingerprint in fingerprints]
 
     @property
     def term(self) -> Term:
@@ -51,4 +51,4 @@ class WeightFingerprints:
     def resync_if_diverged(self, reduced: Reduced) -> None:
         """Restores the training state from the source worker, if any variable differs from its."""
         if names := self.diverged(reduced):
-            self._controller.mend(reduced.source, names)
+            self._controller.state.resync(reduced.source, names)

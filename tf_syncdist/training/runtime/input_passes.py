@@ -95,6 +95,11 @@ class InputPasses:
         self._before, self._pass = run, None
         self._session.enter_pass(run)
 
+    def forget_passes(self) -> None:
+        """Makes the next pass start where the job is, because this worker has skipped passes."""
+        self._read_ahead.clear()
+        self._before = self._pass = None
+
     def begin_pass(self, run: int) -> int:
         """Returns the run with which input of unknown length begins; it is the name of the pass."""
         self._pass = self._session.begin_pass(self._before, run)

@@ -44,16 +44,19 @@ class VariableStore(Protocol):
         """Overwrites the variables that await their initial broadcast, skipping `None` values."""
 
     def rename_new(self, names: Sequence[str]) -> None:
-        """Gives the new variables the names that they have on worker 0."""
+        """Gives the new variables the names that they have on the source of their broadcast."""
 
     def commit(self) -> None:
         """Marks the new variables as synchronized, after their initial broadcast."""
 
+    def reset(self) -> None:
+        """Marks all variables as unsynchronized."""
+
     def specs(self) -> list[VariableSpec]:
         """Describes the synchronized variables."""
 
-    def record_step(self, traced_step: Any) -> None:
-        """Records that a step is about to use its variables."""
+    def record_step(self, traced_step: Any) -> bool:
+        """Records a step's variables; returns whether any is new to the current `fit` or loop."""
 
     def last_fits(self) -> list[int]:
         """Returns the number of the latest `fit` that used each synchronized variable."""

@@ -1,42 +1,42 @@
-"""Records the latest `fit` in which a step used each variable.
+"""Records which variables the recent steps have used.
 
-A restarted worker skips the `fit` calls that the job has completed, so it lacks the variables that
-only those calls used. Workers must not expect such variables of each other.
+A restarted worker has not taken the steps of the `fit` calls that the job has completed. So workers
+expect of each other only the variables of the current `fit`, or of the custom steps since its end.
 """
 
 
 class VariableUsage:
-    """Maps variables, by `id`, to `fit` numbers. A custom loop counts toward the previous `fit`.
+    """Sets of variables, by `id`.
 
     Attributes:
-        current: The variables that steps have used since the latest `fit` began.
+        current: The variables that steps have used since a `fit` last began or ended.
     """
 
     def __init__(self) -> None:
         self.current: set[int] = set()
-        self._fit = 0
-        self._last_fits: dict[int, int] = {}
         self._recent: set[int] = set()
         self._recorded: set[int] | None = None
 
-    def begin_fit(self) -> None:
-        self._fit += 1
-        self.current, self._recorded = set(), None
-
-    def forget_steps(self) -> None:
-        """Discards the steps of a failed `fit`, which some workers may never have begun."""
+    def clear(self) -> None:
         self.current, self._recent, self._recorded = set(), set(), None
 
-    def record(self, variables: set[int]) -> None:
-        """Records a step. Consecutive steps usually pass the same set, which must not change."""
-        if variables is not self._recorded:
-            self._recorded = variables
-            self._last_fits.update(dict.fromkeys(variables, self._fit))
-            self._recent |= variables
-            self.current |= variables
+    def record(self, variables: set[int]) -> bool:
+        """Records a step; returns whether it adds variables to `current`.
 
-    def last_fit(self, variable: int) -> int:
-        return self._last_fits.get(variable, self._fit)
+        Consecutive steps usually pass the same set, which must not change.
+        """
+        if variables is self._recorded:
+            return False
+        has_new = not variables <= self.current
+        self._recorded = variables
+        self._recent |= variables
+        self.current |= variables
+        return has_new
+
+    def forget(self, variable: int) -> None:
+        """Removes a variable that has been freed, because a new one may get its `id`."""
+        self.current.discard(variable)
+        self._recent.discard(variable)
 
     def take_recent(self) -> set[int]:
         """Returns the variables that steps have used since the previous call."""

@@ -1,10 +1,16 @@
-"""The variables that workers hold alike: which are common already, and which a site adds."""
+"""Tracks the variables that must be identical on all workers, without keeping them alive."""
 
-from collections.abc import Sequence
+import collections
+import dataclasses
+import weakref
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.errors import ModelMismatchError
+from tf_syncdist.training.runtime.divergence import VariableKey
 from tf_syncdist.training.runtime.variable_usage import VariableUsage
 from tf_syncdist.training.step.traced_step import TracedStep
 from tf_syncdist.training.tf_internals import adapter
@@ -12,113 +18,231 @@ from tf_syncdist.training.tf_internals import variables as vars_lib
 from tf_syncdist.training.tf_internals.variables import Spec, VariableRegistry, variables_of
 
 
-class CommonState:
-    """The variables that a worker has in common with the others, and those that are to be.
+class _Use(NamedTuple):
+    """The latest `fit` that used a variable, and how many namesakes it had used before that."""
 
-    The new ones are what `unsynchronized` returned last, until `commit` makes them common.
+    fit: int
+    namesakes: int
+
+
+@dataclasses.dataclass(eq=False)
+class _Entry:
+    """What is known about one variable.
+
+    Attributes:
+        name: Keras' path of the variable if an optimizer has used it; otherwise TensorFlow's name.
+        given_name: Its name on the source of its broadcast, if the names differ there.
+        use: With the name, this identifies the variable on all workers.
+        previous_use: The value of `use` before the current `fit`.
+        common_sum: For a variable that workers add to, its last value that was common to all.
+    """
+
+    variable: weakref.ref
+    name: str
+    given_name: str = ""
+    use: _Use | None = None
+    previous_use: _Use | None = None
+    common_sum: np.ndarray | None = None
+
+    @property
+    def key(self) -> VariableKey:
+        fit, namesakes = self.use or (0, 0)
+        name = self.given_name or self.name
+        return f"{name} #{namesakes + 1}" if namesakes else name, fit
+
+
+class CommonState:
+    """Implements `VariableStore`.
+
+    A variable that the script has dropped keeps its position, without a name or a value, until the
+    next `commit`. The garbage collector therefore cannot shift the lists of a state transfer.
 
     Args:
+        registry: The variables of the strategy's scope.
         accumulates_sums: Whether optimizers accumulate the gradients of all workers, not their own.
+
+    Attributes:
+        usage: The variables of the recent steps.
+        changed_in_fit: By `id`, those that the steps of the latest `fit` write, and the scalars
+            that they read, which a callback may set.
     """
 
     def __init__(self, registry: VariableRegistry, accumulates_sums: bool = False) -> None:
-        self._accumulates_sums = accumulates_sums
-        self._registry = registry
         self.usage = VariableUsage()
-        self._common: list[tf.Variable] = []
-        self._names: dict[int, str] = {}
-        # Those of common variables that another worker calls otherwise.
-        self._given_names: dict[int, str] = {}
+        self.changed_in_fit = weakref.WeakValueDictionary[int, tf.Variable]()
+        self._registry, self._accumulates_sums = registry, accumulates_sums
+        self._entries: dict[int, _Entry] = {}
+        self._common: list[_Entry] = []
         self._new: list[tf.Variable] = []
-        # Of variables that are the sum of what workers add: what was common, by the identity.
-        self._last_common: dict[int, np.ndarray] = {}
         self._restored: set[int] = set()
+        self._fit = 0
+        self._namesakes: collections.Counter[str] = collections.Counter()
+        self._in_last_step: set[int] = set()
+        # A custom loop has no result, so a straggler may still need its last model's variables.
+        self._retained: list[tf.Variable] = []
+
+    def _entry(self, variable: tf.Variable) -> _Entry:
+        key = id(variable)
+
+        def forget(_: object) -> None:
+            self._entries.pop(key, None)
+            self.usage.forget(key)
+
+        if key not in self._entries:
+            self._entries[key] = _Entry(weakref.ref(variable, forget), variable.name.split(":")[0])
+        return self._entries[key]
+
+    def _alive(self) -> list[tf.Variable]:
+        return [v for v in (entry.variable() for entry in self._common) if v is not None]
+
+    # The `fit` calls and steps that use the variables.
+
+    def begin_fit(self, fit: int) -> None:
+        self._fit = fit
+        self._namesakes.clear()
+        self.changed_in_fit.clear()
+        self._registry.expect_garbage()
+
+    def end_fit(self) -> None:
+        self._retained, self._restored = [], set()
+
+    def forget_steps(self) -> None:
+        """Discards the steps of a failed `fit`, which some workers may never have begun."""
+        self.usage.clear()
+        for entry in self._common:
+            if entry.use and entry.use.fit == self._fit and entry.previous_use:
+                entry.use = entry.previous_use
+                self._namesakes[entry.name] -= 1
+
+    def name_by_path(self, variables: Iterable[Any]) -> None:
+        """Adopts the paths of Keras variables, such as "sequential/dense/kernel"."""
+        for variable in variables:
+            self._entry(variable.value).name = variable.path
+
+    def record_step(self, traced_step: TracedStep) -> bool:
+        self._in_last_step = traced_step.used
+        if not self.usage.record(traced_step.used):
+            return False
+        used = self._registry.containers(traced_step.variables)
+        self._record_use(traced_step, used)
+        if traced_step.written is not None:
+            scalars = [variable for variable in used if not variable.shape.rank]
+            written = self._registry.containers(traced_step.written)
+            self.changed_in_fit.update({id(v): v for v in (*written, *scalars)})
+        return True
+
+    def _record_use(self, traced_step: TracedStep, variables: Sequence[tf.Variable]) -> None:
+        for optimizer, _ in traced_step.updates:
+            self.name_by_path([*optimizer.variables, *adapter.trained_by(optimizer)])
+        for entry in map(self._entry, variables):
+            if entry.use is None or entry.use.fit != self._fit:
+                entry.previous_use = entry.use
+                entry.use = _Use(self._fit, self._namesakes[entry.name])
+                self._namesakes[entry.name] += 1
+
+    # New variables.
 
     def keep_own(self, restored: Sequence[tf.Variable]) -> None:
         """Exempts variables that this worker has restored itself from `assign_new`."""
         self._restored = {id(variable) for variable in restored}
 
-    def unsynchronized(self, site: TracedStep) -> list[Spec]:
-        for optimizer, _ in site.updates:
-            for variable in (*optimizer.variables, *adapter.trained_by(optimizer)):
-                # Keras' names of its own, such as "sequential/dense/kernel".
-                self._names[id(variable.value)] = variable.path
-        self._names |= self._given_names
-        candidates = self._registry.containers(site.variables)
-        known = {id(v) for v in self._common}
-        chosen = vars_lib.synchronized(candidates, self._accumulates_sums)
-        self._new = [v for v in chosen if id(v) not in known]
-        return vars_lib.specs(self._new, self._names)
+    def unsynchronized(self, traced_step: TracedStep) -> list[Spec]:
+        used, known = self._registry.containers(traced_step.variables), set(self._common)
+        self._record_use(traced_step, used)
+        chosen = vars_lib.synchronized(used, self._accumulates_sums)
+        self._new = [v for v in chosen if self._entry(v) not in known]
+        return vars_lib.specs(self._new, {id(v): self._entry(v).name for v in self._new})
 
     def read_new(self) -> list[np.ndarray]:
         return vars_lib.read(self._new)
 
     def assign_new(self, values: Sequence[np.ndarray | None]) -> None:
-        """Takes over another worker's values, but for those that are `None`."""
         for variable, value in zip(self._new, values, strict=True):
             if value is not None and id(variable) not in self._restored:
                 vars_lib.assign([variable], [value])
 
     def rename_new(self, names: Sequence[str]) -> None:
-        """Takes over another worker's names of the new variables."""
-        self._given_names |= {id(v): name for v, name in zip(self._new, names, strict=True)}
-        self._names |= self._given_names
+        for variable, name in zip(self._new, names, strict=True):
+            self._entry(variable).given_name = name
 
     def commit(self) -> None:
-        self._common += self._new
+        self._common = [self._entry(variable) for variable in (*self._alive(), *self._new)]
         self.now_common(self._new)
-        self._new = []
+        self._retained, self._new = self._new, []
+
+    def reset(self) -> None:
+        for entry in self._common:
+            entry.given_name = ""
+        self._common = []
+
+    # Synchronized variables.
 
     def specs(self) -> list[Spec]:
-        return vars_lib.specs(self._common, self._names)
-
-    def record_step(self, traced_step: TracedStep) -> None:
-        self.usage.record(traced_step.used)
+        pairs = ((entry.key[0], entry.variable()) for entry in self._common)
+        return [
+            ("", "uint8", (0,)) if v is None else (name, v.dtype.name, tuple(v.shape.as_list()))
+            for name, v in pairs
+        ]
 
     def last_fits(self) -> list[int]:
-        return [self.usage.last_fit(id(variable)) for variable in self._common]
+        return [entry.key[1] for entry in self._common]
 
     def read(self) -> list[np.ndarray]:
-        return vars_lib.read(self._common)
+        variables = (entry.variable() for entry in self._common)
+        return [np.zeros(0, np.uint8) if v is None else vars_lib.read([v])[0] for v in variables]
 
     def assign(self, values: Sequence[np.ndarray | None]) -> None:
-        for variable, value in zip(self._common, values, strict=True):
+        for entry, value in zip(self._common, values, strict=True):
+            variable = entry.variable()
+            if variable is None:
+                continue
             if value is not None:
                 vars_lib.assign([variable], [value])
-        self.now_common(self._common)
+            elif id(variable) in self._in_last_step and id(variable) in self.usage.current:
+                raise _missing(entry.key[0], variable)
+        self.now_common(self._alive())
         self._registry.reset_compression()
         if self._accumulates_sums:
             return
-        # What was accumulated for runs that are skipped belongs to no update any more.
+        # The gradients that were accumulated for skipped steps belong to no update any more.
         accumulators = [v for v in self._registry.alive() if vars_lib.is_accumulator(v)]
         vars_lib.assign(accumulators, [np.zeros(v.shape) for v in accumulators])
 
+    def read_by_key(self) -> dict[VariableKey, np.ndarray]:
+        return {self._entry(v).key: vars_lib.read([v])[0] for v in self._alive()}
+
+    def assign_by_key(self, values: dict[VariableKey, np.ndarray]) -> None:
+        self.assign([values.get(entry.key) for entry in self._common])
+
     def last_common(self, variable: tf.Variable) -> np.ndarray:
-        """Returns what a variable that workers add to was when all held it alike."""
-        return self._last_common.get(id(variable), np.zeros(variable.shape))
+        """Returns the last value of a sum that was the same on all workers."""
+        value = self._entry(variable).common_sum
+        return np.zeros(variable.shape) if value is None else value
 
     def now_common(self, variables: Sequence[tf.Variable]) -> None:
-        """Remembers variables that all workers hold alike now, if they are sums."""
+        """Records that all workers have the same values of these variables."""
         for variable in variables:
             if variable.aggregation is tf.VariableAggregation.SUM:
                 (value,) = vars_lib.read([variable])
-                self._last_common[id(variable)] = value.astype(np.float64)
+                self._entry(variable).common_sum = value.astype(np.float64)
 
     def count_assignments(self) -> int:
         """Returns how often the script has assigned trainable weights outside of a graph."""
-        return sum(getattr(v, "assigned", 0) for v in self._common if v.trainable)
+        return sum(getattr(v, "assigned", 0) for v in self._alive() if v.trainable)
 
-    def fingerprints(self, leave_out: set[int]) -> list[tuple[str, int]]:
-        """Returns names and 64 bits of all common variables but those with these identities."""
-        # Workers pair variables of the same name by position. The most recently used come first,
-        # because a restarted worker has only those.
-        ordered = sorted(self._common, key=lambda variable: -self.usage.last_fit(id(variable)))
-        specs = vars_lib.specs(ordered, self._names)
-        return [
-            (name, vars_lib.fingerprint(variable))
-            for variable, (name, _, _) in zip(ordered, specs, strict=True)
-            if id(variable) not in leave_out
-        ]
+    def fingerprints(self, leave_out: set[int]) -> list[tuple[VariableKey, int]]:
+        """Returns a hash of each synchronized variable whose `id` is not in `leave_out`."""
+        compared = (v for v in self._alive() if id(v) not in leave_out)
+        return [(self._entry(v).key, vars_lib.fingerprint(v)) for v in compared]
+
+
+def _missing(name: str, variable: tf.Variable) -> ModelMismatchError:
+    return ModelMismatchError(
+        f"Cannot restore from a peer: its training state lacks the variable {name} "
+        f"({variable.dtype.name}, shape {variable.shape.as_list()}). Build the same model and use "
+        "the same optimizer on every worker. If the peers have completed this custom loop and "
+        "dropped its model, use `tf_syncdist.ResumableLoop`, whose result the job keeps."
+    )
 
 
 def optimizer_variables(site: TracedStep) -> list[tf.Variable]:

@@ -5,6 +5,7 @@ Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.2
 """
 
 import contextlib
+import functools
 import inspect
 import sys
 import traceback
@@ -167,8 +168,12 @@ SAVE_CHECKPOINT = _seam(keras.callbacks.ModelCheckpoint, "_save_model")
 # What two callbacks remember and offer no public way to restore; they are set on instances.
 CHECKPOINT_COUNTERS = ("_batches_seen_since_last_saving", "_last_batch_seen")
 IS_SWAPPED = "_ema_weights_in_model"
-_DECIDE = _seam(keras.callbacks.ModelCheckpoint, "_should_save_model")
+DECIDE_CHECKPOINT = _seam(keras.callbacks.ModelCheckpoint, "_should_save_model")
 _FILE_PATH = _seam(keras.callbacks.ModelCheckpoint, "_get_file_path")
+
+# The modules behind `load_model`, which a script may have imported by name before it is patched.
+SAVING_LIB = _private("keras.src.saving", "saving_lib")
+H5_FORMAT = _private("keras.src.legacy.saving", "legacy_h5_format")
 
 # How SwapEMAWeights swaps under TensorFlow, and with every other backend.
 SWAP = _seam(keras.callbacks.SwapEMAWeights, "_tf_swap_variables")
@@ -571,8 +576,47 @@ def decide_without_saving(
 ) -> None:
     """Lets a checkpoint take note of the best value, as if it had saved the model."""
     with changed(checkpoint, {"verbose": 0}):
-        path = getattr(checkpoint, _FILE_PATH)(epoch, batch, logs)
-        getattr(checkpoint, _DECIDE)(epoch, batch, logs, path)
+        path = checkpoint_path(checkpoint, epoch, batch, logs)
+        getattr(checkpoint, DECIDE_CHECKPOINT)(epoch, batch, logs, path)
+
+
+def without_saving(
+    checkpoint: keras.callbacks.ModelCheckpoint,
+) -> contextlib.AbstractContextManager:
+    """Returns a context in which a `ModelCheckpoint` makes its decisions, but writes nothing."""
+    decide = functools.partial(decide_without_saving, checkpoint)
+    return changed(checkpoint, {SAVE_CHECKPOINT: decide})
+
+
+def checkpoint_path(
+    checkpoint: keras.callbacks.ModelCheckpoint, epoch: int, batch: int | None, logs: dict | None
+) -> str:
+    return getattr(checkpoint, _FILE_PATH)(epoch, batch, logs)
+
+
+# `tf.custom_gradient` registers each traced gradient function here, and never removes it.
+_GRADIENTS = _private(_private("tensorflow.python.framework.ops", "gradient_registry"), "_registry")
+
+
+def custom_gradient(function: Callable) -> Callable:
+    """Like `tf.custom_gradient`, which would keep the graph and its variables alive permanently."""
+    decorated = tf.custom_gradient(function)
+
+    @own_code
+    def call(*args: Any) -> Any:
+        results = decorated(*args)
+        result = tf.nest.flatten(results, expand_composites=True)[0]
+        if tf.is_symbolic_tensor(result):
+            entry = _GRADIENTS[result.op.get_attr("_gradient_op_type").decode()]
+            graph = result.graph
+            graph.tf_syncdist_gradients = [
+                *getattr(graph, "tf_syncdist_gradients", ()),
+                entry["type"],
+            ]
+            entry["type"] = weakref.proxy(entry["type"])
+        return results
+
+    return call
 
 
 def make_anew(variable: keras.Variable) -> None:

@@ -150,7 +150,7 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
                     else results
                 )
 
-        @tf.custom_gradient
+        @adapter.custom_gradient
         def reduce(*values: tf.Tensor) -> tuple:
             def gradient(*upstream: tf.Tensor) -> Any:
                 needed = [n for n, v in enumerate(values) if _may_have_gradient(v)]

@@ -124,15 +124,17 @@ class VariableRegistry:
     """Remembers weakly which variables were made under a strategy's scope."""
 
     def __init__(self) -> None:
-        self._containers: dict[int, weakref.ref] = {}
+        self._containers = weakref.WeakValueDictionary[int, tf.Variable]()
         self._has_new = False
 
     def add(self, variable: tf.Variable) -> None:
         self._has_new = True
         for component in adapter.components(variable):
-            # An identity may come back after its object is gone; order is that of creation.
-            self._containers.pop(id(component), None)
-            self._containers[id(component)] = weakref.ref(variable)
+            self._containers[id(component)] = variable
+
+    def expect_garbage(self) -> None:
+        """Makes the next eager step free dropped models, so that all workers see the same ones."""
+        self._has_new = True
 
     def knows(self, variable: tf.Variable) -> bool:
         return id(adapter.components(variable)[0]) in self._containers
@@ -163,8 +165,7 @@ class VariableRegistry:
         return [v for v in self.alive() if any(id(c) in ids for c in adapter.components(v))]
 
     def alive(self) -> list[tf.Variable]:
-        found = {id(v): v for v in (ref() for ref in self._containers.values()) if v is not None}
-        return list(found.values())
+        return list({id(v): v for v in self._containers.values()}.values())
 
     def reset_compression(self) -> None:
         """Clears the error buffers, whose gradients do not apply to restored weights."""

@@ -48,8 +48,9 @@ class EndsClient(SessionPart):
         link, request = self._link, pb.StopRequest(fit=fit, step=step, waits=waits, checkpoint=True)
 
         def is_decided() -> bool:
-            chosen = link.job_state.step_of(pb.CHECKPOINT_DUE, fit)
-            return chosen is not None and chosen >= step
+            state = link.job_state
+            is_known = state.step_of(pb.CHECKPOINT_DUE, fit) is not None
+            return is_known and not state.is_due(pb.CHECKPOINT_DUE, fit, step - 1)
 
         with self._changed:
             link.say("checkpoint", is_decided, stop_request=request)
@@ -74,6 +75,16 @@ class EndsClient(SessionPart):
             link.say("stop", is_decided, stop_request=request)
             if waits:
                 link.wait(is_decided, "the aggregator to confirm that training has failed")
+
+    def complete_fit(self, fit: int, step: int) -> None:
+        """Reports the end of a `fit`, so that workers that are behind restore its result."""
+        link = self._link
+
+        def is_recorded() -> bool:
+            return link.job_state.step_of(pb.FIT_COMPLETES, fit) is not None
+
+        with self._changed:
+            link.say("completed", is_recorded, fit_completed=pb.FitCompleted(fit=fit, step=step))
 
     def begin_epoch(self, fit: int, epoch: int, step: int) -> None:
         """Reports the start of an epoch, so that rejoining workers know where to resume."""

@@ -3,11 +3,11 @@
 import collections
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 import numpy as np
 
-from tf_syncdist.cluster import departures, failed_tasks
+from tf_syncdist.cluster import failed_tasks
 from tf_syncdist.control.shard_config import MAX_SHARDS
 from tf_syncdist.errors import WaitTimeoutError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -24,6 +24,7 @@ from tf_syncdist.transport.session.exchanges import ExchangesClient
 from tf_syncdist.transport.session.link import Started
 from tf_syncdist.transport.session.local_sums import LocalSumsClient
 from tf_syncdist.transport.session.reconnection import Reconnecting
+from tf_syncdist.transport.session.result_transfer import ResultTransfer
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.session.shares import SharesClient
 from tf_syncdist.transport.session.state_transfer import GivenVariables, StateTransfer
@@ -63,6 +64,7 @@ class Session(Reconnecting):
         # For each former member, the number of steps that this worker had completed when it left.
         self._left_at: dict[int, int] = {}
         self._all_gone = self._is_spread = False
+        self._finished: set[int] = set()
         # On a new stream, they say again what is needed in this order.
         self.shares = SharesClient(self) if config.can_move else None
         self.exchanges = exchanges = ExchangesClient(self, self.shares)
@@ -72,6 +74,7 @@ class Session(Reconnecting):
         self.collectives = Collectives(self)
         self.ends = ends = EndsClient(self)
         self.commits = CommitsClient(self)
+        self.fit_results = ResultTransfer(self)
         # What this worker has read last.
         self._batches: collections.deque[pb.FirstBatch] = collections.deque(maxlen=8)
         self._round_choice: pb.RoundChoice | None = None
@@ -206,22 +209,26 @@ class Session(Reconnecting):
             for batch in batches:
                 self.first.tell(pb.ToAggregator(first_batch=batch))
 
-    def goodbye(self, reason: int, run: int) -> None:
+    def goodbye(self, reason: int, run: int, ends_script: bool = False) -> None:
         """Tells the service that this worker does no more runs."""
+        goodbye = pb.Goodbye(reason=reason, step=run, ends_script=ends_script)
         with self.changed:
             self.is_leaving = True
-            self.say("goodbye", to_all=True, goodbye=pb.Goodbye(reason=reason, step=run))
-            departure = departures.Departure(run, self._final_members())
-        departures.record(departure)
+            self.say("goodbye", to_all=True, goodbye=goodbye)
 
-    def _final_members(self) -> list[str]:
-        """Returns the addresses of the workers that were members during the last round."""
+    def final_members(self) -> set[int]:
+        """Returns the workers that were members during the last round."""
         if not self.config.has_rounds:
-            return []
-        last_step = self.exchanges.finished - 1
-        left_late = {worker for worker, step in self._left_at.items() if step >= last_step}
-        members = self.job_state.members | left_late
-        return [address for worker, address in enumerate(self.config.workers) if worker in members]
+            return set()
+        with self.changed:
+            last_step = self.exchanges.finished - 1
+            left_late = {worker for worker, step in self._left_at.items() if step >= last_step}
+            return left_late | self.job_state.members
+
+    @property
+    def absent_at_end(self) -> set[int]:
+        """The workers that had not finished when the job ended; empty if it has not ended."""
+        return set(range(self.config.num_workers)) - self._finished if self._all_gone else set()
 
     def dismiss(self) -> None:
         """Lets `ps` tasks end that have no part in the job, which is over."""
@@ -235,13 +242,26 @@ class Session(Reconnecting):
         """The lives of the services that this worker was let in by last."""
         return {shard.welcome.aggregator for shard in self.shards if shard.welcome is not None}
 
-    def wait_all_gone(self, timeout_seconds: float, on_wake: Callable[[], None]) -> bool:
-        """Waits until every worker has said goodbye; `on_wake` is called now and then."""
+    def wait_all_gone(
+        self,
+        timeout_seconds: float,
+        on_wake: Callable[[], None],
+        restarting: Callable[[], Collection[int]] = tuple,
+    ) -> bool:
+        """Waits until every worker has left the job; returns whether that has happened.
+
+        Args:
+            timeout_seconds: The longest wait.
+            on_wake: Is called several times per second.
+            restarting: Returns the workers that will rejoin unless their scripts have finished.
+        """
         deadline = time.monotonic() + timeout_seconds
         while time.monotonic() < deadline:
             on_wake()
+            awaited = set(restarting())
             with self.changed:
-                if self._all_gone or self._error is not None:
+                self.awaits_restart = bool(awaited - self._finished)
+                if (self._all_gone and not self.awaits_restart) or self._error is not None:
                     return self._all_gone
                 self.changed.wait(0.2)
         return False
@@ -283,6 +303,7 @@ class Session(Reconnecting):
             shard.tell(pb.ToAggregator(round_choice=self._round_choice))
         super()._repeat(shard)
 
-    def _on_all_gone(self, shard: ShardLink, *_: object) -> None:
+    def _on_all_gone(self, shard: ShardLink, message: pb.AllGone, *_: object) -> None:
         # Only the first shard knows everybody who may still come back.
         self._all_gone |= shard.is_first
+        self._finished.update(message.finished)

@@ -10,11 +10,11 @@ import numpy as np
 
 from tf_syncdist.errors import ModelMismatchError, ServiceError
 from tf_syncdist.hashing import stable_hash
+from tf_syncdist.propagation.variable_matching import Spec, UsedVariable, match
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Connection
 from tf_syncdist.transport.session.link import Link, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
-from tf_syncdist.transport.session.variable_matching import Spec, UsedVariable, match
 from tf_syncdist.transport.wire import messages
 
 _CHUNK_BYTES = 2**20
@@ -37,9 +37,9 @@ class GivenVariables(NamedTuple):
 
     Args:
         values: `None` for those that this worker keeps: all workers had the same initial value, or
-            the peer skipped the `fit` that trained them.
+            the peer does not have them.
         rounds: How many rounds the other worker has taken part in; 0 at the start of a job.
-        names: At the start, what worker 0 calls the variables.
+        names: At the start, the source's names of the variables.
         told: What the other worker has said of them, but at the start.
     """
 
@@ -62,7 +62,7 @@ class _Incoming:
         self.manifest = manifest
         self.buffers: dict[int, bytearray] = {}
         self.nbytes = 0
-        self.is_complete = manifest.keep
+        self.is_complete = manifest.keep or manifest.is_overtaken
 
     def add(self, chunk: pb.StateChunk, payload: memoryview) -> None:
         buffer = self.buffers.setdefault(chunk.variable, bytearray())
@@ -113,11 +113,13 @@ class StateTransfer(SessionPart):
         self._asked_at = -_STATE_PAUSE_SECONDS
         # Fingerprints of the variables that this worker holds in common with others.
         self._common: list[int] = []
-        # Fingerprints of the job's variables from `fit` calls that this worker skipped.
-        self._skipped: list[int] = []
-        # What all begin to train, with worker 0's names, and which of it worker 0 is to give.
+        # The latest broadcast of new variables: its source, its step, the variables with the
+        # source's names, and the positions of those that it sends.
+        self.source = self._start_step = 0
         self._start: Sequence[Spec] = ()
         self._differing: Sequence[int] = ()
+        # Whether that source was lost, so that the caller must call `agree` again.
+        self.has_new_source = False
         # By which this worker was asked for its state last.
         self._asked_by: Connection | None = None
 
@@ -132,7 +134,7 @@ class StateTransfer(SessionPart):
         """Waits until every worker is about to train the same variables, before run `run`.
 
         Returns whether the others train them already, so that a state is to be asked for. If not,
-        worker 0 holds them from now on, and so do all where nobody's values differ. Without
+        `source` holds them from now on, and so do all where nobody's values differ. Without
         `values`, all of them are given.
         """
         hashes = [fingerprint(value) for value in values]
@@ -140,7 +142,11 @@ class StateTransfer(SessionPart):
         with self._changed:
             self._wanted = Counter(stable_hash([v]) for v in variables)
             manifest = pb.Manifest(step=run, variables=specs, hashes=hashes)
-            self._link.say("manifest", lambda: self._are_trained, manifest=manifest)
+            if not self.has_new_source:
+                # A late worker also receives the verdicts of broadcasts that it has missed.
+                self._verdicts = {step: v for step, v in self._verdicts.items() if step >= run}
+                self._link.say("manifest", lambda: self._are_trained, manifest=manifest)
+            self.has_new_source = False
             what = "all workers to have built their models"
 
             def there() -> bool:
@@ -157,7 +163,8 @@ class StateTransfer(SessionPart):
             named = zip(verdict.names, variables, strict=True)
             self._start = [(name, *spec[1:]) for name, spec in named]
             self._differing = verdict.differing
-            if self.config.worker == 0 or not self._differing:
+            self.source, self._start_step = verdict.source, run
+            if self.config.worker == self.source or not self._differing:
                 # If a stream breaks before it has given them, the others are to ask for them.
                 self.hold(self._start)
                 self._asked_by = self._link.first.connection
@@ -168,6 +175,11 @@ class StateTransfer(SessionPart):
         with self._changed:
             self._common += [stable_hash([v]) for v in variables]
             self._forget_wanted()
+
+    def hold_all(self) -> None:
+        """Makes `agree` treat any variables as new, even if the job has trained their namesakes."""
+        with self._changed:
+            self._common = list(self._link.job_state.message.variables)
 
     def give_variables(
         self,
@@ -209,10 +221,10 @@ class StateTransfer(SessionPart):
     def receive_variables(
         self, specs: Sequence[Spec], last_fits: Sequence[int] = ()
     ) -> GivenVariables | None:
-        """Waits for variables that were asked for, or that worker 0 gives at the start.
+        """Waits for a requested state, or for the broadcast of new variables.
 
-        Returns `None` if that is past the start and did not give all of them, so that they have to
-        be asked for.
+        Returns `None` if the broadcast was interrupted. Unless it `has_new_source`, the caller must
+        then request a state.
         """
         with self._changed:
             start, self._start = self._start, ()
@@ -221,27 +233,37 @@ class StateTransfer(SessionPart):
             if start and not self._differing:
                 return GivenVariables(0, given, names=names)
 
-            def there() -> bool:
-                said = self._are_trained or any(v.error for v in self._verdicts.values())
-                return said or any(i.is_complete for i in self._incoming.values())
+            def complete() -> _Incoming | None:
+                # A state that a failed `fit` has requested is no reply to a broadcast.
+                found = (one for key, one in self._incoming.items() if not (start and key))
+                return next((one for one in found if one.is_complete), None)
+
+            def has_new_verdict() -> bool:
+                return bool(start) and self._start_step in self._verdicts
+
+            def has_ended() -> bool:
+                return self._are_trained or has_new_verdict() or complete() is not None
 
             def received() -> int:
                 return sum(i.nbytes for i in self._incoming.values())
 
-            self._link.wait(there, "the variables of an up-to-date worker", progress=received)
-            for verdict in self._verdicts.values():
-                if verdict.error:
-                    raise ServiceError(verdict.error)
+            try:
+                what = "the variables of an up-to-date worker"
+                self._link.wait(has_ended, what, progress=received)
+            finally:
+                self._link.said.pop("state", None)
+            self.has_new_source = has_new_verdict()
+            if self.has_new_source:
+                return None
             self._forget_wanted()
-            state = next((one for one in self._incoming.values() if one.is_complete), None)
-            if state is None:
+            if (state := complete()) is None:
                 return None
             self._incoming.clear()
-            self._link.said.pop("state", None)
             self._changed.notify_all()
             if not start:
                 told = state.manifest
-                values = [] if told.keep else self._pick(state, _with_fits(specs, last_fits))
+                has_values = not (told.keep or told.is_overtaken)
+                values = self._pick(state, _with_fits(specs, last_fits)) if has_values else []
                 return GivenVariables(state.run, values, told.rounds, (), told)
             self.hold(start)
         for position, number in enumerate(self._differing):
@@ -250,9 +272,7 @@ class StateTransfer(SessionPart):
 
     def _pick(self, state: _Incoming, own: list[UsedVariable]) -> list[np.ndarray | None]:
         """Returns a peer's value for each of this worker's variables; see `GivenVariables`."""
-        positions, skipped = match(own, state.variables() or own)
-        # A peer that was restarted too knows fewer of them.
-        self._skipped = max(self._skipped, [stable_hash([spec]) for spec in skipped], key=len)
+        positions = match(own, state.variables() or own)
         return [
             None if position is None else state.value(position, variable.spec)
             for position, variable in zip(positions, own, strict=True)
@@ -264,6 +284,8 @@ class StateTransfer(SessionPart):
         giver: int | None = None,
         level_will_do: bool = False,
         may_keep: bool = False,
+        needs_step: bool = False,
+        fit: int = 0,
     ) -> None:
         """Asks for the state of another worker; `receive_variables` waits for it.
 
@@ -274,10 +296,13 @@ class StateTransfer(SessionPart):
                 asked, at most every 30 s.
             level_will_do: Whether one that is as far as this worker may give its own, too.
             may_keep: Whether this worker's own variables will do if nobody is left to give others.
+            needs_step: Whether the source must have completed the step `run`.
+            fit: The `fit` in which this worker is, if any.
         """
         request = pb.StateRequest(
             step=run, source=giver, level_will_do=level_will_do, may_keep=may_keep
         )
+        request.needs_step, request.fit = needs_step, fit
         with self._changed:
             self._start = ()
             if giver is not None or level_will_do or may_keep:
@@ -317,12 +342,7 @@ class StateTransfer(SessionPart):
     @property
     def _are_trained(self) -> bool:
         """Whether the others train already what this worker is about to."""
-        held = self._common
-        if self._skipped and self._wanted <= Counter(held):
-            # The script has built the same model again, so the variables of skipped `fit` calls
-            # share these names but belong to other models.
-            held = held + self._skipped
-        return bool(self._wanted) and self._link.job_state.trains(self._wanted, held)
+        return bool(self._wanted) and self._link.job_state.trains(self._wanted, self._common)
 
     def _forget_wanted(self) -> None:
         self._wanted = Counter()

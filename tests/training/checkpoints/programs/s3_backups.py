@@ -1,5 +1,6 @@
 """Trains with backups on an S3 server. It must run in a network namespace of its own."""
 
+import atexit
 import json
 import logging
 import os
@@ -67,8 +68,13 @@ results["objects"] = objects()
 with enable_iam_authentication():
     results["denied"] = fit("s3://bucket/digits")
 results["resumed"] = fit("s3://bucket/digits")
-results["objects at the end"] = objects()
 results["misspelled"] = fit("s3://bukcet/digits")
 results["buckets"] = [bucket["Name"] for bucket in s3.list_buckets()["Buckets"]]
-with open(sys.argv[1], "w") as file:
-    json.dump(results, file)
+
+
+@atexit.register
+def write_results():
+    """Runs after the package has deleted the backups of the completed calls."""
+    results["objects at the end"] = objects()
+    with open(sys.argv[1], "w") as file:
+        json.dump(results, file)

@@ -231,6 +231,15 @@ class InputOrder:
         if self._generators is not None:
             self._generators.end_pass(key)
 
+    def progress(self) -> list[int]:
+        """Returns how far training has advanced each shuffle."""
+        return [shuffle.progress for shuffle in self._shuffles.values()]
+
+    def skip(self, progress: Sequence[int]) -> None:
+        """Advances the shuffles without reading, for a `fit` whose result is restored."""
+        for shuffle, orders in zip(self._shuffles.values(), progress, strict=False):
+            shuffle.skip(orders)
+
     def finish(self) -> None:
         """Advances the user's random generators to their single-process state after `fit`."""
         self._open_pass = None

@@ -213,6 +213,16 @@ class SharedShuffle:
             self._end = max(self._end, self._latest.take_position() or 0)
         self.advance_user_generator()
 
+    @property
+    def progress(self) -> int:
+        """How many orders training has used."""
+        return self._end - self.state.position
+
+    def skip(self, progress: int) -> None:
+        """Advances the user's generator as a `fit` with this `progress` has done."""
+        self._end = max(self._end, self.state.position + progress)
+        self.advance_user_generator()
+
     def advance_user_generator(self) -> None:
         """Moves the user's generator to the position that training has reached."""
         if self._of_user is not None and self._end > self._user_position:

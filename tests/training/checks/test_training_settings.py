@@ -6,7 +6,7 @@ import keras
 import numpy as np
 import pytest
 
-from tf_syncdist.training.keras_hooks.training_settings import (
+from tf_syncdist.training.checks.training_settings import (
     first_difference,
     of_arrays,
     packed,

@@ -6,7 +6,7 @@ import keras
 import numpy as np
 import pytest
 
-from tf_syncdist.training.keras_hooks import common_warnings
+from tf_syncdist.training.checks import common_warnings
 
 
 def test_warnings_of_keras_are_held_back_and_others_stay(

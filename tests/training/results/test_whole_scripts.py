@@ -1,0 +1,107 @@
+"""A script that is killed in any phase saves the files of an uninterrupted run, or fails."""
+
+import functools
+import json
+
+import numpy as np
+import pytest
+
+from ...multi_worker import worker_slots
+from ...multi_worker.harness import PROGRAMS, Processes, fork_server
+
+pytestmark = pytest.mark.timeout(900)
+
+# An elastic job loses no examples while a worker is absent.
+ELASTIC = {"options": {"elastic": True, "pieces": 2}}
+WITH_DROPOUT = {"options": {}, "dropout": 0.25}
+# One job is killed in several phases, because each start takes seconds.
+PHASES = {
+    "folds-in": ["fold 0 test", "fold 1 begin", "fold 2 step", "fold 2 end"],
+    "folds-between": ["fold 0 save", "fold 1 broadcast", "fold 1 score test", "fold 2 save"],
+    "distillation-in": ["teacher end", "student step", "tuned begin", "tuned step"],
+    "distillation-between": ["teacher save", "teacher predict", "student save", "tuned save"],
+}
+
+
+def launch(directory, *flags, status=0, **arguments):
+    """Returns the log of a job of two workers, and the files that it has saved."""
+    program = fork_server().proxy_for(PROGRAMS / "whole_scripts.py")
+    command = ["-m", "tf_syncdist.launch", "--num_workers=2", *flags, *program]
+    with worker_slots.reserved(2), Processes(directory) as processes:
+        processes.start("launcher", [*command, json.dumps({"directory": ".", **arguments})], {})
+        processes.wait(400, {"launcher": status})
+    saved = {path.stem: json.loads(path.read_text()) for path in directory.glob("*.result")}
+    return processes.text("launcher"), saved
+
+
+@pytest.fixture(scope="module")
+def uninterrupted(tmp_path_factory):
+    @functools.cache
+    def files(script, is_elastic):
+        job = ELASTIC if is_elastic else WITH_DROPOUT
+        return launch(tmp_path_factory.mktemp("whole"), script=script, **job)[1]
+
+    return files
+
+
+def assert_close(saved, expected, log):
+    assert saved.keys() == expected.keys() and len(saved) == 3, log
+    for name, values in expected.items():
+        for key, value in values.items():
+            np.testing.assert_allclose(saved[name][key], value, 1e-4, 1e-5, err_msg=name + log)
+
+
+def phases_of(case, victims):
+    return [phase for phase in PHASES[case] if victims == [0] or "save" not in phase]
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.parametrize("case", PHASES)
+def test_a_restarted_worker_changes_no_file(case, victim, uninterrupted, tmp_path):
+    script, phases = case.partition("-")[0], phases_of(case, [victim])
+    faults = {"victims": [victim], "phases": phases}
+    log, saved = launch(tmp_path, "--max_restarts=4", script=script, **faults, **ELASTIC)
+    assert_close(saved, uninterrupted(script, is_elastic=True), log)
+    # A worker that is late for a whole `fit` does not get to its steps.
+    assert 1 <= log.count("restarting it") == len([*tmp_path.glob("killed in *")]), log
+    assert not (tmp_path / "backups").exists()
+
+
+@pytest.mark.parametrize("case", PHASES)
+def test_a_restarted_job_is_bit_identical(case, uninterrupted, tmp_path):
+    script, phases = case.partition("-")[0], phases_of(case, [0, 1])
+    job = {"script": script, "victims": [0, 1], "phases": phases, **WITH_DROPOUT}
+    for _ in phases:
+        launch(tmp_path, status=137, **job)
+    log, saved = launch(tmp_path, **job)
+    assert saved == uninterrupted(script, is_elastic=False), log
+    assert "already complete; restoring its result" in log
+    assert not (tmp_path / "backups").exists()
+
+
+def test_a_restart_between_two_calls_costs_no_examples(uninterrupted, tmp_path):
+    faults = {"victims": [0], "phases": ["teacher save", "student save"]}
+    job = {"script": "distillation", **faults, **WITH_DROPOUT}
+    log, saved = launch(tmp_path, "--max_restarts=2", **job)
+    assert saved == uninterrupted("distillation", is_elastic=False), log
+
+
+def test_a_script_that_skips_finished_folds_resumes_the_right_one(uninterrupted, tmp_path):
+    faults = {"victims": [0, 1], "phases": ["fold 2 step"]}
+    job = {"script": "folds", "skips_finished": True, **faults, **WITH_DROPOUT}
+    launch(tmp_path, status=137, **job)
+    log, saved = launch(tmp_path, **job)
+    assert saved == uninterrupted("folds", is_elastic=False) and "resuming in epoch 2" in log, log
+    assert not (tmp_path / "backups").exists()
+
+
+@pytest.mark.parametrize(("phase", "status"), [("teacher step", 0), ("teacher save", 137)])
+def test_status_0_means_that_a_chief_has_saved_all_files(phase, status, uninterrupted, tmp_path):
+    options = ELASTIC["options"] | {"min_workers": 1}
+    job = {"script": "distillation", "victims": [0], "phases": [phase], "options": options}
+    log, saved = launch(tmp_path, "--num_ps=1", status=status, meets_before_save=True, **job)
+    if status:
+        assert "no chief has run the script to its end" in log and "teacher" not in saved
+        log, saved = launch(tmp_path, **job)
+        assert log.count("already complete; restoring its result") == 3
+    assert_close(saved, uninterrupted("distillation", is_elastic=True), log)

@@ -1,0 +1,116 @@
+"""The validated arguments of `SyncReplicasStrategy`, and what follows from them in a cluster."""
+
+import dataclasses
+
+from tf_syncdist.cluster.roles import ClusterRole
+from tf_syncdist.cutoff import CutoffPolicy, FullSync, is_fixed, serialize, waits_for_all
+from tf_syncdist.propagation import PriorityPropagation, Propagation
+from tf_syncdist.propagation import serialize as serialize_propagation
+from tf_syncdist.training.capabilities.step_capabilities import (
+    StepCapabilities,
+    StepOptions,
+    capabilities_of,
+)
+from tf_syncdist.training.compression.settings import LowRankCompression
+from tf_syncdist.training.job import options
+from tf_syncdist.training.job.options import ConnectionOptions
+from tf_syncdist.training.runtime.step_exchanges import POLICIES
+from tf_syncdist.transport.session.session import SessionConfig
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class ReplicaOptions:
+    """See `SyncReplicasStrategy`. Creating it checks all that does not depend on the cluster."""
+
+    cutoff: CutoffPolicy
+    partial: bool
+    elastic: bool
+    pieces: int | None
+    whole_batches: bool
+    synchronize_batch_norm: bool
+    bucket_bytes: int | None
+    propagation: Propagation
+    compression: LowRankCompression | str | None
+    deterministic: bool
+    nonfinite: str
+    history_rounds: int
+    history_bytes: int
+    min_workers: int
+    timeline: str | None
+    connection: ConnectionOptions
+
+    def __post_init__(self) -> None:
+        if self.bucket_bytes is not None:
+            options.check_range("bucket_bytes", self.bucket_bytes, 1, options.MAX_BUCKET_BYTES)
+        options.check_range("history_rounds", self.history_rounds, 0)
+        options.check_range("history_bytes", self.history_bytes, 0)
+        options.check_choice("nonfinite", self.nonfinite, POLICIES)
+        if self.partial:
+            options.check_partial(self.cutoff, self.propagation)
+        self.low_rank()
+
+    @property
+    def is_prioritized(self) -> bool:
+        return isinstance(self.propagation, PriorityPropagation)
+
+    @property
+    def deals_batches(self) -> bool:
+        return self.whole_batches and not self.pieces
+
+    def low_rank(self) -> LowRankCompression | None:
+        """Returns the settings of low-rank compression; raises for an invalid `compression`."""
+        requested = StepOptions(
+            partial=self.partial, elastic=self.elastic, prioritized=self.is_prioritized
+        )
+        return options.low_rank(
+            self.compression, capabilities_of(requested).keeps_compression_error
+        )
+
+    def in_cluster(self, role: ClusterRole) -> "ReplicaOptions":
+        """Checks the options against a cluster; returns them with their effective values."""
+        given = {name: getattr(self, name) for name in ("deterministic", "partial", "nonfinite")}
+        cutoff = self.cutoff
+        pieces = options.pieces(self.elastic, self.pieces, role, cutoff, self.propagation, given)
+        if role.num_workers == 1 and is_fixed(cutoff):
+            # Users try a script in one process before they give it a cluster.
+            cutoff = FullSync()
+        options.check_faults(self.min_workers, self.connection.detection_seconds, role.num_workers)
+        options.check_order(self.deterministic, cutoff)
+        options.check_planner(cutoff, role)
+        if self.synchronize_batch_norm:
+            options.check_batch_norm(cutoff, self.partial)
+        return dataclasses.replace(self, cutoff=cutoff, pieces=pieces)
+
+    def parts_of_batch(self, num_workers: int) -> int:
+        return self.pieces or self.cutoff.replicas_to_aggregate(num_workers)
+
+    def capabilities(self, num_workers: int) -> StepCapabilities:
+        step_options = StepOptions(
+            has_cutoff=not waits_for_all(self.cutoff),
+            has_backup_workers=self.parts_of_batch(num_workers) < num_workers,
+            partial=self.partial,
+            elastic=bool(self.pieces),
+            prioritized=self.is_prioritized and num_workers > 1,
+            whole_batches=self.deals_batches and num_workers > 1,
+        )
+        return capabilities_of(step_options)
+
+    def session_config(self, role: ClusterRole, strategy: str) -> SessionConfig:
+        # Workers compare this text when they join.
+        strategy += f"(pieces={self.pieces})" if self.pieces else ""
+        strategy += f"(compression={self.low_rank()})" if self.low_rank() else ""
+        return SessionConfig(
+            cutoff=serialize(self.cutoff),
+            history_rounds=self.history_rounds,
+            history_bytes=self.history_bytes,
+            deterministic=self.deterministic,
+            min_workers=self.min_workers,
+            propagation=serialize_propagation(self.propagation),
+            credit_bytes=getattr(self.propagation, "credit_bytes", 0),
+            steps_ahead=int(self.is_prioritized),
+            timeline=options.timeline(self.timeline, role),
+            strategy=strategy,
+            elastic=self.elastic,
+            cluster=(role.workers, role.aggregators),
+            **self.connection.session(role),
+        )

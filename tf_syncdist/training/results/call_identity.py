@@ -1,0 +1,123 @@
+"""Describes a `fit` call in terms that are the same in the next run of the script.
+
+Line numbers are not, because a user may fix a bug before resuming. So a call is located by the text
+of the statements on the stack, and by the variables of the loops around them.
+"""
+
+import ast
+import functools
+import linecache
+import numbers
+import sys
+import types
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.hashing import stable_hash
+from tf_syncdist.training.checkpoints.backup_matching import CallIdentity
+from tf_syncdist.training.tf_internals.datasets import nodes
+
+_LAUNCHERS = ("IPython", "absl", "ipykernel", "ray", "tornado")
+_LIBRARIES = {"keras", "tensorflow", "tf_syncdist", *_LAUNCHERS, *sys.stdlib_module_names}
+# These limit the time for describing large values.
+_MAX_ITEMS, _MAX_ROWS, _MAX_DEPTH = 32, 64, 3
+
+
+class _Statement(NamedTuple):
+    """A statement's text, how often that occurs earlier in its file, and its loops' variables."""
+
+    text: str
+    repetition: int
+    loop_variables: list[str]
+
+
+def identify(model: object, data: Any, epochs: object, progress: object) -> CallIdentity:
+    """Returns the identity of the call on this thread's stack; see `CallIdentity`.
+
+    `data` is a nest of inputs and settings. The other arguments are hashed by their text.
+    """
+    statements, loops = [], []
+    for frame in _frames_of_script():
+        found = _statement_at("".join(linecache.getlines(frame.f_code.co_filename)), frame.f_lineno)
+        statements.append((found.text, found.repetition))
+        loops += [_plain(frame.f_locals.get(name)) for name in found.loop_variables]
+    inputs = [_describe_input(leaf) for leaf in keras.tree.flatten(data)]
+    parts = (statements, loops, model, inputs, epochs, progress)
+    return CallIdentity(*(stable_hash([part]) for part in parts))
+
+
+def _frames_of_script() -> Iterator[types.FrameType]:
+    frame: types.FrameType | None = sys._getframe()
+    while frame is not None:
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
+            yield frame
+        frame = frame.f_back
+
+
+@functools.lru_cache(maxsize=256)
+def _statement_at(source: str, line: int) -> _Statement:
+    try:
+        statements = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.stmt)]
+    except SyntaxError:
+        statements = []
+    enclosing = [node for node in statements if node.lineno <= line <= (node.end_lineno or 0)]
+    if not enclosing:
+        return _Statement("", line, [])
+    innermost = enclosing[-1]
+    text = ast.unparse(_head(innermost))
+    earlier = (n for n in statements if type(n) is type(innermost) and n.lineno < innermost.lineno)
+    repetition = sum(ast.unparse(_head(node)) == text for node in earlier)
+    targets: list[ast.AST] = [n.target for n in enclosing[:-1] if isinstance(n, ast.For)]
+    targets += [n.test for n in enclosing[:-1] if isinstance(n, ast.While)]
+    targets += [n.target for n in ast.walk(_head(innermost)) if isinstance(n, ast.comprehension)]
+    names = [n.id for target in targets for n in ast.walk(target) if isinstance(n, ast.Name)]
+    return _Statement(text, repetition, names)
+
+
+def _head(statement: ast.stmt) -> ast.AST:
+    """Returns a statement without the body of a loop or a condition."""
+    return getattr(statement, "iter", None) or getattr(statement, "test", None) or statement
+
+
+def _plain(value: Any, depth: int = 0) -> object:
+    """Returns the numbers and strings in a loop variable. Arrays count through the input."""
+    if isinstance(value, numbers.Number | str):
+        return str(value)
+    if isinstance(value, Mapping):
+        value = list(value.items())
+    if isinstance(value, list | tuple) and len(value) <= _MAX_ITEMS and depth < _MAX_DEPTH:
+        return [_plain(item, depth + 1) for item in value]
+    return None
+
+
+def _describe_input(data: Any) -> object:
+    if isinstance(data, tf.data.Dataset):
+        return [
+            (nodes.kind(node), [*map(_describe_array, nodes.source_tensors(node))])
+            for node in nodes.walk(data)
+        ]
+    if isinstance(data, keras.utils.PyDataset):
+        return type(data).__name__, data.num_batches
+    if isinstance(data, np.ndarray | tf.Tensor):
+        return _describe_array(data)
+    if hasattr(data, "iloc"):
+        return _describe_array(data.iloc[:: len(data) // _MAX_ROWS + 1].to_numpy())
+    return _plain(data)
+
+
+def _describe_array(array: np.ndarray | tf.Tensor) -> object:
+    shape = tuple(array.shape)
+    if not shape or (isinstance(array, tf.Tensor) and not array.dtype.is_numpy_compatible):
+        return shape
+    sample = np.ravel(array[:: shape[0] // _MAX_ROWS + 1])
+    if sample.dtype.kind not in "biuf":
+        # Only the base name of a file counts, because its directory may be a temporary one.
+        texts = (item for item in sample[:_MAX_ROWS] if isinstance(item, str | bytes))
+        return shape, [str(text).rpartition("/")[2] for text in texts]
+    weighted = np.abs(sample, dtype=np.float64) * np.linspace(1, 2, sample.size)
+    # Preprocessing may differ in the last digits between machines.
+    return shape, f"{weighted.sum(where=np.isfinite(weighted)):.5g}"

@@ -1,0 +1,150 @@
+"""Remembers what each `ModelCheckpoint` has last saved, so that any worker can write that file.
+
+The chief may be lost or catching up at the best epoch. All workers make the same decisions, and
+keep the variables of the last positive one. Reading them copies nothing until the next update.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import os
+import tempfile
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.training.checkpoints import callback_state
+from tf_syncdist.training.checkpoints.checkpointer import Trainee
+from tf_syncdist.training.tf_internals import adapter, variables
+
+# By path, this process's own copy of a file that a later `fit` of the job may have overwritten.
+_private_copies: dict[str, tempfile.TemporaryDirectory] = {}
+
+
+def path_to_read(path: Any) -> Any:
+    """Returns the file that has what `path` had at this point of an uninterrupted script."""
+    folder = _private_copies.get(_key_of(path))
+    return path if folder is None else os.path.join(folder.name, os.path.basename(path))
+
+
+def drop_private_copy(path: Any) -> None:
+    if (folder := _private_copies.pop(_key_of(path), None)) is not None:
+        folder.cleanup()
+
+
+def _key_of(path: Any) -> str:
+    return os.path.abspath(path) if isinstance(path, str | os.PathLike) else ""
+
+
+@dataclasses.dataclass
+class _Save:
+    """A decision to save. `is_due` holds until this worker has written the file."""
+
+    epoch: int
+    batch: int | None
+    logs: dict[str, Any]
+    values: list[np.ndarray]
+    is_due: bool = True
+
+
+class ModelSaves:
+    """The last saves of one `fit`.
+
+    Attributes:
+        silenced: The callbacks whose files another worker writes.
+    """
+
+    def __init__(self, trainee: Trainee) -> None:
+        self.silenced: Collection[Any] = ()
+        self._trainee = trainee
+        self._callbacks = {
+            key: callback
+            for key, callback in callback_state.stateful(trainee.callbacks())
+            if isinstance(callback, keras.callbacks.ModelCheckpoint)
+        }
+        self._saves: dict[str, _Save] = {}
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            for key, callback in self._callbacks.items():
+                decide = getattr(callback, adapter.DECIDE_CHECKPOINT)
+                record = functools.partial(self._decide, key, decide)
+                stack.enter_context(adapter.changed(callback, {adapter.DECIDE_CHECKPOINT: record}))
+            yield
+
+    def _decide(
+        self, key: str, decide: Callable, epoch: int, batch: int | None, logs: Any, path: str
+    ) -> bool:
+        saves = decide(epoch, batch, logs, path)
+        if saves:
+            drop_private_copy(path)
+            values, is_due = variables.read(self._variables), self._callbacks[key] in self.silenced
+            self._saves[key] = _Save(epoch, batch, callback_state.storable(logs), values, is_due)
+        return bool(saves)
+
+    @property
+    def _variables(self) -> list[tf.Variable]:
+        found = (variable.value for variable in self._trainee.variables({}))
+        return variables.synchronized(found)
+
+    def last_epoch(self, key: str) -> int | None:
+        return self._saves[key].epoch if key in self._saves else None
+
+    def forget(self, key: str) -> None:
+        self._saves.pop(key, None)
+
+    def read(self) -> dict[str, tuple]:
+        return {key: (s.epoch, s.batch, s.logs, s.values) for key, s in self._saves.items()}
+
+    def restore(self, saves: Mapping[str, tuple]) -> None:
+        for key in saves.keys() & self._callbacks.keys():
+            own, received = self._saves.get(key), _Save(*saves[key])
+            if own is None or (own.epoch, own.batch) != (received.epoch, received.batch):
+                self._saves[key] = received
+
+    def write_due(self, replaces_chief: bool = False) -> None:
+        """Writes the files that this worker owes, or else those that the chief owes."""
+        for callback, save, path in self._due():
+            drop_private_copy(path)
+            if (callback in self.silenced) == replaces_chief:
+                self._write(callback, save, path)
+
+    def write_for_replay(self, is_up_to_date: Callable[[str], bool]) -> None:
+        """Lets a script load the files of a restored `fit`, without disturbing a later `fit`.
+
+        Args:
+            is_up_to_date: Returns whether the worker that completed the `fit` wrote to this path.
+        """
+        for callback, save, path in self._due():
+            drop_private_copy(path)
+            if not (is_up_to_date(path) and tf.io.gfile.exists(path)):
+                self._write(callback, save, path)
+            _private_copies[_key_of(path)] = tempfile.TemporaryDirectory(prefix="tf_syncdist-")
+            self._write(callback, save, path_to_read(path))
+
+    @property
+    def paths(self) -> list[str]:
+        return [self._path_of(key) for key in self._saves]
+
+    def _path_of(self, key: str) -> str:
+        save = self._saves[key]
+        return adapter.checkpoint_path(self._callbacks[key], save.epoch, save.batch, save.logs)
+
+    def _due(self) -> list[tuple[Any, _Save, str]]:
+        due = ((key, save) for key, save in self._saves.items() if save.is_due)
+        return [(self._callbacks[key], save, self._path_of(key)) for key, save in due]
+
+    def _write(self, callback: keras.callbacks.ModelCheckpoint, save: _Save, path: str) -> None:
+        model, saved = callback.model, self._variables
+        current = variables.read(saved)
+        variables.assign(saved, save.values)
+        try:
+            tf.io.gfile.makedirs(os.path.dirname(path) or ".")
+            (model.save_weights if callback.save_weights_only else model.save)(path)
+        finally:
+            variables.assign(saved, current)
+        save.is_due = False

@@ -1,0 +1,91 @@
+"""Fetches the result of a completed `fit` from a peer, and serves this worker's results.
+
+A state transfer copies live variables, and so has to wait until its source is between two steps. A
+result is a file: the thread that receives the request answers it, whatever the script is doing.
+"""
+
+import time
+from typing import Protocol
+
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.transport.session.link import Link, SessionPart
+from tf_syncdist.transport.session.shard_link import ShardLink
+from tf_syncdist.transport.wire import messages
+
+_CHUNK_BYTES = 2**20
+# A request is lost if the source's connection breaks, so it is repeated after this time.
+_REPLY_SECONDS = 5.0
+# The pause before peers that do not have the result yet are asked again.
+_POLL_SECONDS = 0.2
+
+
+class ResultSource(Protocol):
+    """The results that this worker keeps."""
+
+    def read(self, fit: int, offset: int, size: int) -> tuple[bytes, int]:
+        """Returns a chunk of a result, and the size of the whole; 0 if there is no result."""
+
+    def is_pending(self, fit: int) -> bool:
+        """Returns whether this worker is still computing that result."""
+
+
+class ResultTransfer(SessionPart):
+    """Both ends of a transfer. The owner of the results must set `source`."""
+
+    def __init__(self, link: Link) -> None:
+        super().__init__(link)
+        link.route(fit_result_request=self._on_request, fit_result_chunk=self._on_chunk)
+        self.source: ResultSource | None = None
+        self._request: pb.FitResultRequest | None = None
+        self._reply: tuple[pb.FitResultChunk, bytes] | None = None
+
+    def fetch(self, fit: int) -> bytearray | None:
+        """Returns the result of the lowest peer that has one; `None` if no peer has it in time."""
+        deadline = time.monotonic() + self.config.timeout_seconds
+        peers = [peer for peer in range(self.config.num_workers) if peer != self.config.worker]
+        while peers and time.monotonic() < deadline:
+            for peer in list(peers):
+                result, is_pending = self._fetch_from(peer, fit)
+                if result is not None:
+                    return result
+                if not is_pending:
+                    peers.remove(peer)
+            time.sleep(_POLL_SECONDS)
+        return None
+
+    def _fetch_from(self, peer: int, fit: int) -> tuple[bytearray | None, bool]:
+        """Returns a peer's result, or else `None` and whether to ask that peer again."""
+        result = bytearray()
+        while True:
+            request = pb.FitResultRequest(
+                fit=fit, offset=len(result), source=peer, receiver=self.config.worker
+            )
+            chunk, data = self._ask(request)
+            if not data:
+                return None, chunk.is_pending
+            result += data
+            if len(result) >= chunk.total:
+                return result, False
+
+    def _ask(self, request: pb.FitResultRequest) -> tuple[pb.FitResultChunk, bytes]:
+        link, deadline = self._link, time.monotonic() + self.config.timeout_seconds
+        with self._changed:
+            self._request, self._reply = request, None
+            while self._reply is None and time.monotonic() < deadline:
+                link.check()
+                link.first.tell(pb.ToAggregator(fit_result_request=request))
+                self._changed.wait_for(lambda: self._reply or link.has_failed, _REPLY_SECONDS)
+            return self._reply or (pb.FitResultChunk(), b"")
+
+    def _on_chunk(self, shard: ShardLink, chunk: pb.FitResultChunk, payload: memoryview) -> None:
+        if chunk.request == self._request:
+            self._reply = (chunk, bytes(payload))
+
+    def _on_request(self, shard: ShardLink, request: pb.FitResultRequest, *_: object) -> bool:
+        reply, data = pb.FitResultChunk(request=request), b""
+        if self.source is not None:
+            # In this order, because the result may be stored between the two calls.
+            reply.is_pending = self.source.is_pending(request.fit)
+            data, reply.total = self.source.read(request.fit, request.offset, _CHUNK_BYTES)
+        shard.post(messages.encode(pb.ToAggregator(fit_result_chunk=reply), memoryview(data)))
+        return False
