@@ -32,6 +32,7 @@ class FitProgram(Program):
 
     has_missed_epochs = False
     steps_per_fit = STEPS
+    label = 0
 
     def __init__(self, session, say, *args: Any) -> None:
         super().__init__(session, say, *args)
@@ -48,7 +49,7 @@ class FitProgram(Program):
     def fit(self, compute: Callable[[], float], on_batch_end: Callable[[int], None]) -> int:
         """Returns the number of steps that the job has taken in this `fit`."""
         self.steps = 0
-        with self.lifecycle.fitting(self) as fit:
+        with self.lifecycle.fitting(self, lambda: self.label) as fit:
             self.reach("begun")
             if fit.start.kind is StartKind.FRESH:
                 self._compare_variables(_START, fit.number)

@@ -51,6 +51,7 @@ class ScriptHost(FitHost):
         self.session = session = job.open_session(self, say)
         self.program = program = ScriptProgram(session, say, self._world.monotonic)
         self.outcomes, self._closed = [], set()
+        self._finished_at_start = set(job.saved) - {3} if job.skips_finished else set()
         program.reach = self._reach
         program.new_model(self.index)
         teacher = self._fit(gradient=1)
@@ -68,8 +69,14 @@ class ScriptHost(FitHost):
             self.job.compute()
             return gradient
 
+        self.program.label = len(self.outcomes) + 1
+        if self.program.label in self._finished_at_start:
+            self.program.restore(self.job.disk[self.program.label][1])
+            self.outcomes.append(float(self.program.weights[1]))
+            return self.outcomes[-1]
         self._reach("called")
         self.program.fit(compute, lambda step: self._reach(f"step {step}"))
+        self.job.saved.add(self.program.label)
         self._reach("returned")
         self.outcomes.append(float(self.program.weights[1]))
         return self.outcomes[-1]
@@ -92,10 +99,12 @@ class ScriptHost(FitHost):
 
 class ScriptJob(FitJob):
     host_type = ScriptHost
+    skips_finished = False
 
     def __init__(self, seed, settings, faults_at, disk=()):
         super().__init__(seed, settings, None)
         self.faults_at, self.found_on_disk, self.disk = faults_at, dict(disk), dict(disk)
+        self.saved = set()
 
     def config(self, host):
         return super().config(host)._replace(history_rounds=1, history_bytes=0)
@@ -150,6 +159,14 @@ def test_a_restarted_job_repeats_no_completed_fit(job):
         resumed = ScriptJob(seed, JOBS[job], faults, killed.disk)
         resumed.check()
         assert resumed.hosts[0].runs_done == STEPS * (3 - len(killed.disk))
+
+
+@pytest.mark.parametrize("worker", [0, 1])
+def test_a_restarted_script_may_skip_finished_calls(worker):
+    for seed, point in enumerate(POINTS):
+        job = ScriptJob(seed, JOBS["one host"], {(worker, *point): FitHost.kill_worker})
+        job.skips_finished = True
+        job.check()
 
 
 def test_a_worker_raises_if_a_result_is_gone(monkeypatch):

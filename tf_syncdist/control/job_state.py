@@ -100,6 +100,14 @@ class JobState:
         return is_completed or fit < self.epoch.fit or self.failure_of(fit) is not None
 
     @property
+    def labels(self) -> dict[int, int]:
+        """The label of each recent `fit`, by its number."""
+        return {one.fit: one.label for one in self.message.fit_labels}
+
+    def labels_with(self, entry: pb.FitLabel) -> list[pb.FitLabel]:
+        return [*self.message.fit_labels, entry][-_MOST_DECIDED:]
+
+    @property
     def has_script_ended(self) -> bool:
         """Whether the chief's script has ended by itself."""
         return (pb.SCRIPT_ENDS, 0) in self._decided

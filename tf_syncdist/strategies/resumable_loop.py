@@ -145,7 +145,7 @@ class ResumableLoop:
         """
         lifecycle, setting = self._worker.lifecycle, self._strategy._hooks.setting
         result, identity = TrainingResult(setting, self._tracked), self._identity(dataset, count)
-        with lifecycle.fitting(result) as fit:
+        with lifecycle.fitting(result, lambda: call_identity.label_of(identity.model)) as fit:
             has_state = callback_state.has_state(self._tracked.callbacks())
             result.callbacks.lacks_state = fit.start.is_late and has_state
             checkpointer = Checkpointer(

@@ -44,15 +44,20 @@ def train(name, wakes_in_epoch, is_chief_only=False):
             Path(f"{name}.wake").touch()
             strategy.barrier()
 
-    path, recorder = f"{name}.weights.h5", Recorder()
+    path, recorder, reported = f"{name}.weights.h5", Recorder(), {}
     callbacks = [
         keras.callbacks.LambdaCallback(on_epoch_begin=begin_epoch),
         keras.callbacks.EarlyStopping(patience=20, restore_best_weights=True),
         recorder,
+        keras.callbacks.LambdaCallback(on_epoch_end=lambda e, logs: reported.update({e: logs})),
     ]
     if wakes_in_epoch is not None and (strategy.worker_index == 0 or not is_chief_only):
         best = keras.callbacks.ModelCheckpoint(path, save_best_only=True, save_weights_only=True)
         callbacks += [best, keras.callbacks.CSVLogger(f"{name}.csv")]
+        every = keras.callbacks.ModelCheckpoint(
+            name + "-{epoch}.weights.h5", save_weights_only=True
+        )
+        callbacks += [every, keras.callbacks.LearningRateScheduler(lambda epoch, rate: rate)]
     options = {"validation_data": (X, 3 * X), "callbacks": callbacks, "verbose": 0}
     try:
         history = model.fit(X, 99 * X, 4, 7, **options).history
@@ -68,7 +73,10 @@ def train(name, wakes_in_epoch, is_chief_only=False):
         model.load_weights(path)
         result["saved"] = layer.get_weights()[0].item()
     kernels.append(weakref.ref(layer.kernel.value))
-    return result | {"recorded": recorder.weights}
+    return result | {
+        "recorded": recorder.weights,
+        "reported": [reported[e]["val_loss"] for e in range(7)],
+    }
 
 
 kernels = []

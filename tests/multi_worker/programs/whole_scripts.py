@@ -14,6 +14,7 @@ import tensorflow as tf
 import tf_syncdist
 
 VICTIMS, PHASES = task.ARGUMENTS.get("victims", []), task.ARGUMENTS.get("phases", [])
+SKIPS = task.ARGUMENTS.get("skips_finished")
 X = np.random.default_rng(0).normal(size=(48, 4)).astype("float32")
 Y = X[:, :2].sum(axis=1, keepdims=True)
 strategy = task.sync_replicas(**task.ARGUMENTS["options"])
@@ -80,14 +81,16 @@ def save(name, model, **values):
 def folds():
     for fold in range(3):
         name, held = f"fold {fold}", np.arange(len(X)) % 3 == fold
-        if task.ARGUMENTS.get("skips_finished") and Path(f"{name}.result").exists():
+        if SKIPS and Path(f"{name}.result").exists():
             continue
         reach(f"{name} broadcast")
         keras.backend.clear_session(free_memory=False)
-        keras.utils.set_random_seed(strategy.broadcast(fold if strategy.is_chief else None))
+        seed = fold if SKIPS else strategy.broadcast(fold if strategy.is_chief else None)
+        keras.utils.set_random_seed(seed)
         model, test = new_model(), (X[held], Y[held])
+        # The highest loss is in an early epoch, so the file differs from the final weights.
         best = keras.callbacks.ModelCheckpoint(
-            "best.weights.h5", save_best_only=True, save_weights_only=True
+            "best.weights.h5", mode="max", save_best_only=True, save_weights_only=True
         )
         options = {"batch_size": 16, "validation_data": test, "callbacks": [best]}
         history = fit(name, model, X[~held], Y[~held], **options)

@@ -32,3 +32,8 @@ CASES = {
 @pytest.mark.parametrize(("call", "stored", "expected"), CASES.values(), ids=CASES)
 def test_a_call_gets_its_own_training(call, stored, expected):
     assert match(call, stored) == expected
+
+
+def test_a_trial_does_not_resume_one_that_this_run_has_pruned():
+    assert match(fold(0, model=9), {10: fold(0)}, opened=[10]) == ([], [], [])
+    assert match(fold(0), {10: fold(0)}, opened=[10]) == ([10], [], [])

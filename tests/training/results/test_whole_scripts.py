@@ -16,7 +16,7 @@ ELASTIC = {"options": {"elastic": True, "pieces": 2}}
 WITH_DROPOUT = {"options": {}, "dropout": 0.25}
 # One job is killed in several phases, because each start takes seconds.
 PHASES = {
-    "folds-in": ["fold 0 test", "fold 1 begin", "fold 2 step", "fold 2 end"],
+    "folds-in": ["fold 0 test", "fold 1 begin", "fold 1 step", "fold 2 end"],
     "folds-between": ["fold 0 save", "fold 1 broadcast", "fold 1 score test", "fold 2 save"],
     "distillation-in": ["teacher end", "student step", "tuned begin", "tuned step"],
     "distillation-between": ["teacher save", "teacher predict", "student save", "tuned save"],
@@ -67,6 +67,7 @@ def test_a_restarted_worker_changes_no_file(case, victim, uninterrupted, tmp_pat
     assert not (tmp_path / "backups").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", PHASES)
 def test_a_restarted_job_is_bit_identical(case, uninterrupted, tmp_path):
     script, phases = case.partition("-")[0], phases_of(case, [0, 1])
@@ -92,6 +93,14 @@ def test_a_script_that_skips_finished_folds_resumes_the_right_one(uninterrupted,
     launch(tmp_path, status=137, **job)
     log, saved = launch(tmp_path, **job)
     assert saved == uninterrupted("folds", is_elastic=False) and "resuming in epoch 2" in log, log
+    assert not (tmp_path / "backups").exists()
+
+
+def test_a_restarted_chief_that_skips_finished_folds_joins_the_right_one(uninterrupted, tmp_path):
+    faults = {"victims": [0], "phases": ["fold 1 step", "fold 2 save"]}
+    job = {"script": "folds", "skips_finished": True, **faults, **ELASTIC}
+    log, saved = launch(tmp_path, "--max_restarts=2", **job)
+    assert_close(saved, uninterrupted("folds", is_elastic=True), log)
     assert not (tmp_path / "backups").exists()
 
 

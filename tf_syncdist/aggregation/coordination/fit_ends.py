@@ -32,7 +32,11 @@ class FitEnds(JobPart):
 
     def __init__(self, shard: Shard, collectives: CollectiveHost) -> None:
         super().__init__(shard)
-        shard.route(stop_request=self._on_stop_request, fit_completed=self._on_fit_completed)
+        shard.route(
+            stop_request=self._on_stop_request,
+            fit_completed=self._on_fit_completed,
+            fit_label=self._on_fit_label,
+        )
         self._collectives = collectives
         # By the kind of the decision: FIT_STOPS or CHECKPOINT_DUE.
         self._votes: dict[pb.Change, _Vote] = {}
@@ -56,6 +60,11 @@ class FitEnds(JobPart):
             self.decide()
         else:
             self._conclude(kind, request.fit, self._later_step(kind, request.step), worker)
+
+    def _on_fit_label(self, worker: int, message: pb.FitLabel, *_: object) -> None:
+        state = self._quorum.state
+        if not self._rounds.follows and message.fit > max(state.labels, default=0):
+            self._quorum.write(fit_labels=state.labels_with(message))
 
     def _on_fit_completed(self, worker: int, message: pb.FitCompleted, *_: object) -> None:
         fit, step = message.fit, message.step

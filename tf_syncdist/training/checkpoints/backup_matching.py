@@ -4,7 +4,7 @@ The number of a call cannot decide that, because a script may skip its finished 
 resumes. So each checkpoint describes the call that wrote it.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 
@@ -61,15 +61,25 @@ class BackupMatch(NamedTuple):
     outdated: list[int]
 
 
-def match(call: BackupOwner, stored: Mapping[int, BackupOwner | None]) -> BackupMatch:
+def match(
+    call: BackupOwner, stored: Mapping[int, BackupOwner | None], opened: Collection[int] = ()
+) -> BackupMatch:
     """Finds the trainings of `call`.
 
     Args:
         call: The call that is starting.
         stored: The owner of each training that no earlier call of this run has closed; `None` if
             an earlier release wrote it, or if it cannot be read.
+        opened: The trainings that earlier calls of this run have started or resumed.
     """
     known = {training: owner for training, owner in stored.items() if owner is not None}
+    unknown = [training for training in stored if training not in known]
+    # These belong to pruned or failed trials of a search, for example.
+    known = {
+        t: of
+        for t, of in known.items()
+        if not (t in opened and _is_other_task(of.identity, call.identity))
+    }
     unfinished = [training for training, owner in known.items() if not owner.is_closed]
     here = [t for t, owner in known.items() if _is_same_place(owner.identity, call.identity)]
     found = [t for t in here if known[t].identity == call.identity]
@@ -82,7 +92,7 @@ def match(call: BackupOwner, stored: Mapping[int, BackupOwner | None]) -> Backup
     # A directory with the checkpoints of a single call serves even a script that has changed.
     if not found and all(t in unfinished and known[t].number == call.number for t in known):
         found = [t for t in known if not _is_other_iteration(known[t].identity, call.identity)]
-    found = found or [training for training in stored if training not in known]
+    found = found or unknown
     if found:
         return BackupMatch(found, [], [])
     outdated = [training for training in here if training not in unfinished]
@@ -94,7 +104,10 @@ def _is_same_place(first: CallIdentity, second: CallIdentity) -> bool:
 
 
 def _is_other_iteration(stored: CallIdentity, call: CallIdentity) -> bool:
+    return stored.loops != call.loops and _is_other_task(stored, call)
+
+
+def _is_other_task(stored: CallIdentity, call: CallIdentity) -> bool:
     """Tells another fold or trial from a loop that retries, or that raises `epochs` each time."""
-    is_same_loop = stored.statements == call.statements and stored.loops != call.loops
-    has_other_task = (stored.model, stored.data) != (call.model, call.data)
-    return is_same_loop and has_other_task and stored.epochs == call.epochs
+    is_same_code = (stored.statements, stored.epochs) == (call.statements, call.epochs)
+    return is_same_code and (stored.model, stored.data) != (call.model, call.data)

@@ -47,12 +47,14 @@ class DirectoryHistory:
     """What this process knows of a directory from its earlier `fit` calls.
 
     Attributes:
+        opened: The trainings that its calls have started or resumed.
         closed: The trainings of its completed calls. No later call may resume them.
         unclear: The trainings that it could not assign to a call, and must keep.
         owners: The owner of each checkpoint that it has read.
         wait_for_write: Waits until the last result has been written.
     """
 
+    opened: set[int] = dataclasses.field(default_factory=set)
     closed: set[int] = dataclasses.field(default_factory=set)
     unclear: set[int] = dataclasses.field(default_factory=set)
     owners: dict[BackupName, BackupOwner] = dataclasses.field(default_factory=dict)
@@ -130,11 +132,14 @@ class BackupSearch:
         if not reports:
             return []
         closed = {training for report in reports.values() for training in report["closed"]}
+        opened = {training for report in reports.values() for training in report["opened"]}
         newest = {name.training: name for name in reversed(names) if name.training not in closed}
         described = sorted(pair for report in reports.values() for pair in report["owners"])
         known = {training: BackupOwner.parse(owner) for (_, training), owner in described}
         call = BackupOwner.parse(reports[min(reports)]["call"])
-        found = backup_matching.match(call, {training: known.get(training) for training in newest})
+        found = backup_matching.match(
+            call, {training: known.get(training) for training in newest}, opened
+        )
         for training in newest.keys() & known.keys() - set(found.own):
             self.of_other_calls[training] = (newest[training], known[training])
         if self._worker == min(reports):
@@ -195,6 +200,7 @@ class BackupSearch:
             "error": "",
             "names": [str(name) for names in by_training.values() for name in names],
             "owners": [*filter(None, map(self._find_owner, unclosed))],
+            "opened": sorted(by_training.keys() & self._history.opened),
             "closed": sorted(closed),
             "call": self._call,
         }

@@ -81,6 +81,7 @@ class SavedResult(ResultOwner, Protocol):
     """What a `Checkpointer` needs of a `TrainingResult`."""
 
     backup: tuple[int, int] | None
+    earlier_backups: list[tuple[str, Any]]
 
     def share_callbacks(self, team: CheckpointTeam) -> None: ...
 
@@ -215,7 +216,11 @@ class Checkpointer:
             self.restored, self._path = found.checkpoint, found.place
         for name in self._backups.stale_results:
             self._delete_at_end(self._directory.path, name)
-        for path, name in () if found is None else found.checkpoint.earlier:
+        self._inherit([] if found is None else found.checkpoint.earlier)
+
+    def _inherit(self, results: list[tuple[str, Any]]) -> None:
+        """Takes over the deletion of results whose calls this process may have skipped."""
+        for path, name in results:
             self._delete_at_end(path, BackupName(*name))
 
     def stored_result(self, epochs: int) -> FitResult | None:
@@ -492,6 +497,7 @@ class Checkpointer:
         if self._is_finished and self._result is not None and self._result.backup is not None:
             name = BackupName(*self._result.backup)
             self._history.closed.add(name.training)
+            self._inherit(self._result.earlier_backups)
             nbytes = sum(
                 value.nbytes for value in read(v.value for v in self._trainee.variables({}))
             )
@@ -560,6 +566,9 @@ class Checkpointer:
         plan = self._backups.plan(team or TeamOfOne(self._index), self._is_terminated)
         # The commit needs the other workers, and they may leave once the snapshot is complete.
         writes = plan.is_writer and (worker is None or worker.may_save(point != "step"))
+        if team is not None and point == "epoch" and self._is_ending:
+            for results in team.all_gather(script_backups.kept).values():
+                self._inherit(results)
         optimizers = self._trainee.further_optimizers()
         state = self._worker_state(optimizers)
         snapshot = Snapshot() if state is None else state.collect(team)

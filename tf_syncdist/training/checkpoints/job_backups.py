@@ -131,6 +131,7 @@ class JobBackups:
         self._of_other_calls.update(search.of_other_calls)
         self.stale_results = [name for name, of in search.of_other_calls.values() if of.is_closed]
         training = roster[min(roster)].training if found is None else found.name.training
+        self._history.opened.add(training)
         self._directory.latest = BackupName(search.highest_number, training)
         self._is_searched = any(e.location == self._entry.location for e in roster.values())
         self._entry = self._entry._replace(can_write=search.can_write)

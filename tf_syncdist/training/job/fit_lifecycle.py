@@ -17,7 +17,7 @@ job is in `sync_lifecycle.py`. Neither imports TensorFlow.
 import contextlib
 import dataclasses
 import enum
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from tf_syncdist.training.job.decisions import LocalDecisions
@@ -114,10 +114,15 @@ class FitLifecycle:
         self.last_error: type[BaseException] | None = None
 
     @contextlib.contextmanager
-    def fitting(self, owner: ResultOwner) -> Iterator[Fit]:
-        """Returns the context of one `fit`. At its end, the owner holds the job's result."""
+    def fitting(self, owner: ResultOwner, label: Callable[[], int] = int) -> Iterator[Fit]:
+        """Returns the context of one `fit`. At its end, the owner holds the job's result.
+
+        Args:
+            owner: Captures and restores the result.
+            label: Returns a hash by which a restarted worker recognizes this call, or 0.
+        """
         self.recover()
-        self.number += 1
+        self.number = self._next_number(label)
         # A callback may call `fit` on another model.
         outer, self.last_error = self.current, None
         self.current = fit = Fit(self.number, owner, self._new_decisions())
@@ -132,6 +137,9 @@ class FitLifecycle:
 
     def recover(self) -> None:
         """Rejoins the other workers if the last `fit` has failed; call it before any exchange."""
+
+    def _next_number(self, label: Callable[[], int]) -> int:
+        return self.number + 1
 
     def _new_decisions(self) -> LocalDecisions:
         return LocalDecisions()

@@ -94,6 +94,8 @@ class ScriptCollectives:
         self._prepare, self._warn = prepare, warn
         self._worker = session.config.worker
         self._is_in_block = False
+        # Whether `broadcast` or `all_gather` has been called in the current section.
+        self.has_received_values = False
         config = session.config
         self._previous_workers = set() if config.elastic else set(range(config.num_workers))
         self._section: tuple[int, ...] = (0, ScriptPhase.OUTSIDE_FIT, 0)
@@ -101,7 +103,7 @@ class ScriptCollectives:
         self._first_step = self._last_step = self._count = 0
 
     def begin_section(self, fit: int, phase: ScriptPhase, epoch: int = 0) -> None:
-        self._section = (fit, phase, epoch)
+        self._section, self.has_received_values = (fit, phase, epoch), False
         self._first_step = self._count_steps() or 0
         self._last_step = self._count = 0
 
@@ -194,6 +196,7 @@ class ScriptCollectives:
             self._report(own, error, timeout)
             raise
         if entries := self._exchange(own._replace(value=value), timeout):
+            self.has_received_values = True
             return entries
         raise CollectiveError(
             f"Worker {self._worker} joined the running job after {_describe(own)}, and the job "

@@ -38,6 +38,9 @@ from tf_syncdist.transport.session.session import Session
 _ARRIVAL = Collective("arrival at fit", pb.WAIT_FOR_CUTOFF_AND_WORKER_0)
 _RESUMED = Collective("resumed workers", pb.WAIT_FOR_LIVE)
 
+# After a failover, the coordinator may need this long to learn that a `fit` has ended.
+_END_SECONDS = 5.0
+
 
 class LifecycleObserver(Protocol):
     """The parts of a worker that keep state for each `fit`."""
@@ -101,6 +104,8 @@ class SyncLifecycle(JobLifecycle):
         self._observer, self._warn = observer, warn
         self._worker = session.config.worker
         self._expects_new_processes = may_restart or session.config.elastic
+        # The label of the latest call, and whether the script has skipped calls just before it.
+        self._label, self._is_renumbered = 0, False
         # Whether the peers have synchronized variables that this worker has not.
         self._has_skipped_fits = False
         # Whether it has left a failed `fit` with weights that are older than the job's.
@@ -120,13 +125,41 @@ class SyncLifecycle(JobLifecycle):
         self.recover()
         self._controller.settle()
 
+    def _next_number(self, label: Callable[[], int]) -> int:
+        """Also recognizes a restarted script that skips calls, such as its finished folds."""
+        self._controller.settle()
+        expected = self.number + 1
+        self._check_state(expected)
+        # A reduction represents 53 bits exactly.
+        self._label = label() % 2**53 if self._expects_new_processes else 0
+        job, number = self._session.job_state, expected
+        while self._is_other_call(number) and self._ends_soon(number):
+            number += 1
+        self._is_renumbered = number > expected
+        if self._is_renumbered:
+            # Its calls of `broadcast` would have returned the values for a skipped `fit`.
+            if self.script.has_received_values or self._is_other_call(number):
+                raise _other_call(self._worker, expected)
+            self._controller.start_at(job.step_of(pb.FIT_COMPLETES, number - 1) or 0)
+            self._observer.on_steps_skipped()
+        return number
+
+    def _is_other_call(self, fit: int) -> bool:
+        """Returns whether the job's call of this number is not the one that this worker makes."""
+        if not (self._state.lacks_state and self._label):
+            return False
+        return self._session.job_state.labels.get(fit, 0) not in (0, self._label)
+
+    def _ends_soon(self, fit: int) -> bool:
+        session = self._session
+        with session.changed:
+            return session.changed.wait_for(lambda: session.job_state.has_ended(fit), _END_SECONDS)
+
     def _new_decisions(self) -> JobDecisions:
         return JobDecisions(self._session, self._controller, self.number)
 
     @contextlib.contextmanager
     def _running(self, fit: Fit) -> Iterator[None]:
-        self._controller.settle()
-        self._check_state(fit)
         if self._abandoned is not None:
             self._session.ends.complete_fit(*self._abandoned)
             self._abandoned = None
@@ -141,12 +174,12 @@ class SyncLifecycle(JobLifecycle):
             self._state.enter(outer)
             self._observer.on_fit_end()
 
-    def _check_state(self, fit: Fit) -> None:
+    def _check_state(self, fit: int) -> None:
         """Finds out whether this worker lacks the job's training state."""
         session = self._session
-        has_joined_late = session.wait_started().in_progress and fit.number == 1
+        has_joined_late = session.wait_started().in_progress and fit == 1
         # A job completes a `fit` without a step if it restores the result from a checkpoint.
-        is_completed = session.job_state.step_of(pb.FIT_COMPLETES, fit.number) is not None
+        is_completed = session.job_state.step_of(pb.FIT_COMPLETES, fit) is not None
         is_new = (has_joined_late or is_completed) and not session.exchanges.finished
         self._state.lacks_state = is_new or self._controller.is_ahead
         self._has_skipped_fits |= has_joined_late or self._state.lacks_state
@@ -225,8 +258,15 @@ class SyncLifecycle(JobLifecycle):
         session, controller, state = self._session, self._controller, self._state
         position = (controller.run, session.exchanges.lineage, state.rounds)
         terms = [(Combination.LARGEST, self._has_skipped_fits), (Combination.ONE, position)]
+        # The label is common if its maximum and its minimum among up-to-date workers are equal.
+        extremes = [0, -(2**53)] if state.lacks_state else [self._label, -self._label]
+        terms.append((Combination.LARGEST, extremes))
         met = session.collectives.reduce(self._arrival(fit), terms, float(not state.lacks_state))
-        has_any_skipped, (step, lineage, rounds) = met.values
+        has_any_skipped, (step, lineage, rounds), (highest, negated_lowest) = met.values
+        if self._label and not state.lacks_state:
+            session.ends.label_fit(fit.number, self._label if highest == -negated_lowest else 0)
+        if self._is_renumbered and self._label != highest:
+            raise _other_call(self._worker, fit.number)
         fit.leader = controller.notices.leader = min(met.workers)
         self._observer.on_workers_met(met.workers)
         is_level = self._worker in met.workers and step == controller.run
@@ -253,6 +293,12 @@ class SyncLifecycle(JobLifecycle):
         # No other worker would train on the examples of one that is restoring earlier results.
         patience = config.timeout_seconds / 2
         return dataclasses.replace(collective, wait=pb.WAIT_FOR_LIVE, patience_seconds=patience)
+
+    def begin_epoch(self, fit: Fit, epoch: int) -> None:
+        # Not earlier, so that the driver can name a setting that differs.
+        if fit.start.is_late and self._is_other_call(fit.number):
+            raise _other_call(self._worker, fit.number)
+        super().begin_epoch(fit, epoch)
 
     def end_training(self, fit: Fit) -> None:
         # Until the peers have returned from `fit`, their callbacks may wait for this worker's.
@@ -289,7 +335,7 @@ class SyncLifecycle(JobLifecycle):
             self._observer.on_workers_met(met.workers)
         if is_complete:
             if is_needed:
-                self._keep(fit, fit.result or fit.owner.capture())
+                self._keep(fit)
             session.ends.complete_fit(fit.number, step)
         return is_complete
 
@@ -301,11 +347,7 @@ class SyncLifecycle(JobLifecycle):
                 self._has_stale_weights = self._fetch(fit, is_required=False) is None
                 fit.apply_result()
         elif self._expects_new_processes and not isinstance(error, SyncDistError):
-            result = None
-            # Whatever has broken the model must not hide the script's own exception.
-            with contextlib.suppress(Exception):
-                result = fit.owner.capture()
-            self._keep(fit, result, describe(error).SerializeToString())
+            self._keep(fit, describe(error).SerializeToString())
 
     def _abandon(self, fit: Fit) -> None:
         """Keeps the result of a custom loop that the script has left early.
@@ -317,12 +359,23 @@ class SyncLifecycle(JobLifecycle):
         if is_healthy and self.number == fit.number and not self._needs_result(fit):
             if self._expects_new_processes or not self._session.config.waits_for_all:
                 self._controller.settle()
-                self._keep(fit, fit.owner.capture())
+                self._keep(fit)
             self._abandoned = (fit.number, self._controller.run)
 
-    def _keep(self, fit: Fit, result: FitResult | None, error: bytes | None = None) -> None:
-        ending = _Ending(result, self._controller.run, self.number, error, self._worker)
-        self._store(fit, value_trees.to_buffers(ending))
+    def _keep(self, fit: Fit, error: bytes | None = None) -> None:
+        ending = _Ending(None, self._controller.run, self.number, error, self._worker)
+        try:
+            result = fit.result or fit.owner.capture()
+            buffers = value_trees.to_buffers(ending._replace(result=result))
+        except Exception as cause:  # noqa: BLE001 - this worker's own training must not suffer
+            if error is None:
+                self._controller.say_once(
+                    f"the result of a `fit` call cannot be kept ({cause}). Training is not "
+                    "affected, but a worker that needs it after a restart will fail"
+                )
+                return
+            buffers = value_trees.to_buffers(ending)
+        self._store(fit, buffers)
 
     def _store(self, fit: Fit, buffers: list[memoryview]) -> None:
         try:
@@ -336,6 +389,14 @@ class SyncLifecycle(JobLifecycle):
                 "affected, but a worker that needs one after a restart will fail. Raise "
                 f"{BUDGET_VARIABLE}, or set TMPDIR to a larger disk"
             )
+
+
+def _other_call(worker: int, fit: int) -> ResultUnavailableError:
+    return ResultUnavailableError(
+        f"Worker {worker} cannot rejoin the job: its `fit` call {fit} has another model or other "
+        "loop variables than the job's. If the script skips finished work when it restarts, remove "
+        "that check, because completed calls return their results. Otherwise restart the whole job."
+    )
 
 
 def _result_is_gone(worker: int, fit: int) -> ResultUnavailableError:

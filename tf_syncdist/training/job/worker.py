@@ -252,10 +252,10 @@ class Worker:
         say(f"worker {index} skips a checkpoint: the other workers recomputed its last step")
         return False
 
-    def say_once(self, text: str) -> None:
-        """Logs a message that applies to all workers, once and only on one of them."""
+    def say_once(self, text: str, is_common: bool = True) -> None:
+        """Logs a message once; see `CommonNotices.say_once`."""
         if self.member is not None:
-            self.controller.say_once(text)
+            self.controller.say_once(text, is_common)
         elif text not in self._logged_alone:
             self._logged_alone.add(text)
             say(text)

@@ -25,7 +25,7 @@ class FitEvents(Protocol):
 
     def after_batch(self) -> None: ...
 
-    def before_epoch_end(self, epoch: int) -> None: ...
+    def before_epoch_end(self, epoch: int, logs: dict | None) -> None: ...
 
     def after_epoch_end(self, epoch: int, logs: dict | None) -> None: ...
 
@@ -45,7 +45,7 @@ class FirstCallback(_ForwardsEvents):
         self._events.before_epoch_begin(epoch)
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
-        self._events.before_epoch_end(epoch)
+        self._events.before_epoch_end(epoch, logs)
 
     def on_train_end(self, logs: dict | None = None) -> None:
         self._events.before_train_end(logs)

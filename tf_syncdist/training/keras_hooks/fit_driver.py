@@ -31,6 +31,7 @@ from tf_syncdist.training.keras_hooks.keras_result import KerasResult, LegacyRes
 from tf_syncdist.training.keras_hooks.resumable_fit import BackupCallback, ResumableFit
 from tf_syncdist.training.keras_hooks.shared_files import SharedFiles, each_callback
 from tf_syncdist.training.metrics import own_logs
+from tf_syncdist.training.results import call_identity
 from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators, variables
 from tf_syncdist.transport.collectives.reductions import Combination
@@ -96,7 +97,7 @@ class FitDriver:
             if worker.member is not None:
                 worker.seeds.fold()
                 stack.enter_context(call_errors.explaining(worker, call))
-            self._fit = fit = stack.enter_context(worker.lifecycle.fitting(owner))
+            self._fit = fit = stack.enter_context(worker.lifecycle.fitting(owner, self._label))
             self._result.is_training = fit.start.kind is not StartKind.COMPLETED
             self._result.callbacks.lacks_state = fit.start.is_late and not call.is_legacy
             self._load_backup(stack)
@@ -118,6 +119,13 @@ class FitDriver:
         if self.resumable is not None:
             self.resumable.checkpointer.keep_until_script_ends()
 
+    def _label(self) -> int:
+        call, epochs = self._call, self._call.arguments.get("epochs", 1)
+        settings = training_settings.settings_of(
+            call.model, batch_size=call.batch_size, epochs=epochs
+        )
+        return call_identity.label_of(settings)
+
     def _load_backup(self, stack: contextlib.ExitStack) -> None:
         call = self._call
         backup = next((c for c in self._given if isinstance(c, BackupCallback)), None)
@@ -132,6 +140,8 @@ class FitDriver:
         if result is not None:
             self._fit.result = result
             self._result.is_training = self._result.is_from_peer = False
+            # A kept checkpoint is not specific to one run of the script.
+            self._result.callbacks.replays_logs = backup.options.delete_checkpoint
 
     def _prepare_input(self) -> None:
         """Fixes the order of the inputs, before Keras reads any of them."""
@@ -329,7 +339,7 @@ class FitDriver:
             self._worker.rates.after_batch()
         self._fit.decisions.after_step()
 
-    def before_epoch_end(self, epoch: int) -> None:
+    def before_epoch_end(self, epoch: int, logs: dict | None) -> None:
         worker, callbacks = self._worker, self._result.callbacks
         if not worker.has_rounds:
             return
@@ -339,11 +349,15 @@ class FitDriver:
         if worker.epochs.any_lacks_callback_state:
             callbacks.share(CheckpointTeam(worker, SAVING, "callbacks"))
         self._unskip.enter_context(callbacks.ending_epoch(epoch, self._skippable))
+        # A callback may end the `fit` with an exception.
+        callbacks.record_epoch(epoch, logs)
 
     def after_epoch_end(self, epoch: int, logs: dict | None) -> None:
         self._result.callbacks.record_epoch(epoch, logs)
         if not self._worker.has_rounds:
             return
+        if self._index == min(self._worker.epochs.present, default=None):
+            self._result.callbacks.saves.write_numbered()
         warnings = self._hooks.warnings
         if (shown := self._fit.decisions.after_epoch(warnings.shown)) is not None:
             warnings.release(shown)

@@ -30,6 +30,7 @@ class KerasResult(TrainingResult):
         return super().capture() | {
             "stopped": bool(vars(self._call.model).get("stop_training")),
             "end_epoch": self.end_epoch,
+            "earlier_files": self.callbacks.saves.read_earlier_files(),
             "files": [file_identity(path) for path in self.callbacks.saves.paths],
         }
 
@@ -42,6 +43,7 @@ class KerasResult(TrainingResult):
         if self.is_training:
             self.callbacks.saves.write_due()
         else:
+            self.callbacks.saves.restore_earlier_files(result["earlier_files"])
             self.callbacks.saves.write_for_replay(
                 lambda path: not self.is_from_peer or file_identity(path) in result["files"]
             )

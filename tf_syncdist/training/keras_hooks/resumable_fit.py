@@ -2,6 +2,7 @@
 
 import sys
 import types
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -21,6 +22,8 @@ from tf_syncdist.training.keras_hooks.shared_files import each_callback
 from tf_syncdist.training.results import call_identity
 from tf_syncdist.training.results.training_result import TrainingResult
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators, variables
+
+_descriptions = weakref.WeakKeyDictionary[Any, str]()
 
 
 class BackupCallback(keras.callbacks.Callback):
@@ -230,10 +233,20 @@ def _identity_of(model: keras.Model, call: KerasCall | None) -> CallIdentity:
         [int(optimizer.iterations) for optimizer in variables.optimizers_of(model).values()],
         variables.read(variables.learning_rates(model)),
     ]
-    shapes = [(tuple(weight.shape), weight.trainable) for weight in model.weights]
     data = [*map(arguments.get, inputs), str(arguments.get("class_weight"))]
-    settings = training_settings.settings_of(model)
-    return call_identity.identify((settings, shapes), data, arguments.get("epochs"), progress)
+    return call_identity.identify(_describe(model), data, arguments.get("epochs"), progress)
+
+
+def _describe(model: keras.Model) -> str:
+    """Describes a model as it was at its optimizer's first `fit`.
+
+    Training builds layers and changes learning rates, and a retry must still find its checkpoint.
+    """
+    key = model.optimizer or model
+    if key not in _descriptions:
+        shapes = [(tuple(weight.shape), weight.trainable) for weight in model.weights]
+        _descriptions[key] = str((training_settings.settings_of(model), shapes))
+    return _descriptions[key]
 
 
 def _settings_of(call: KerasCall) -> dict[str, int | None]:

@@ -10,7 +10,7 @@ import linecache
 import numbers
 import sys
 import types
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import keras
@@ -33,6 +33,7 @@ class _Statement(NamedTuple):
     text: str
     repetition: int
     loop_variables: list[str]
+    in_conditions: list[str]
 
 
 def identify(model: object, data: Any, epochs: object, progress: object) -> CallIdentity:
@@ -45,9 +46,18 @@ def identify(model: object, data: Any, epochs: object, progress: object) -> Call
         found = _statement_at("".join(linecache.getlines(frame.f_code.co_filename)), frame.f_lineno)
         statements.append((found.text, found.repetition))
         loops += [_plain(frame.f_locals.get(name)) for name in found.loop_variables]
+        # The condition of a `while` loop may also name a deadline or a loss.
+        counters = (frame.f_locals.get(name) for name in found.in_conditions)
+        loops += [value for value in counters if isinstance(value, int)]
     inputs = [_describe_input(leaf) for leaf in keras.tree.flatten(data)]
     parts = (statements, loops, model, inputs, epochs, progress)
     return CallIdentity(*(stable_hash([part]) for part in parts))
+
+
+def label_of(model: object) -> int:
+    """Returns the part of the identity that is normally the same on all workers of a job."""
+    identity = identify(model, None, None, None)
+    return stable_hash([identity.loops, identity.model])
 
 
 def _frames_of_script() -> Iterator[types.FrameType]:
@@ -66,16 +76,19 @@ def _statement_at(source: str, line: int) -> _Statement:
         statements = []
     enclosing = [node for node in statements if node.lineno <= line <= (node.end_lineno or 0)]
     if not enclosing:
-        return _Statement("", line, [])
+        return _Statement("", line, [], [])
     innermost = enclosing[-1]
     text = ast.unparse(_head(innermost))
     earlier = (n for n in statements if type(n) is type(innermost) and n.lineno < innermost.lineno)
     repetition = sum(ast.unparse(_head(node)) == text for node in earlier)
     targets: list[ast.AST] = [n.target for n in enclosing[:-1] if isinstance(n, ast.For)]
-    targets += [n.test for n in enclosing[:-1] if isinstance(n, ast.While)]
+    conditions = [n.test for n in enclosing[:-1] if isinstance(n, ast.While)]
     targets += [n.target for n in ast.walk(_head(innermost)) if isinstance(n, ast.comprehension)]
-    names = [n.id for target in targets for n in ast.walk(target) if isinstance(n, ast.Name)]
-    return _Statement(text, repetition, names)
+    return _Statement(text, repetition, _names_in(targets), _names_in(conditions))
+
+
+def _names_in(expressions: Sequence[ast.AST]) -> list[str]:
+    return [n.id for each in expressions for n in ast.walk(each) if isinstance(n, ast.Name)]
 
 
 def _head(statement: ast.stmt) -> ast.AST:

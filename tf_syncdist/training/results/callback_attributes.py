@@ -11,7 +11,7 @@ from typing import Any
 
 import keras
 
-from tf_syncdist.training.checkpoints import callback_state
+from tf_syncdist.training.checkpoints import state_tree
 from tf_syncdist.transport.collectives import value_trees
 
 _OF_KERAS = {*vars(keras.callbacks.Callback())}
@@ -42,7 +42,7 @@ class CallbackAttributes:
                 for name, value in vars(callback).items()
                 if name not in _OF_KERAS and _is_changed_data(value, self._before[key].get(name))
             }
-            found[key] = _snapshot(callback_state.storable(changed))
+            found[key] = _snapshot(changed)
         return found
 
     def restore(self, states: Mapping[tuple[str, int], Mapping[str, Any]]) -> None:
@@ -77,7 +77,14 @@ def _is_changed_data(value: Any, before: list[Any] | None) -> bool:
     # A copy would replace a variable by an array.
     if any(hasattr(leaf, "assign") for leaf in leaves):
         return False
-    return before is None or [*map(id, leaves)] != [*map(id, before)]
+    if before is not None and [*map(id, leaves)] == [*map(id, before)]:
+        return False
+    try:
+        state_tree.check(value)
+        value_trees.to_buffers(value)
+    except Exception:  # noqa: BLE001 - an attribute can be any object, with any `numpy` method
+        return False
+    return True
 
 
 def _snapshot(tree: Any) -> Any:

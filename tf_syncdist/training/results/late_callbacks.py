@@ -18,6 +18,7 @@ from tf_syncdist.training.checkpoints.checkpoint_team import CheckpointTeam
 from tf_syncdist.training.checkpoints.checkpointer import Trainee
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.training.results import log_replay
 from tf_syncdist.training.results.callback_attributes import CallbackAttributes
 from tf_syncdist.training.results.model_saves import ModelSaves
 from tf_syncdist.training.tf_internals import adapter
@@ -33,6 +34,7 @@ class LateCallbacks:
     Attributes:
         saves: The last decisions of `ModelCheckpoint`.
         logs: By epoch, the logs that this worker has seen or received.
+        replays_logs: Whether the script's callbacks get the logs that they have missed.
     """
 
     def __init__(self, worker: Worker, trainee: Trainee) -> None:
@@ -40,7 +42,11 @@ class LateCallbacks:
         self.logs: dict[int, dict[str, Any]] = {}
         self._worker, self._trainee = worker, trainee
         self._attributes = CallbackAttributes(trainee.callbacks())
+        self.replays_logs = True
+        self._columns: dict[str, list[str]] = {}
+        # The epochs that Keras' stateful callbacks have skipped, and those that the others saw.
         self._skipped: set[int] = set()
+        self._seen: set[int] = set()
         # For callbacks that no peer has: a missed epoch that was the best one at the time.
         self._missed_best: dict[str, int] = {}
 
@@ -66,6 +72,7 @@ class LateCallbacks:
                 is_common=False,
             )
         elif self.lacks_state:
+            self._seen.add(epoch)
             muted = [callback for callback in callbacks if isinstance(callback, _NEEDS_ALL_EPOCHS)]
         if self.lacks_state:
             self._skipped.add(epoch)
@@ -77,6 +84,7 @@ class LateCallbacks:
     def record_epoch(self, epoch: int, logs: Mapping[str, Any] | None) -> None:
         if not self.lacks_state:
             self.logs[epoch] = callback_state.storable(logs)
+            self._columns |= {one.filename: one.keys for one in self._loggers if one.keys}
 
     def share(self, team: CheckpointTeam) -> None:
         """Sends the state to the workers that lack it. All workers must call it."""
@@ -106,6 +114,7 @@ class LateCallbacks:
             "attributes": self._attributes.read(),
             "saves": self.saves.read(),
             "logs": dict(self.logs),
+            "columns": dict(self._columns),
         }
 
     def restore(self, received: Mapping[str, Any], is_training: bool) -> None:
@@ -118,6 +127,9 @@ class LateCallbacks:
         callbacks = self._trainee.callbacks()
         missed = {epoch: logs for epoch, logs in received["logs"].items() if epoch not in self.logs}
         self.logs |= missed
+        self._columns |= received["columns"]
+        if self.replays_logs:
+            self._replay_logs({e: logs for e, logs in missed.items() if e not in self._seen})
         self._attributes.restore(received["attributes"])
         callback_state.restore_states(callbacks, received["states"])
         self.saves.restore(received["saves"])
@@ -127,6 +139,15 @@ class LateCallbacks:
         if is_training and missed:
             self.complete_logs(replaces_chief=False)
         self.lacks_state = False
+
+    def _replay_logs(self, logs: Mapping[int, Any]) -> None:
+        for name in log_replay.replay(self._trainee.callbacks(), logs):
+            self._worker.say_once(
+                f"`{name}.on_epoch_end` is not called for restored epochs, because it may need "
+                "their weights or batches. Its attributes are restored. That is harmless unless "
+                "it changes other objects; if it does, give it `get_backup_state`",
+                is_common=False,
+            )
 
     def _replay_decisions(self, key: str, callback: Any, missed: Mapping[int, Any]) -> None:
         """Shows the missed logs to a callback that only this worker has, without saving."""
@@ -161,16 +182,22 @@ class LateCallbacks:
 
     def complete_logs(self, replaces_chief: bool) -> None:
         """Appends the missing rows to this worker's `CSVLogger` files, or else to the chief's."""
-        for logger in self._trainee.callbacks():
-            is_logger = isinstance(logger, keras.callbacks.CSVLogger)
-            if is_logger and (logger in self.saves.silenced) == replaces_chief:
+        for logger in self._loggers:
+            if (logger in self.saves.silenced) == replaces_chief:
                 self._append_rows(logger)
 
+    @property
+    def _loggers(self) -> list[keras.callbacks.CSVLogger]:
+        return [c for c in self._trainee.callbacks() if isinstance(c, keras.callbacks.CSVLogger)]
+
     def _append_rows(self, logger: keras.callbacks.CSVLogger) -> None:
-        last, is_closed = _last_logged_epoch(logger), logger.csv_file.closed
+        rows, is_closed = _rows_of(logger), logger.csv_file.closed
+        last = int(rows[-1][0]) if rows and rows[-1][0].isdecimal() else -1
         if is_closed:
             logger = keras.callbacks.CSVLogger(logger.filename, logger.sep, append=True)
             logger.on_train_begin()
+        # The logs may contain keys that a later callback has added.
+        logger.keys = logger.keys or self._columns.get(logger.filename)
         for epoch in sorted(epoch for epoch in self.logs if epoch > last):
             # The instance's method may wait for other workers.
             keras.callbacks.CSVLogger.on_epoch_end(logger, epoch, self.logs[epoch])
@@ -178,8 +205,7 @@ class LateCallbacks:
             logger.on_train_end()
 
 
-def _last_logged_epoch(logger: keras.callbacks.CSVLogger) -> int:
-    with contextlib.suppress(tf.errors.OpError, ValueError, IndexError):
-        with tf.io.gfile.GFile(logger.filename) as file:
-            return int([*csv.reader(file, delimiter=logger.sep)][-1][0])
-    return -1
+def _rows_of(logger: keras.callbacks.CSVLogger) -> list[list[str]]:
+    with contextlib.suppress(tf.errors.OpError), tf.io.gfile.GFile(logger.filename) as file:
+        return [row for row in csv.reader(file, delimiter=logger.sep) if row]
+    return []

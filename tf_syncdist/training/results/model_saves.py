@@ -10,6 +10,7 @@ import functools
 import os
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import keras
@@ -33,6 +34,12 @@ def path_to_read(path: Any) -> Any:
 def drop_private_copy(path: Any) -> None:
     if (folder := _private_copies.pop(_key_of(path), None)) is not None:
         folder.cleanup()
+
+
+def _new_private_copy(path: str) -> str:
+    drop_private_copy(path)
+    _private_copies[_key_of(path)] = tempfile.TemporaryDirectory(prefix="tf_syncdist-")
+    return path_to_read(path)
 
 
 def _key_of(path: Any) -> str:
@@ -71,6 +78,7 @@ class ModelSaves:
     def recording(self) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             for key, callback in self._callbacks.items():
+                drop_private_copy(callback.filepath)
                 decide = getattr(callback, adapter.DECIDE_CHECKPOINT)
                 record = functools.partial(self._decide, key, decide)
                 stack.enter_context(adapter.changed(callback, {adapter.DECIDE_CHECKPOINT: record}))
@@ -113,6 +121,16 @@ class ModelSaves:
             if (callback in self.silenced) == replaces_chief:
                 self._write(callback, save, path)
 
+    def write_numbered(self) -> None:
+        """Writes an absent chief's files whose names differ between epochs.
+
+        The chief would never make up for those. Any other file waits for the end of `fit`, because
+        a chief that is only slow could overwrite it with an earlier epoch.
+        """
+        for callback, save, path in self._due():
+            if path != callback.filepath:
+                self._write(callback, save, path)
+
     def write_for_replay(self, is_up_to_date: Callable[[str], bool]) -> None:
         """Lets a script load the files of a restored `fit`, without disturbing a later `fit`.
 
@@ -123,8 +141,19 @@ class ModelSaves:
             drop_private_copy(path)
             if not (is_up_to_date(path) and tf.io.gfile.exists(path)):
                 self._write(callback, save, path)
-            _private_copies[_key_of(path)] = tempfile.TemporaryDirectory(prefix="tf_syncdist-")
-            self._write(callback, save, path_to_read(path))
+            self._write(callback, save, _new_private_copy(path))
+
+    def read_earlier_files(self) -> dict[str, bytes]:
+        """Returns the files that were last written before this call, as by a preempted job."""
+        found = {}
+        for key in self._callbacks.keys() - self._saves.keys():
+            with contextlib.suppress(OSError):
+                found[key] = Path(self._callbacks[key].filepath).read_bytes()
+        return found
+
+    def restore_earlier_files(self, files: Mapping[str, bytes]) -> None:
+        for key in files.keys() & self._callbacks.keys():
+            Path(_new_private_copy(self._callbacks[key].filepath)).write_bytes(files[key])
 
     @property
     def paths(self) -> list[str]:

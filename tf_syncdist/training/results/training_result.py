@@ -11,6 +11,7 @@ from tf_syncdist.hashing import stable_hash
 from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.training.checkpoints.checkpoint_team import CheckpointTeam
 from tf_syncdist.training.checkpoints.checkpointer import Setting, Trainee
+from tf_syncdist.training.checkpoints.script_backups import script_backups
 from tf_syncdist.training.data.order.input_order import InputOrder
 from tf_syncdist.training.job.fit_lifecycle import FitResult
 from tf_syncdist.training.results.late_callbacks import LateCallbacks
@@ -27,6 +28,7 @@ class TrainingResult:
         callbacks: The state of the callbacks.
         order: The order of the input, which the caller sets.
         backup: The name of the final checkpoint, if the script must delete that when it ends.
+        earlier_backups: Those of the earlier calls, if the result has been restored.
         is_training: False if this process only restores the `fit`.
     """
 
@@ -35,6 +37,7 @@ class TrainingResult:
         self.callbacks = LateCallbacks(setting.worker, trainee)
         self.order: InputOrder | None = None
         self.backup: tuple[int, int] | None = None
+        self.earlier_backups: list[tuple[str, Any]] = []
         self.is_training = True
         self._setting, self._worker, self._trainee = setting, setting.worker, trainee
         self._generators = [(g, stable_hash([g.get_state()])) for g in common_seed.generators]
@@ -61,6 +64,7 @@ class TrainingResult:
                 for generator, start in self._generators
             ],
             "backup": self.backup,
+            "earlier_backups": script_backups.kept,
         }
 
     def _value_of(self, variable: Any) -> np.ndarray:
@@ -115,6 +119,7 @@ class TrainingResult:
             if own_start == start:
                 generator.set_state(state.tolist())
         self.backup = self.backup or result["backup"]
+        self.earlier_backups = result["earlier_backups"]
 
     def _restore_variables(self, trained: list[Any], values: list[np.ndarray]) -> None:
         if self._worker.has_rounds:

@@ -588,6 +588,11 @@ def without_saving(
     return changed(checkpoint, {SAVE_CHECKPOINT: decide})
 
 
+def with_model(callback: keras.callbacks.Callback, model: Any) -> contextlib.AbstractContextManager:
+    """Replaces a callback's model for a while. A subclass may do much more in `set_model`."""
+    return changed(callback, {"_model": model})
+
+
 def checkpoint_path(
     checkpoint: keras.callbacks.ModelCheckpoint, epoch: int, batch: int | None, logs: dict | None
 ) -> str:

@@ -76,6 +76,12 @@ class EndsClient(SessionPart):
             if waits:
                 link.wait(is_decided, "the aggregator to confirm that training has failed")
 
+    def label_fit(self, fit: int, label: int) -> None:
+        """Publishes the label by which a restarted worker recognizes a `fit`."""
+        link, message = self._link, pb.FitLabel(fit=fit, label=label)
+        with self._changed:
+            link.say("label", lambda: fit in link.job_state.labels, fit_label=message)
+
     def complete_fit(self, fit: int, step: int) -> None:
         """Reports the end of a `fit`, so that workers that are behind restore its result."""
         link = self._link

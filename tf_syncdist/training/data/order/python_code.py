@@ -131,12 +131,17 @@ def reaches_seeded_generator(function: Any) -> bool:
 
 def seeded_generators(function: Any) -> Iterator[Any]:
     """Yields the user-seeded random generators in a function's closures, globals and attributes."""
+    return filter(_is_seeded_generator, reachable(function))
+
+
+def reachable(function: Any) -> Iterator[Any]:
+    """Yields the objects in a function's closures, globals and attributes, up to the limits."""
     seen: dict[int, object] = {}
     level = [function]
     for _ in range(_MAX_DEPTH):
         level = [value for value in level if id(value) not in seen][: _MAX_OBJECTS - len(seen)]
         seen.update((id(value), value) for value in level)
-        yield from filter(_is_seeded_generator, level)
+        yield from level
         level = [child for value in level for child in _references(value)]
 
 
