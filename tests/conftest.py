@@ -1,5 +1,6 @@
 """Options, test order and the fixtures for jobs that the tests of one file share."""
 
+import collections
 import gc
 import math
 import signal
@@ -9,13 +10,14 @@ from typing import Any
 import hypothesis
 import pytest
 
-from . import durations, selection
+from . import durations, selection, tiers
 from .multi_worker.harness import JobResult, Jobs
 
 # Files that were recorded at no more than this belong to the core without a marker.
 _MAX_CORE_SECONDS = 6.0
 
 _CHANGED_PATHS = pytest.StashKey[list[str]]()
+_COLLECTED = pytest.StashKey[list[pytest.Item]]()
 
 # Hypothesis takes an example of 0.2 s for an error, but other tests may have the cores meanwhile.
 hypothesis.settings.register_profile(
@@ -29,6 +31,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--changed_since",
         metavar="REVISION",
         help="run the core tests, and those for the paths that differ from this git revision",
+    )
+    parser.addoption(
+        "--tier",
+        action="append",
+        choices=[tiers.GATE, *tiers.SHARDS],
+        help="run only the gate or this shard; may be repeated. Add `-m ''` for the slow tests",
     )
     parser.addoption(
         "--record_durations",
@@ -79,15 +87,27 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 @pytest.hookimpl(tryfirst=True)  # `-m` must see the markers that this adds.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Marks the quick files as core, applies `--changed_since`, and puts long files first."""
-    recorded = {config.rootpath / file: t["seconds"] for file, t in durations.recorded().items()}
+    """Marks the quick files as core, applies the selections, and puts long files first."""
+    config.stash[_COLLECTED], recorded = list(items), durations.recorded()
+    tier_of = tiers.assign(recorded)
+
+    def seconds(group: str) -> float:
+        return recorded[group]["seconds"] if group in recorded else math.inf
+
     for item in items:
-        if recorded.get(item.path, math.inf) <= _MAX_CORE_SECONDS:
+        group = durations.group_of(item)
+        if seconds(group) <= _MAX_CORE_SECONDS and tier_of[group] == tiers.GATE:
             item.add_marker(pytest.mark.core)
     if config.option.changed_since:
-        _keep_core_and_changed(config, items)
+        files = selection.tests_for(config.rootpath, config.stash[_CHANGED_PATHS])
+        _keep(config, items, lambda item: item.path in files or item.get_closest_marker("core"))
+    if chosen := config.option.tier:
+        _keep(config, items, lambda item: tier_of.get(durations.group_of(item)) in chosen)
     # Otherwise one worker of pytest-xdist could be left alone with a long file at the end.
-    items.sort(key=lambda item: -recorded.get(item.path, math.inf))
+    by_file = collections.Counter()
+    for group in sorted({*map(durations.group_of, items)}):
+        by_file[config.rootpath / durations.file_of(group)] += seconds(group)
+    items.sort(key=lambda item: -by_file[item.path])
 
 
 def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
@@ -108,13 +128,18 @@ def _changed_paths(config: pytest.Config) -> list[str]:
         ) from None
 
 
-def _keep_core_and_changed(config: pytest.Config, items: list[pytest.Item]) -> None:
-    files = selection.tests_for(config.rootpath, config.stash[_CHANGED_PATHS])
+def _keep(config: pytest.Config, items: list[pytest.Item], is_kept) -> None:
     kept, deselected = [], []
     for item in items:
-        (kept if item.path in files or item.get_closest_marker("core") else deselected).append(item)
+        (kept if is_kept(item) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = kept
+
+
+@pytest.fixture
+def collected_tests(request: pytest.FixtureRequest) -> list[pytest.Item]:
+    """All tests that pytest has collected, including the deselected ones."""
+    return request.config.stash[_COLLECTED]
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Records how long each test file takes: `pytest --record_durations` updates durations.json."""
+"""Records how long the tests take: `pytest --record_durations` updates durations.json."""
 
 import collections
 import contextlib
@@ -10,12 +10,22 @@ import pytest
 
 _FILE = Path(__file__).with_suffix(".json")
 _PROPERTY = "cpu_seconds"
-_TEST_COUNT = "tests_in_file"
+_GROUP = "group_and_size"
 
 
 def recorded() -> dict[str, dict[str, float]]:
-    """Returns the `seconds` and `cpu_seconds` of each file, by its path from the project's root."""
+    """Returns the `seconds` and `cpu_seconds` of each group of tests."""
     return json.loads(_FILE.read_text())
+
+
+def group_of(test: pytest.Item) -> str:
+    """Returns a test's file. Its slow tests are a separate group, which `slow("NAME")` divides."""
+    file, slow = test.nodeid.partition("::")[0], test.get_closest_marker("slow")
+    return file if slow is None else " ".join([file, "slow", *slow.args])
+
+
+def file_of(group: str) -> str:
+    return group.partition(" ")[0]
 
 
 def _cpu_seconds(pid: int) -> float:
@@ -33,15 +43,15 @@ def _cpu_seconds(pid: int) -> float:
 class Recorder:
     """A pytest plugin. With pytest-xdist, the workers measure and the controller writes.
 
-    A file is recorded only if all its tests, except the slow ones, ran without a failure. The time
-    of a partial run could move a long file into the core. For the same reason, a run with skipped
-    tests never shortens a recorded time.
+    A group is recorded only if all its tests ran without a failure. The time of a partial run could
+    move a long file into the gate. For the same reason, a run with skipped tests never shortens a
+    recorded time.
     """
 
     def __init__(self) -> None:
         self._totals: dict[str, dict[str, float]] = {}
         self._cpu_at_start = 0.0
-        self._collected: collections.Counter[Path] = collections.Counter()
+        self._collected: collections.Counter[str] = collections.Counter()
         self._remaining: dict[str, int] = {}
         self._failed: set[str] = set()
         self._with_skips: set[str] = set()
@@ -51,12 +61,13 @@ class Recorder:
         # Later hooks do not see the other tests of a file that is given as FILE::TEST.
         report = yield
         for node in report.result:
-            if isinstance(node, pytest.Item) and not node.get_closest_marker("slow"):
-                self._collected[node.path] += 1
+            if isinstance(node, pytest.Item):
+                self._collected[group_of(node)] += 1
         return report
 
     @pytest.hookimpl(tryfirst=True)
-    def pytest_runtest_setup(self) -> None:
+    def pytest_runtest_setup(self, item: pytest.Item) -> None:
+        item.user_properties.append((_GROUP, (group_of(item), self._collected[group_of(item)])))
         self._cpu_at_start = _cpu_seconds(os.getpid())
 
     @pytest.hookimpl(wrapper=True)
@@ -65,20 +76,20 @@ class Recorder:
             return (yield)
         finally:
             item.user_properties.append((_PROPERTY, _cpu_seconds(os.getpid()) - self._cpu_at_start))
-            item.user_properties.append((_TEST_COUNT, self._collected[item.path]))
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if "slow" in report.keywords:
-            return
-        file = report.nodeid.partition("::")[0]
         properties = dict(report.user_properties)
+        if _GROUP not in properties:
+            # The process of this test has crashed, so its group stays incomplete.
+            return
+        group, size = properties[_GROUP]
         if report.failed:
-            self._failed.add(file)
+            self._failed.add(group)
         if report.skipped:
-            self._with_skips.add(file)
+            self._with_skips.add(group)
         if report.when == "teardown":
-            self._remaining[file] = self._remaining.get(file, properties[_TEST_COUNT]) - 1
-        totals = self._totals.setdefault(file, {"seconds": 0.0, "cpu_seconds": 0.0})
+            self._remaining[group] = self._remaining.get(group, size) - 1
+        totals = self._totals.setdefault(group, {"seconds": 0.0, "cpu_seconds": 0.0})
         totals["seconds"] += report.duration
         totals["cpu_seconds"] += max(0.0, properties.get(_PROPERTY, 0.0))
 
@@ -86,18 +97,18 @@ class Recorder:
         if hasattr(session.config, "workerinput"):
             return
         complete = {
-            file: totals
-            for file, totals in self._totals.items()
-            if self._remaining.get(file) == 0 and file not in self._failed
+            group: totals
+            for group, totals in self._totals.items()
+            if self._remaining.get(group) == 0 and group not in self._failed
         }
-        for file in self._with_skips & complete.keys() & recorded().keys():
-            if complete[file]["seconds"] < recorded()[file]["seconds"]:
-                del complete[file]
+        for group in self._with_skips & complete.keys() & recorded().keys():
+            if complete[group]["seconds"] < recorded()[group]["seconds"]:
+                del complete[group]
         if others := sorted(self._totals.keys() - complete.keys()):
             print(f"\nNot recorded, because tests failed or did not run: {', '.join(others)}")
         lines = [
-            f"  {json.dumps(file)}: {json.dumps({k: round(v, 1) for k, v in totals.items()})}"
-            for file, totals in sorted((recorded() | complete).items())
-            if (session.config.rootpath / file).exists()
+            f"  {json.dumps(group)}: {json.dumps({k: round(v, 1) for k, v in totals.items()})}"
+            for group, totals in sorted((recorded() | complete).items())
+            if (session.config.rootpath / file_of(group)).exists()
         ]
         _FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n")

@@ -36,8 +36,8 @@ _PAIRS = flags.DEFINE_list(
     "pairs",
     None,
     "Versions as TENSORFLOW:KERAS, separated by commas; `newest` is the newest release that "
-    "setup.cfg admits, a number may lie beyond its bounds. Default: the oldest that it admits, and "
-    "newest:newest.",
+    "setup.cfg admits, a number may lie beyond its bounds. The pair `oldest` has its lower "
+    "bounds. Default: oldest,newest:newest.",
 )
 _REUSE = flags.DEFINE_bool(
     "reuse",
@@ -50,7 +50,7 @@ _INSTALL_SECONDS = flags.DEFINE_float("install_seconds", 900, "Deadline of one i
 _TEST_SECONDS = flags.DEFINE_float("test_seconds", 1800, "Deadline of the tests of one pair.")
 
 _ROOT = Path(__file__).resolve().parents[1]
-_NEWEST = "newest"
+_OLDEST, _NEWEST = "oldest", "newest"
 _VERSION = re.compile(rf"{_NEWEST}|\d+(\.\d+)*(rc\d+)?")
 _REQUIREMENT = re.compile(r"^( *)(tensorflow|keras) *([<>=].*)$", re.M)
 _COLUMNS = ("tensorflow", "keras", "python", "result", "seconds")
@@ -242,8 +242,8 @@ def _table(rows: Sequence[_Row]) -> str:
 def main(argv: Sequence[str]) -> None:
     """Tries all pairs."""
     setup_cfg = (_ROOT / "setup.cfg").read_text()
-    pairs = _PAIRS.value or [oldest_pair(setup_cfg), f"{_NEWEST}:{_NEWEST}"]
-    parsed = [_parse(pair) for pair in pairs]
+    pairs = _PAIRS.value or [_OLDEST, f"{_NEWEST}:{_NEWEST}"]
+    parsed = [_parse(oldest_pair(setup_cfg) if pair == _OLDEST else pair) for pair in pairs]
     # Otherwise what was started, in groups of its own, would go on.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     rows = []
