@@ -134,7 +134,7 @@ class StateTransfer(SessionPart):
         """Waits until every worker is about to train the same variables, before run `run`.
 
         Returns whether the others train them already, so that a state is to be asked for. If not,
-        `source` holds them from now on, and so do all where nobody's values differ. Without
+        `source` holds them from now on. If no values differ, all workers do. Without
         `values`, all of them are given.
         """
         hashes = [fingerprint(value) for value in values]
