@@ -15,6 +15,7 @@ STEPS, EPOCHS = 20, 3
 def test_workers_that_come_again_take_over_the_central_model(tmp_path: Path) -> None:
     plan = Faults().kill(worker=1, at_round=22).restart().kill(worker=0, at_round=40).restart()
     arguments = {"learners": "auto", "steps": STEPS, "epochs": EPOCHS, "step_seconds": 0.02}
+    arguments["awaits_restarts"] = True
     job = run("averaging.py", tmp_path, plan=plan, workers=3, arguments=arguments)
     assert [len(job.lives[f"worker {w}"]) for w in range(3)] == [2, 2, 1]
     job.check_alike(STEPS * EPOCHS)
@@ -23,8 +24,8 @@ def test_workers_that_come_again_take_over_the_central_model(tmp_path: Path) -> 
         # It goes on where the others are.
         rounds = [rounds for rounds, _ in second.trace if rounds]
         assert rounds[0] > max(rounds for rounds, _ in first.trace)
-        assert second.result["epochs"][0] > 0
-        assert second.result["epochs"][-1] == EPOCHS - 1
+        # Its history also covers the epochs before the restart.
+        assert second.result["epochs"] == list(range(EPOCHS))
     for result in job.results().values():
         assert max(result["apart"]) < 1 and result["loss"] < 2
     # They have as many learners as the others have found to be worth while.

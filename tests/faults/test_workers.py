@@ -1,6 +1,5 @@
 """Workers that are killed, stopped, cut off or reset: the others go on, and they come back."""
 
-
 import pytest
 
 from ..multi_worker.harness import Jobs
@@ -33,7 +32,12 @@ def jobs(tmp_path_factory: pytest.TempPathFactory) -> Jobs:
         "fit": {
             "program": "fit.py",
             "plan": each_kind(),
-            "arguments": {"steps": STEPS, "epochs": EPOCHS, "step_seconds": 0.12},
+            "arguments": {
+                "steps": STEPS,
+                "epochs": EPOCHS,
+                "step_seconds": 0.12,
+                "awaits_restarts": True,
+            },
             "proxied": True,
             "workers": 3,
         },

@@ -223,7 +223,7 @@ class Program:
     def record_step(self, _: object) -> None:
         """Records nothing, because every step uses the only variable."""
 
-    def last_fits(self) -> list[int]:
+    def last_sections(self) -> list[int]:
         return [0] * len(self.specs())
 
     def read(self) -> list[np.ndarray]:

@@ -550,7 +550,7 @@ class Resume(_message.Message):
     def __init__(self, step: _Optional[int] = ..., missed: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., is_level: bool = ..., lacks_state: bool = ...) -> None: ...
 
 class StateManifest(_message.Message):
-    __slots__ = ("request", "step", "rounds", "variables", "lineage", "is_void", "keep", "last_fits", "is_overtaken")
+    __slots__ = ("request", "step", "rounds", "variables", "lineage", "is_void", "keep", "last_sections", "is_overtaken")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
@@ -558,7 +558,7 @@ class StateManifest(_message.Message):
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     IS_VOID_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
-    LAST_FITS_FIELD_NUMBER: _ClassVar[int]
+    LAST_SECTIONS_FIELD_NUMBER: _ClassVar[int]
     IS_OVERTAKEN_FIELD_NUMBER: _ClassVar[int]
     request: int
     step: int
@@ -567,9 +567,9 @@ class StateManifest(_message.Message):
     lineage: int
     is_void: bool
     keep: bool
-    last_fits: _containers.RepeatedScalarFieldContainer[int]
+    last_sections: _containers.RepeatedScalarFieldContainer[int]
     is_overtaken: bool
-    def __init__(self, request: _Optional[int] = ..., step: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., lineage: _Optional[int] = ..., is_void: bool = ..., keep: bool = ..., last_fits: _Optional[_Iterable[int]] = ..., is_overtaken: bool = ...) -> None: ...
+    def __init__(self, request: _Optional[int] = ..., step: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., lineage: _Optional[int] = ..., is_void: bool = ..., keep: bool = ..., last_sections: _Optional[_Iterable[int]] = ..., is_overtaken: bool = ...) -> None: ...
 
 class BeatRequest(_message.Message):
     __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_worker_slot", "job_seed")

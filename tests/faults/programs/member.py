@@ -20,6 +20,9 @@ _CALM = LIFE.parent / "calm"
 _CALM_SECONDS = 0.002
 _OVER = LIFE.parent / "over"
 _LINGER_SECONDS = 4.0
+if ARGUMENTS.get("awaits_restarts"):
+    # A worker that returns after `fit` has ended would only restore its result.
+    _OVER, _LINGER_SECONDS = _CALM, 8.0
 
 # The machine may be busy with other tests.
 PATIENCE = {
@@ -142,7 +145,7 @@ def linger(strategy: Any, rounds: int) -> None:
     session, run = strategy._member.session, strategy._controller.run
     deadline = time.monotonic() + _LINGER_SECONDS
     while rounds >= _LAST and not _OVER.exists() and time.monotonic() < deadline:
-        if session.exchanges_of(run) is not None:
+        if session.exchanges_of(run) is not None or session.state_requests:
             return
         time.sleep(0.01)
 

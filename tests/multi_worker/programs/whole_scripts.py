@@ -2,7 +2,9 @@
 
 import json
 import os
+import shutil
 import signal
+import sys
 import time
 from pathlib import Path
 
@@ -17,7 +19,11 @@ VICTIMS, PHASES = task.ARGUMENTS.get("victims", []), task.ARGUMENTS.get("phases"
 SKIPS = task.ARGUMENTS.get("skips_finished")
 X = np.random.default_rng(0).normal(size=(48, 4)).astype("float32")
 Y = X[:, :2].sum(axis=1, keepdims=True)
-strategy = task.sync_replicas(**task.ARGUMENTS["options"])
+if "period" in task.ARGUMENTS["options"]:
+    patience = {name: value for name, value in task.patience().items() if name != "bucket_bytes"}
+    strategy = tf_syncdist.ModelAveragingStrategy(**task.ARGUMENTS["options"], **patience)
+else:
+    strategy = task.sync_replicas(**task.ARGUMENTS["options"])
 keras.utils.set_random_seed(0)
 
 
@@ -96,6 +102,9 @@ def folds():
         history = fit(name, model, X[~held], Y[~held], **options)
         model.load_weights("best.weights.h5")
         score = strategy.evaluate(model, *test, 8, verbose=0, callbacks=[Phases(f"{name} score")])
+        if strategy.is_chief:
+            shutil.copy("best.weights.h5", f"{name}.weights.h5")
+            model.load_weights(f"{name}.weights.h5")
         save(name, model, score=score, history=history["val_loss"])
 
 
@@ -113,4 +122,45 @@ def distillation():
     save("tuned", teacher)
 
 
-globals()[task.ARGUMENTS["script"]]()
+def search():
+    def prune(epoch, logs):
+        raise LookupError("pruned")
+
+    for trial in range(3):
+        name, model = f"trial {trial}", new_model()
+        pruners = [keras.callbacks.LambdaCallback(on_epoch_end=prune)] if trial == 2 else []
+        try:
+            fit(name, model, X, Y, batch_size=16, callbacks=pruners)
+        except LookupError:
+            if task.ARGUMENTS.get("gives_up"):
+                sys.exit(3)
+        save(name, model)
+
+
+def fine_tuning():
+    with strategy.scope():
+        base = keras.layers.Dense(4, trainable=False)
+        model = keras.Sequential([keras.Input((4,)), base, keras.layers.Dense(4)])
+    for name in ("head", "all"):
+        with strategy.scope():
+            model.compile(keras.optimizers.SGD(0.05, momentum=0.5), "mse")
+        save(name, model, loss=fit(name, model, X, X, batch_size=8)["loss"])
+        base.trainable = True
+    print("final weights:", tf_syncdist.variables_sha256(model.weights))
+
+
+def fit_then_loop():
+    teacher = new_model()
+    fit("teacher", teacher, X, Y, batch_size=16)
+    # The variables of both models have the same names.
+    keras.backend.clear_session(free_memory=False)
+    student = new_model()
+    for step in range(30):
+        reach(f"loop {step}")
+        student.train_on_batch(X[:8], -Y[:8])
+    print("final weights:", tf_syncdist.variables_sha256(student.weights + teacher.weights))
+    # A custom loop has no result, so a restarted worker needs these.
+    return teacher, student
+
+
+models = globals()[task.ARGUMENTS["script"]]()

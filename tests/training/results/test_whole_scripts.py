@@ -2,6 +2,7 @@
 
 import functools
 import json
+import re
 
 import numpy as np
 import pytest
@@ -114,3 +115,38 @@ def test_status_0_means_that_a_chief_has_saved_all_files(phase, status, uninterr
         log, saved = launch(tmp_path, **job)
         assert log.count("already complete; restoring its result") == 3
     assert_close(saved, uninterrupted("distillation", is_elastic=True), log)
+
+
+@pytest.mark.slow("other-scripts")
+def test_peers_wait_for_the_chief_after_a_caught_exception(uninterrupted, tmp_path):
+    faults = {"victims": [0], "phases": ["trial 1 step", "trial 2 save"]}
+    log, saved = launch(tmp_path, "--max_restarts=2", script="search", **faults, **ELASTIC)
+    assert_close(saved, uninterrupted("search", is_elastic=True), log)
+
+
+@pytest.mark.slow("other-scripts")
+def test_a_script_that_gives_up_with_sys_exit_keeps_its_results(tmp_path):
+    launch(tmp_path, status=3, script="search", gives_up=True, options={})
+    log, _ = launch(tmp_path, script="search", options={})
+    assert log.count("already complete; restoring its result") == 2, log
+
+
+def assert_workers_agree(log):
+    hashes = re.findall(r"final weights: (\w+)", log)
+    assert len(hashes) == 2 and len(set(hashes)) == 1 and "diverged" not in log, log
+
+
+@pytest.mark.slow("other-scripts")
+@pytest.mark.parametrize("period", [1, 10])
+def test_model_averaging_survives_a_restart_between_two_calls(period, tmp_path):
+    job = {"script": "fine_tuning", "options": {"period": period}}
+    log, saved = launch(tmp_path, "--max_restarts=1", victims=[0], phases=["head save"], **job)
+    assert_workers_agree(log)
+    assert saved["all"]["loss"][-1] < saved["head"]["loss"][-1]
+
+
+@pytest.mark.slow("other-scripts")
+def test_a_custom_loop_does_not_restore_the_namesakes_of_an_earlier_fit(tmp_path):
+    faults = {"victims": [0], "phases": ["loop 20"]}
+    log, _ = launch(tmp_path, "--max_restarts=1", script="fit_then_loop", options={}, **faults)
+    assert_workers_agree(log)

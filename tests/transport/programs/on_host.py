@@ -59,7 +59,7 @@ class Program:
     def record_step(self, _: object) -> None:
         """There is only one `fit`, so every variable is current."""
 
-    def last_fits(self) -> list[int]:
+    def last_sections(self) -> list[int]:
         return [0] * len(self.specs())
 
     def read(self) -> list[np.ndarray]:

@@ -103,6 +103,11 @@ class FitFailures:
         if threading.main_thread().is_alive() and not (session.is_leaving or session.has_failed):
             session.ends.report_failure(fit, error, waits=False)
 
+    def report(self) -> None:
+        """Ends a failed `fit` on the other workers, without waiting for them."""
+        if self._failed is not None:
+            self._session.ends.report_failure(*self._failed, waits=True)
+
     def recover(self) -> None:
         """Waits for the other workers after a failed `fit`, and skips to a common step."""
         if self._failed is None:

@@ -102,6 +102,7 @@ class Membership:
         # Is called with the exception that ends the script, before this worker leaves the job.
         self.on_error: Callable[[ExitCause], None] = lambda cause: None
         self.script_end: Callable[[], ScriptEnd] = lambda: ScriptEnd(self.is_chief)
+        self.before_leaving: Callable[[], None] = lambda: None
         self.after_leaving = contextlib.ExitStack()
         self._departure = departures.Departure(0, [])
         self._record_trace = record_trace
@@ -263,6 +264,9 @@ class Membership:
     def _addresses(self, workers: Collection[int]) -> list[str]:
         return [address for worker, address in enumerate(self.role.workers) if worker in workers]
 
+    def _record_absent(self, addresses: list[str]) -> None:
+        departures.record(dataclasses.replace(self._departure, absent=addresses))
+
     def _stay(self, for_chief: bool) -> None:
         """Serves the workers that are behind or being restarted, until the job has ended."""
         session, began_at = self.session, time.monotonic()
@@ -284,8 +288,7 @@ class Membership:
         if is_host or serves_restarts or for_chief:
             seconds = max(seconds, session.config.timeout_seconds)
         if session.wait_all_gone(seconds, self._controller.answer_state_requests, restarting):
-            absent = self._addresses(session.absent_at_end)
-            departures.record(dataclasses.replace(self._departure, absent=absent))
+            self._record_absent(self._addresses(session.absent_at_end))
             session.dismiss()
         elif not session.has_failed:
             self.has_outwaited_chief = 0 not in session.absent_at_end
@@ -343,6 +346,8 @@ class Membership:
         mark_as_worker(bool(self._open))
         atexit.unregister(self._close_at_exit)
         try:
+            with contextlib.suppress(SyncDistError):
+                self.before_leaving()
             controller = self._controller
             # TensorFlow wraps the controller's error in one of its own.
             error = (controller and controller.error) or getattr(sys, "last_value", None)
@@ -357,6 +362,9 @@ class Membership:
             is_chief = self.is_chief
             self._say_goodbye(_REASONS[self.interrupted] if failed else pb.FINISHED)
             if failed:
+                # If the script exits with 0 nevertheless, a restart would find no job.
+                members = self._departure.final_members
+                self._record_absent([a for a in self.role.workers if members and a not in members])
                 self._publish_script_end()
             else:
                 self._stay(stays_for_chief)

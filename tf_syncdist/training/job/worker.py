@@ -23,6 +23,7 @@ from tf_syncdist.training.job.learning_rates import CommonRates, copy_rates
 from tf_syncdist.training.job.membership import Membership, ScriptEnd, say
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.job.script_collectives import ScriptCollectives
+from tf_syncdist.training.job.script_frame import ScriptFrame
 from tf_syncdist.training.job.seeds import Seeds
 from tf_syncdist.training.job.sync_lifecycle import SyncLifecycle
 from tf_syncdist.training.metrics.epoch_state import EpochState
@@ -71,9 +72,10 @@ class Worker:
         self.lifecycle = FitLifecycle()
         self.restored_steps = 0
         self._duty = ChiefDuty()
+        self._script = ScriptFrame()
         self._slices_batches = slices_batches
         self._job_seed: int | None = None
-        self._logged_alone: set[str] = set()
+        self._logged: set[str] = set()
 
     def join(
         self, connection: ConnectionOptions, config: Callable[[], SessionConfig], record_trace: str
@@ -119,8 +121,17 @@ class Worker:
         assert self.member is not None
         self.member.after_leaving.callback(self._sync.results.close)
         self.member.on_error = self._report_if_fatal
+        self.member.before_leaving = self._share_caught_error
         session.on_wait = functools.partial(fatal_errors.check, session)
         self.share_seed()
+
+    def _share_caught_error(self) -> None:
+        """Lets a script finish normally that has caught an exception from its last `fit`."""
+        assert self.member is not None
+        cause = self.member.failure
+        if cause and cause.is_of_program and self._script.has_returned and self._ends_by_itself():
+            self._sync.failures.report()
+            self.member.failure = None
 
     def _report_if_fatal(self, cause: fatal_errors.ExitCause) -> None:
         steps = self.controller.run - self._sync.failures.first_step
@@ -140,7 +151,7 @@ class Worker:
 
     def on_fit_end(self) -> None:
         self.epochs.retire_metrics()
-        self.common_state.end_fit()
+        self.common_state.end_fit(self.fit)
 
     def on_steps_skipped(self) -> None:
         self.epochs.forget_steps()
@@ -207,7 +218,9 @@ class Worker:
         if in_fit is not None and issubclass(in_fit, SystemExit | KeyboardInterrupt):
             return False
         if error is None:
-            return True
+            # Frameworks such as Hydra turn an exception from `fit` into `sys.exit(1)`.
+            has_failed = in_fit is not None and issubclass(in_fit, Exception)
+            return not has_failed or self._script.has_returned
         was_training = in_fit is not None or self.lifecycle.current is not None
         is_of_script = isinstance(error, Exception) and not isinstance(error, SyncDistError)
         return is_of_script and not was_training and not departures.will_restart()
@@ -254,10 +267,10 @@ class Worker:
 
     def say_once(self, text: str, is_common: bool = True) -> None:
         """Logs a message once; see `CommonNotices.say_once`."""
-        if self.member is not None:
+        if self.has_rounds:
             self.controller.say_once(text, is_common)
-        elif text not in self._logged_alone:
-            self._logged_alone.add(text)
+        elif text not in self._logged and (self.is_chief or not is_common):
+            self._logged.add(text)
             say(text)
 
     def read_metric(self, variable: tf.Variable, may_all_reduce: bool) -> tf.Tensor | None:

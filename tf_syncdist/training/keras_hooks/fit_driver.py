@@ -203,7 +203,7 @@ class FitDriver:
         worker, fit, cleanup = self._worker, self._fit, self._call.cleanup
         callbacks = self._call.arguments.get("callbacks")
         if worker.has_rounds or self.resumable is not None:
-            cleanup.enter_context(self._result.callbacks.saves.recording())
+            cleanup.enter_context(self._result.callbacks.saves.recording(worker.say_once))
         if not self._result.is_training and not self._only_fetches_model:
             cleanup.enter_context(shared_files.without_output(callbacks))
         elif worker.member is not None:

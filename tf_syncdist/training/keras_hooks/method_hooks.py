@@ -19,7 +19,7 @@ from tf_syncdist.training.keras_hooks import building, keras_call
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks, hooks_of
 from tf_syncdist.training.keras_hooks.keras_call import TRAINING_METHODS, KerasCall
 from tf_syncdist.training.keras_hooks.shared_files import written_whole
-from tf_syncdist.training.results import model_saves
+from tf_syncdist.training.results import private_copies
 from tf_syncdist.training.step.update import accumulating
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators
 
@@ -124,7 +124,7 @@ def save(hooks: FitHooks, original: Callable, /, *args: Any, **kwargs: Any) -> A
         return original(*args, **kwargs)  # Keras reports the mistake.
     hooks.before_reading_model()
     given = bound.arguments
-    model_saves.drop_private_copy(given.get("filepath"))
+    private_copies.drop(given.get("filepath"))
     writes_folder = given.get("zipped") is False or given.get("max_shard_size") is not None
     asks_user = not given.get("overwrite", True)
     if writes_folder or asks_user or "filepath" not in given or not hooks.worker.is_open:
@@ -136,14 +136,14 @@ def save(hooks: FitHooks, original: Callable, /, *args: Any, **kwargs: Any) -> A
 
 def load_model(original: Callable, /, filepath: Any, *args: Any, **kwargs: Any) -> Any:
     """Reads the version of a `ModelCheckpoint` file that belongs to this point of the script."""
-    return original(model_saves.path_to_read(filepath), *args, **kwargs)
+    return original(private_copies.path_to_read(filepath), *args, **kwargs)
 
 
 def load_weights(
     original: Callable, model: keras.Model, /, filepath: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """The same for `Model.load_weights`."""
-    return original(model, model_saves.path_to_read(filepath), *args, **kwargs)
+    return original(model, private_copies.path_to_read(filepath), *args, **kwargs)
 
 
 @for_our_models

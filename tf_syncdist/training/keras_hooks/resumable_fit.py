@@ -19,7 +19,7 @@ from tf_syncdist.training.job.fit_lifecycle import Fit
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.keras_hooks.shared_files import each_callback
-from tf_syncdist.training.results import call_identity
+from tf_syncdist.training.results import call_identity, log_replay
 from tf_syncdist.training.results.training_result import TrainingResult
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators, variables
 
@@ -153,6 +153,17 @@ class ResumableFit(keras.callbacks.Callback):
         if restored.epoch < self._epochs and (worker is None or worker.is_chief):
             if doubt := self._why_inexact(restored.step, restored.num_workers):
                 say(doubt)
+            if restored.epoch > checkpointer.first_epoch:
+                self._warn_of_unsaved_callbacks()
+
+    def _warn_of_unsaved_callbacks(self) -> None:
+        callbacks = each_callback(self._call and self._call.arguments.get("callbacks"))
+        if names := {type(c).__name__ for c in callbacks if log_replay.handles_epochs(c)}:
+            say(
+                f"these callbacks see only the remaining epochs: {', '.join(sorted(names))}. That "
+                "is harmless unless one needs the earlier epochs; if so, give it "
+                "`get_backup_state` and `set_backup_state`"
+            )
 
     def _why_inexact(self, step: int, num_workers: int) -> str:
         call, worker = self._call, self._setting.worker

@@ -20,6 +20,9 @@ from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals import variables as vars_lib
 from tf_syncdist.training.tf_internals.variables import Spec, VariableRegistry, untraced
 
+# Starts the names of the variables that `CentralModel` creates.
+_PREFIX = "tf_syncdist_"
+
 
 class MixingState(CommonState):
     """The training state that workers synchronize under model averaging.
@@ -33,6 +36,16 @@ class MixingState(CommonState):
         super().__init__(registry)
         self._learners = learners
         self._owned: set[int] = set()
+
+    def _used_by(self, traced_step: TracedStep) -> list[tf.Variable]:
+        # The first step that needs one of the central model's own variables creates it. A worker
+        # that has restored an earlier `fit` therefore creates them in another order.
+        used = super()._used_by(traced_step)
+        of_script = [v for v in used if not v.name.startswith(_PREFIX)]
+        moves = (getattr(variable, "move", None) for variable in of_script)
+        ranks = {id(move.distributed): rank for rank, move in enumerate(moves) if move is not None}
+        private = (v for v in used if v.name.startswith(_PREFIX))
+        return [*of_script, *sorted(private, key=lambda v: (v.name, ranks.get(id(v), 0)))]
 
     def unsynchronized(self, traced_step: TracedStep) -> list[Spec]:
         # `site.updates` lists only the inner optimizer of a `LossScaleOptimizer`.
@@ -217,8 +230,8 @@ class OuterRounds(CentralModel):
         super().__init__(tracer, rule)
         self._waits_for_all, self._emit_step = waits_for_all, emit_step
         self._known: list[LocalSteps] = []
-        # The cached `tf.function` of `close`, and the step counters that it was traced for.
-        self._closing: tuple[list[LocalSteps], Callable[[], None]] = ([], lambda: None)
+        # The `tf.function` of `close`, by the step counters that it was traced for.
+        self._closing: dict[tuple[LocalSteps, ...], Callable[[], None]] = {}
         self._count = self._zeros("tf_syncdist_rounds", tf.int64)
 
     @property
@@ -240,12 +253,14 @@ class OuterRounds(CentralModel):
         return found
 
     def close(self) -> None:
-        known = [trained for trained in self._known if trained.variables]
-        if known != self._closing[0]:
-            emit = functools.partial(self._emit_open, known)
+        # A worker that has restored an earlier `fit` does not have the counters of that one.
+        pending = tuple(t for t in self._known if t.variables and t.count.numpy())
+        if pending not in self._closing:
+            emit = functools.partial(self._emit_open, pending)
             step = functools.partial(self._emit_step, emit, [])
-            self._closing = (known, tf.function(step, autograph=False))
-        self._closing[1]()
+            self._closing = {k: f for k, f in self._closing.items() if all(t.variables for t in k)}
+            self._closing[pending] = tf.function(step, autograph=False)
+        self._closing[pending]()
 
     def _emit_open(self, known: Sequence[LocalSteps]) -> None:
         traced_step = self._tracer.site

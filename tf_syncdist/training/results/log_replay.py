@@ -41,7 +41,7 @@ class _NoModel:
 def replay(callbacks: Sequence[Any], logs: Mapping[int, Mapping[str, Any]]) -> list[str]:
     """Calls `on_epoch_end` for each epoch in `logs`; returns the callbacks that were left out."""
     left_out = []
-    for callback in filter(_handles_epochs, callbacks if logs else ()):
+    for callback in filter(handles_epochs, callbacks if logs else ()):
         is_replayed = False
         with adapter.with_model(callback, _NoModel()), contextlib.suppress(_ModelAccess):
             if _needs_only_logs(callback):
@@ -53,7 +53,8 @@ def replay(callbacks: Sequence[Any], logs: Mapping[int, Mapping[str, Any]]) -> l
     return left_out
 
 
-def _handles_epochs(callback: Any) -> bool:
+def handles_epochs(callback: Any) -> bool:
+    """Returns whether a callback of the script has `on_epoch_end`, but no `get_backup_state`."""
     is_callback = isinstance(callback, keras.callbacks.Callback)
     has_own_state = hasattr(callback, "get_backup_state")
     return is_callback and not has_own_state and _is_of_script(callback.on_epoch_end)

@@ -8,7 +8,6 @@ import contextlib
 import dataclasses
 import functools
 import os
-import tempfile
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -19,31 +18,8 @@ import tensorflow as tf
 
 from tf_syncdist.training.checkpoints import callback_state
 from tf_syncdist.training.checkpoints.checkpointer import Trainee
+from tf_syncdist.training.results import private_copies
 from tf_syncdist.training.tf_internals import adapter, variables
-
-# By path, this process's own copy of a file that a later `fit` of the job may have overwritten.
-_private_copies: dict[str, tempfile.TemporaryDirectory] = {}
-
-
-def path_to_read(path: Any) -> Any:
-    """Returns the file that has what `path` had at this point of an uninterrupted script."""
-    folder = _private_copies.get(_key_of(path))
-    return path if folder is None else os.path.join(folder.name, os.path.basename(path))
-
-
-def drop_private_copy(path: Any) -> None:
-    if (folder := _private_copies.pop(_key_of(path), None)) is not None:
-        folder.cleanup()
-
-
-def _new_private_copy(path: str) -> str:
-    drop_private_copy(path)
-    _private_copies[_key_of(path)] = tempfile.TemporaryDirectory(prefix="tf_syncdist-")
-    return path_to_read(path)
-
-
-def _key_of(path: Any) -> str:
-    return os.path.abspath(path) if isinstance(path, str | os.PathLike) else ""
 
 
 @dataclasses.dataclass
@@ -75,10 +51,17 @@ class ModelSaves:
         self._saves: dict[str, _Save] = {}
 
     @contextlib.contextmanager
-    def recording(self) -> Iterator[None]:
+    def recording(self, warn: Callable[[str], None]) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             for key, callback in self._callbacks.items():
-                drop_private_copy(callback.filepath)
+                if private_copies.exists(callback.filepath):
+                    warn(
+                        f"a restored `fit` call shares the file {callback.filepath!r} with a later "
+                        "one. That is harmless if the script reads it with Keras, `shutil` or "
+                        "`os.rename`. Other readers may get the later model; if there are any, "
+                        "give each call its own file name"
+                    )
+                private_copies.drop(callback.filepath)
                 decide = getattr(callback, adapter.DECIDE_CHECKPOINT)
                 record = functools.partial(self._decide, key, decide)
                 stack.enter_context(adapter.changed(callback, {adapter.DECIDE_CHECKPOINT: record}))
@@ -89,7 +72,7 @@ class ModelSaves:
     ) -> bool:
         saves = decide(epoch, batch, logs, path)
         if saves:
-            drop_private_copy(path)
+            private_copies.drop(path)
             values, is_due = variables.read(self._variables), self._callbacks[key] in self.silenced
             self._saves[key] = _Save(epoch, batch, callback_state.storable(logs), values, is_due)
         return bool(saves)
@@ -117,7 +100,7 @@ class ModelSaves:
     def write_due(self, replaces_chief: bool = False) -> None:
         """Writes the files that this worker owes, or else those that the chief owes."""
         for callback, save, path in self._due():
-            drop_private_copy(path)
+            private_copies.drop(path)
             if (callback in self.silenced) == replaces_chief:
                 self._write(callback, save, path)
 
@@ -138,10 +121,10 @@ class ModelSaves:
             is_up_to_date: Returns whether the worker that completed the `fit` wrote to this path.
         """
         for callback, save, path in self._due():
-            drop_private_copy(path)
+            private_copies.drop(path)
             if not (is_up_to_date(path) and tf.io.gfile.exists(path)):
                 self._write(callback, save, path)
-            self._write(callback, save, _new_private_copy(path))
+            self._write(callback, save, private_copies.create(path))
 
     def read_earlier_files(self) -> dict[str, bytes]:
         """Returns the files that were last written before this call, as by a preempted job."""
@@ -153,7 +136,7 @@ class ModelSaves:
 
     def restore_earlier_files(self, files: Mapping[str, bytes]) -> None:
         for key in files.keys() & self._callbacks.keys():
-            Path(_new_private_copy(self._callbacks[key].filepath)).write_bytes(files[key])
+            Path(private_copies.create(self._callbacks[key].filepath)).write_bytes(files[key])
 
     @property
     def paths(self) -> list[str]:

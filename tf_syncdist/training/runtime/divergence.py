@@ -5,11 +5,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from tf_syncdist.hashing import stable_hash
+from tf_syncdist.propagation.variable_matching import name_in_script
 from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.transport.collectives.reductions import Combination, Term
 from tf_syncdist.transport.session.collectives import Reduced
 
-# The name of a variable, and the latest `fit` that used it; see `variable_matching.py`.
+# The name of a variable, and the latest section that used it; see `variable_matching.py`.
 VariableKey = tuple[str, int]
 
 
@@ -29,7 +30,7 @@ class WeightFingerprints:
         controller: RunController,
     ) -> None:
         self._worker, self._controller = worker, controller
-        self._names = [name for (name, _), _ in fingerprints]
+        self._names = [name_in_script(name) for (name, _), _ in fingerprints]
         self._rows = [(stable_hash(key), fingerprint) for key, fingerprint in fingerprints]
 
     @property

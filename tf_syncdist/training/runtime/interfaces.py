@@ -58,8 +58,8 @@ class VariableStore(Protocol):
     def record_step(self, traced_step: Any) -> bool:
         """Records a step's variables; returns whether any is new to the current `fit` or loop."""
 
-    def last_fits(self) -> list[int]:
-        """Returns the number of the latest `fit` that used each synchronized variable."""
+    def last_sections(self) -> list[int]:
+        """Returns the latest section of the script that used each synchronized variable."""
 
     def read(self) -> list[np.ndarray]:
         """Returns the values of the synchronized variables."""

@@ -24,7 +24,7 @@ class _Steps(Protocol):
 class _State(NamedTuple):
     values: list[np.ndarray]
     specs: list[VariableSpec]
-    last_fits: list[int]
+    last_sections: list[int]
 
 
 class StateSync:
@@ -164,7 +164,7 @@ class StateSync:
     def _restore(self, source: int | None = None, **conditions: bool) -> None:
         session, store = self._session, self._store
         session.request_variables(self._steps.run, source, fit=self.fit, **conditions)
-        state = session.receive_variables(store.specs(), store.last_fits())
+        state = session.receive_variables(store.specs(), store.last_sections())
         assert state is not None and state.told is not None
         if not state.told.keep:
             self._steps.drop_deferred_update()
@@ -201,9 +201,9 @@ class StateSync:
         self._steps.settle()
         for request in () if self.lacks_state else session.take_state_requests():
             step = max(self._steps.run, self.resume_at)
-            values, specs, last_fits = self._frozen or self._read()
-            session.give_variables(request, step, values, specs, self.rounds, last_fits)
+            values, specs, last_sections = self._frozen or self._read()
+            session.give_variables(request, step, values, specs, self.rounds, last_sections)
 
     def _read(self) -> _State:
         # The values come first: a variable that is freed meanwhile then has no name.
-        return _State(self._store.read(), self._store.specs(), self._store.last_fits())
+        return _State(self._store.read(), self._store.specs(), self._store.last_sections())

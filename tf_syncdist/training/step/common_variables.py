@@ -10,6 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.errors import ModelMismatchError
+from tf_syncdist.propagation import variable_matching
 from tf_syncdist.training.runtime.divergence import VariableKey
 from tf_syncdist.training.runtime.variable_usage import VariableUsage
 from tf_syncdist.training.step.traced_step import TracedStep
@@ -19,9 +20,12 @@ from tf_syncdist.training.tf_internals.variables import Spec, VariableRegistry, 
 
 
 class _Use(NamedTuple):
-    """The latest `fit` that used a variable, and how many namesakes it had used before that."""
+    """The latest section that used a variable, and how many namesakes it had used before that.
 
-    fit: int
+    `variable_matching.py` defines sections.
+    """
+
+    section: int
     namesakes: int
 
 
@@ -33,7 +37,7 @@ class _Entry:
         name: Keras' path of the variable if an optimizer has used it; otherwise TensorFlow's name.
         given_name: Its name on the source of its broadcast, if the names differ there.
         use: With the name, this identifies the variable on all workers.
-        previous_use: The value of `use` before the current `fit`.
+        previous_use: The value of `use` before the current section.
         common_sum: For a variable that workers add to, its last value that was common to all.
     """
 
@@ -46,9 +50,8 @@ class _Entry:
 
     @property
     def key(self) -> VariableKey:
-        fit, namesakes = self.use or (0, 0)
-        name = self.given_name or self.name
-        return f"{name} #{namesakes + 1}" if namesakes else name, fit
+        section, namesakes = self.use or (0, 0)
+        return variable_matching.unique_name(self.given_name or self.name, namesakes), section
 
 
 class CommonState:
@@ -75,7 +78,7 @@ class CommonState:
         self._common: list[_Entry] = []
         self._new: list[tf.Variable] = []
         self._restored: set[int] = set()
-        self._fit = 0
+        self._section = 0
         self._namesakes: collections.Counter[str] = collections.Counter()
         self._in_last_step: set[int] = set()
         # A custom loop has no result, so a straggler may still need its last model's variables.
@@ -98,19 +101,24 @@ class CommonState:
     # The `fit` calls and steps that use the variables.
 
     def begin_fit(self, fit: int) -> None:
-        self._fit = fit
-        self._namesakes.clear()
+        self._begin_section(variable_matching.section_of(fit, has_ended=False))
         self.changed_in_fit.clear()
         self._registry.expect_garbage()
 
-    def end_fit(self) -> None:
+    def end_fit(self, fit: int) -> None:
+        self._begin_section(variable_matching.section_of(fit, has_ended=True))
         self._retained, self._restored = [], set()
+
+    def _begin_section(self, section: int) -> None:
+        if section != self._section:
+            self._section = section
+            self._namesakes.clear()
 
     def forget_steps(self) -> None:
         """Discards the steps of a failed `fit`, which some workers may never have begun."""
         self.usage.clear()
         for entry in self._common:
-            if entry.use and entry.use.fit == self._fit and entry.previous_use:
+            if entry.use and entry.use.section == self._section and entry.previous_use:
                 entry.use = entry.previous_use
                 self._namesakes[entry.name] -= 1
 
@@ -123,7 +131,7 @@ class CommonState:
         self._in_last_step = traced_step.used
         if not self.usage.record(traced_step.used):
             return False
-        used = self._registry.containers(traced_step.variables)
+        used = self._used_by(traced_step)
         self._record_use(traced_step, used)
         if traced_step.written is not None:
             scalars = [variable for variable in used if not variable.shape.rank]
@@ -131,13 +139,17 @@ class CommonState:
             self.changed_in_fit.update({id(v): v for v in (*written, *scalars)})
         return True
 
+    def _used_by(self, traced_step: TracedStep) -> list[tf.Variable]:
+        """Returns the variables of a step, in an order that is the same on all workers."""
+        return self._registry.containers(traced_step.variables)
+
     def _record_use(self, traced_step: TracedStep, variables: Sequence[tf.Variable]) -> None:
         for optimizer, _ in traced_step.updates:
             self.name_by_path([*optimizer.variables, *adapter.trained_by(optimizer)])
         for entry in map(self._entry, variables):
-            if entry.use is None or entry.use.fit != self._fit:
+            if entry.use is None or entry.use.section != self._section:
                 entry.previous_use = entry.use
-                entry.use = _Use(self._fit, self._namesakes[entry.name])
+                entry.use = _Use(self._section, self._namesakes[entry.name])
                 self._namesakes[entry.name] += 1
 
     # New variables.
@@ -147,7 +159,7 @@ class CommonState:
         self._restored = {id(variable) for variable in restored}
 
     def unsynchronized(self, traced_step: TracedStep) -> list[Spec]:
-        used, known = self._registry.containers(traced_step.variables), set(self._common)
+        used, known = self._used_by(traced_step), set(self._common)
         self._record_use(traced_step, used)
         chosen = vars_lib.synchronized(used, self._accumulates_sums)
         self._new = [v for v in chosen if self._entry(v) not in known]
@@ -184,7 +196,7 @@ class CommonState:
             for name, v in pairs
         ]
 
-    def last_fits(self) -> list[int]:
+    def last_sections(self) -> list[int]:
         return [entry.key[1] for entry in self._common]
 
     def read(self) -> list[np.ndarray]:
@@ -199,7 +211,7 @@ class CommonState:
             if value is not None:
                 vars_lib.assign([variable], [value])
             elif id(variable) in self._in_last_step and id(variable) in self.usage.current:
-                raise _missing(entry.key[0], variable)
+                raise _missing(entry.name, variable)
         self.now_common(self._alive())
         self._registry.reset_compression()
         if self._accumulates_sums:

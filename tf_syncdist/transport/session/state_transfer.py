@@ -79,7 +79,7 @@ class _Incoming:
 
     def variables(self) -> list[UsedVariable]:
         specs = [(v.name, v.dtype, tuple(v.shape)) for v in self.manifest.variables]
-        return _with_fits(specs, self.manifest.last_fits)
+        return _with_sections(specs, self.manifest.last_sections)
 
     def value(self, position: int, spec: Spec) -> np.ndarray:
         name, dtype, shape = spec
@@ -92,8 +92,8 @@ class _Incoming:
         return value.reshape(shape)
 
 
-def _with_fits(specs: Sequence[Spec], last_fits: Sequence[int]) -> list[UsedVariable]:
-    return list(map(UsedVariable, specs, last_fits or [0] * len(specs)))
+def _with_sections(specs: Sequence[Spec], last_sections: Sequence[int]) -> list[UsedVariable]:
+    return list(map(UsedVariable, specs, last_sections or [0] * len(specs)))
 
 
 class StateTransfer(SessionPart):
@@ -188,7 +188,7 @@ class StateTransfer(SessionPart):
         values: Sequence[np.ndarray],
         variables: Sequence[Spec] = (),
         rounds: int = 0,
-        last_fits: Sequence[int] = (),
+        last_sections: Sequence[int] = (),
     ) -> None:
         """Sends this worker's variables as they are before run `run`.
 
@@ -197,7 +197,7 @@ class StateTransfer(SessionPart):
             variables: What they are, so that the receiver may want some of them, or have them in
                 another order; not said at the start.
             rounds: How many rounds this worker has taken part in, one way or another.
-            last_fits: The latest `fit` that used each variable.
+            last_sections: The latest section that used each one; see `variable_matching.py`.
         """
         if not request:
             values = [values[number] for number in self._differing]
@@ -205,7 +205,7 @@ class StateTransfer(SessionPart):
         if variables:
             specs = [pb.VariableSpec(name=n, dtype=d, shape=s) for n, d, s in variables]
             manifest = pb.StateManifest(request=request, step=run, rounds=rounds, variables=specs)
-            manifest.last_fits.extend(last_fits)
+            manifest.last_sections.extend(last_sections)
             exchanges = self._link.exchanges
             manifest.lineage, manifest.is_void = exchanges.lineage, exchanges.is_void
             self._send(stream, pb.ToAggregator(state_manifest=manifest))
@@ -219,7 +219,7 @@ class StateTransfer(SessionPart):
                 self._send(stream, pb.ToAggregator(state_chunk=chunk), buffer)
 
     def receive_variables(
-        self, specs: Sequence[Spec], last_fits: Sequence[int] = ()
+        self, specs: Sequence[Spec], last_sections: Sequence[int] = ()
     ) -> GivenVariables | None:
         """Waits for a requested state, or for the broadcast of new variables.
 
@@ -263,7 +263,9 @@ class StateTransfer(SessionPart):
             if not start:
                 told = state.manifest
                 has_values = not (told.keep or told.is_overtaken)
-                values = self._pick(state, _with_fits(specs, last_fits)) if has_values else []
+                values = (
+                    self._pick(state, _with_sections(specs, last_sections)) if has_values else []
+                )
                 return GivenVariables(state.run, values, told.rounds, (), told)
             self.hold(start)
         for position, number in enumerate(self._differing):
