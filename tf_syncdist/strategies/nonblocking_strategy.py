@@ -37,8 +37,14 @@ class _NonblockingFitHooks(MixingFitHooks):
         self._may_find_job = not worker.role.aggregators and worker.is_chief
 
     def before_reading_model(self) -> None:
+        missed = self.worker.member and self.worker.controller.missed
+        if missed and self.worker.lifecycle.current is None:
+            raise missed.error()
         # Other workers may have trained since this worker's last step.
         self._strategy.synchronize()
+
+    def may_save(self, is_epoch_end: bool) -> bool:
+        return self.worker.controller.missed is None
 
     def testing(self, call: KerasCall) -> contextlib.AbstractContextManager:
         self.before_reading_model()
@@ -93,7 +99,12 @@ class NonblockingStrategy(MixingStrategy):
         self._exchanger = self._make_exchanger()
         self._worker.epochs = OwnEpochs()
         self._worker.controller = NonblockingSteps(
-            session, self._exchanger, period, lambda: self._worker.fit, say
+            session,
+            self._exchanger,
+            period,
+            lambda: self._worker.fit,
+            say,
+            lambda: self._worker.lifecycle.is_fit_past,
         )
         script = ScriptCollectives(session, lambda: None, lambda: None, say)
         self._worker.lifecycle = AsyncLifecycle(session, self._controller, script)

@@ -19,9 +19,13 @@ VICTIMS, PHASES = task.ARGUMENTS.get("victims", []), task.ARGUMENTS.get("phases"
 SKIPS = task.ARGUMENTS.get("skips_finished")
 X = np.random.default_rng(0).normal(size=(48, 4)).astype("float32")
 Y = X[:, :2].sum(axis=1, keepdims=True)
-if "period" in task.ARGUMENTS["options"]:
-    patience = {name: value for name, value in task.patience().items() if name != "bucket_bytes"}
-    strategy = tf_syncdist.ModelAveragingStrategy(**task.ARGUMENTS["options"], **patience)
+if "strategy" in task.ARGUMENTS:
+    patience = {
+        name: task.PATIENCE[name] for name in ("connect_timeout_seconds", "timeout_seconds")
+    }
+    strategy = getattr(tf_syncdist, task.ARGUMENTS["strategy"])(
+        **task.ARGUMENTS["options"], **patience
+    )
 else:
     strategy = task.sync_replicas(**task.ARGUMENTS["options"])
 keras.utils.set_random_seed(0)
@@ -161,6 +165,35 @@ def fit_then_loop():
     print("final weights:", tf_syncdist.variables_sha256(student.weights + teacher.weights))
     # A custom loop has no result, so a restarted worker needs these.
     return teacher, student
+
+
+def two_models():
+    """Worker 1 stays in the second `fit` until the launcher ends it."""
+
+    def wait_for(name):
+        deadline = time.monotonic() + 200
+        while not Path(name).exists():
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+
+    def after_batch(batch, logs):
+        Path(f"second.{strategy.worker_index}").touch()
+        wait_for("wrong.keras" if strategy.worker_index else "second.1")
+        reach("second")
+
+    def meet(batch, logs):
+        Path(f"first.{strategy.worker_index}").touch()
+        wait_for(f"first.{1 - strategy.worker_index}")
+
+    for units, hook in ((1, meet), (task.ARGUMENTS["units"], after_batch)):
+        with strategy.scope():
+            model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(units)])
+            model.compile("sgd", "mse")
+        callbacks = [keras.callbacks.LambdaCallback(on_train_batch_end=hook)]
+        model.fit(X, Y, batch_size=8, verbose=0, callbacks=callbacks)
+        if strategy.worker_index == 0:
+            is_restarted = Path("second.0").exists()
+            model.save("wrong.keras" if is_restarted else "first.keras")
 
 
 models = globals()[task.ARGUMENTS["script"]]()

@@ -139,7 +139,11 @@ def assert_workers_agree(log):
 @pytest.mark.slow("other-scripts")
 @pytest.mark.parametrize("period", [1, 10])
 def test_model_averaging_survives_a_restart_between_two_calls(period, tmp_path):
-    job = {"script": "fine_tuning", "options": {"period": period}}
+    job = {
+        "script": "fine_tuning",
+        "strategy": "ModelAveragingStrategy",
+        "options": {"period": period},
+    }
     log, saved = launch(tmp_path, "--max_restarts=1", victims=[0], phases=["head save"], **job)
     assert_workers_agree(log)
     assert saved["all"]["loss"][-1] < saved["head"]["loss"][-1]
@@ -150,3 +154,15 @@ def test_a_custom_loop_does_not_restore_the_namesakes_of_an_earlier_fit(tmp_path
     faults = {"victims": [0], "phases": ["loop 20"]}
     log, _ = launch(tmp_path, "--max_restarts=1", script="fit_then_loop", options={}, **faults)
     assert_workers_agree(log)
+
+
+@pytest.mark.slow("other-scripts")
+@pytest.mark.parametrize(
+    ("strategy", "units"), [("ElasticAveragingStrategy", 1), ("GossipStrategy", 2)]
+)
+def test_an_asynchronous_chief_saves_no_model_that_it_has_missed(strategy, units, tmp_path):
+    job = {"script": "two_models", "strategy": strategy, "units": units, "options": {}}
+    flags = ("--max_restarts=1", "--num_ps=1", "--stop_on_failure")
+    log, _ = launch(tmp_path, *flags, status=1, victims=[0], phases=["second"], **job)
+    assert "ResultUnavailableError: This worker has missed `fit` call 1" in log, log
+    assert [path.name for path in tmp_path.glob("*.keras")] == ["first.keras"]

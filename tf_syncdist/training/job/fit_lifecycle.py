@@ -197,6 +197,10 @@ class AsyncLifecycle(JobLifecycle):
         super().__init__(session, steps, script)
         self.rejoined_at = session.came_again
 
+    @property
+    def is_fit_past(self) -> bool:
+        return self.current is not None and self.current.start.kind is StartKind.COMPLETED
+
     @contextlib.contextmanager
     def _running(self, fit: Fit) -> Iterator[None]:
         job = self.rejoined_at

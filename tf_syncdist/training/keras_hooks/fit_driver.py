@@ -60,6 +60,8 @@ class StrategyHooks(Protocol):
 
     def begin_epoch(self, epoch: int) -> None: ...
 
+    def may_save(self, is_epoch_end: bool) -> bool: ...
+
     def end_epoch(self) -> None: ...
 
     def end_fit(self) -> None: ...
@@ -207,7 +209,9 @@ class FitDriver:
         if not self._result.is_training and not self._only_fetches_model:
             cleanup.enter_context(shared_files.without_output(callbacks))
         elif worker.member is not None:
-            cleanup.enter_context(shared_files.guarding_checkpoints(callbacks, worker.may_save))
+            cleanup.enter_context(
+                shared_files.guarding_checkpoints(callbacks, self._hooks.may_save)
+            )
             count_steps, files = worker.inputs.count_steps, self._hooks.files
             cleanup.enter_context(files.fitting(fit, callbacks, count_steps, self._result))
 

@@ -114,6 +114,10 @@ class FitHooks:
     def begin_epoch(self, epoch: int) -> None:
         """Called after the user's `on_epoch_begin` callbacks, in a synchronous job."""
 
+    def may_save(self, is_epoch_end: bool) -> bool:
+        """Returns whether a `ModelCheckpoint` may write the current weights."""
+        return self.worker.may_save(is_epoch_end)
+
     def end_epoch(self) -> None:
         """Called after the user's `on_epoch_end` callbacks, in a synchronous job."""
 

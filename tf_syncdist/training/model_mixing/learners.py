@@ -100,6 +100,9 @@ class MixedVariables:
     def is_like(self, other: "MixedVariables") -> bool:
         return [id(v) for v in self._common] == [id(v) for v in other._common]
 
+    def includes(self, other: "MixedVariables") -> bool:
+        return other.is_alive and {*map(id, other._common)} <= {*map(id, self._common)}
+
     def has(self, variable: object) -> bool:
         """Returns whether a model variable takes part in model averaging."""
         return any(variable is v for v in self._common)

@@ -13,6 +13,7 @@ import numpy as np
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport
 from tf_syncdist.training.model_mixing.exchangers import Exchanger, Key
+from tf_syncdist.training.model_mixing.missed_models import MissedModel
 from tf_syncdist.training.runtime.controller import remember_first_error
 from tf_syncdist.transport.session.session import Session
 
@@ -25,7 +26,8 @@ class NonblockingSteps:
     """Takes a worker through its runs; no run waits for another worker.
 
     The program may look at the model on any thread, also during a run. `fit` returns how many fits
-    have begun, which every worker counts alike.
+    have begun, which every worker counts alike. `is_fit_past` returns whether the job had completed
+    the current one before this process joined.
     """
 
     session: Session
@@ -33,9 +35,11 @@ class NonblockingSteps:
     period: int
     fit: Callable[[], int]
     on_notice: Callable[[str], None]
+    is_fit_past: Callable[[], bool] = bool
 
     def __post_init__(self) -> None:
         self.run = 0
+        self.missed: MissedModel | None = None
         self.error: BaseException | None = None
         # Exchangers hold one conversation at a time. Whoever talks waits for its answer with a
         # deadline, and so does whoever waits for the lock. A run that begins may have to look.
@@ -58,10 +62,14 @@ class NonblockingSteps:
             is_new = known is None or not known.is_like(model)
             if is_new:
                 self._check_new(model)
+                if self.missed is not None:
+                    self.missed.check_replaced_by(model)
                 # The other variables may be in this model, too.
                 self.settle()
             if is_new or self._was_rewritten:
                 self._start(model, self._next_key(is_new))
+            if self.missed is not None and self.missed.is_valid_in(self.fit()):
+                self.missed = None
             due = np.array(self.run % self.period == 0)
             self.run += 1
             self._is_behind = self._is_running = True
@@ -184,7 +192,12 @@ class NonblockingSteps:
         # What is written from here on is not in what this begins with.
         self._was_rewritten = False
         self._begun_in = self.fit()
-        values, self._key = self.exchanger.start(model.specs, model.read(own=False), key)
+        own, self.missed = model.read(own=False), None
+        values, self._key = self.exchanger.start(model.specs, own, key)
+        if self._key[0] > self.fit():
+            self.missed = MissedModel(model, self.fit(), valid_from=self._key[0])
+        elif self.is_fit_past() and all(map(np.array_equal, values, own)):
+            self.missed = MissedModel(model, self.fit(), valid_from=None)
         model.assign(values, own=True)
         former = [m for m in self._trained if m.is_alive and not m.is_like(model)]
         self._trained = [*former, model]
