@@ -169,6 +169,20 @@ def test_a_restarted_script_may_skip_finished_calls(worker):
         job.check()
 
 
+@pytest.mark.parametrize("worker", [0, 1])
+@pytest.mark.parametrize("job", ["one host", "ps and backup worker"])
+def test_a_new_model_trains_while_a_worker_is_suspended(job, worker):
+    def suspend_for_long(host):
+        peer, world = host.job.hosts[1 - worker], host.job.world
+        host.worker.suspended_until = world.now + 60
+        world.at(59.0, lambda: completed.append(len(peer.outcomes)))
+
+    for seed, point in enumerate([(1, "step 1"), (1, "returned"), (2, "epoch begun")]):
+        completed = []
+        ScriptJob(seed, JOBS[job], {(worker, *point): suspend_for_long}).check()
+        assert completed == [3], point
+
+
 def test_a_worker_raises_if_a_result_is_gone(monkeypatch):
     monkeypatch.setenv(BUDGET_VARIABLE, "0")
     job = ScriptJob(0, JOBS["hosts"], {(1, 2, "step 1"): FitHost.kill_worker})

@@ -115,7 +115,8 @@ def independent_functions():
         model = Agent()
         model.networks = [keras.Sequential([keras.Input((3,)), layers.Dense(1)]) for _ in range(2)]
         updates = [updater(each, number == worker) for number, each in enumerate(model.networks)]
-        model.compile()
+        # Only a strategy builds this unused optimizer, so it must have no slots.
+        model.compile("sgd")
     return fit(model, ARRAYS[0].astype("float32"), batch_size=8)
 
 

@@ -73,9 +73,9 @@ def new_model():
     return model
 
 
-def fit(name, model, *data, callbacks=(), **options):
+def fit(name, model, *data, epochs=3, callbacks=(), **options):
     callbacks = [tf_syncdist.callbacks.BackupAndRestore("backups"), *callbacks, Phases(name)]
-    return model.fit(*data, epochs=3, verbose=0, callbacks=callbacks, **options).history
+    return model.fit(*data, epochs=epochs, verbose=0, callbacks=callbacks, **options).history
 
 
 def save(name, model, **values):
@@ -165,6 +165,60 @@ def fit_then_loop():
     print("final weights:", tf_syncdist.variables_sha256(student.weights + teacher.weights))
     # A custom loop has no result, so a restarted worker needs these.
     return teacher, student
+
+
+class Augmented(keras.utils.PyDataset):
+    num_batches = 3
+
+    def __init__(self):
+        super().__init__()
+        self.order = np.arange(len(X))
+
+    def __getitem__(self, index):
+        rows = self.order[index::3]
+        return X[rows] + np.random.normal(0, 0.1, (16, 4)).astype("float32"), Y[rows]
+
+    def on_epoch_end(self):
+        np.random.shuffle(self.order)
+
+
+def stages():
+    model, data = new_model(), Augmented()
+    for stage in range(3):
+
+        def begin_epoch(epoch, logs):
+            reach(f"epoch {epoch}")
+
+        callbacks = [keras.callbacks.LambdaCallback(on_epoch_begin=begin_epoch)]
+        first, end = [(0, 1), (1, 6), (6, 7)][stage]
+        fit(f"stage {stage}", model, data, initial_epoch=first, epochs=end, callbacks=callbacks)
+        save(f"stage {stage}", model, drawn=np.random.rand())
+
+
+def suspended_chief():
+    """Worker 0 is stopped from the first fold until worker 1 has saved in the second one."""
+
+    def begin_epoch(epoch, logs):
+        if (strategy.worker_index, fold, epoch) == (0, 0, 1):
+            os.kill(os.getpid(), signal.SIGSTOP)
+        if (strategy.worker_index, fold, epoch) == (1, 1, 2):
+            os.kill(chief, signal.SIGCONT)
+
+    chief = strategy.broadcast(os.getpid())
+    for fold in range(2):
+        name, model = f"fold {fold}", new_model()
+        callbacks = [
+            keras.callbacks.ModelCheckpoint(
+                "best.weights.h5", save_best_only=True, save_weights_only=True
+            ),
+            keras.callbacks.CSVLogger(f"{name}.csv", append=True),
+            keras.callbacks.LambdaCallback(on_epoch_begin=begin_epoch),
+        ]
+        data = (X, Y + 5 * fold)
+        history = fit(name, model, *data, validation_data=data, callbacks=callbacks)
+        model.load_weights("best.weights.h5")
+        loss = np.mean((model(X) - data[1]) ** 2)
+        np.testing.assert_allclose(loss, min(history["val_loss"]), rtol=1e-3)
 
 
 def two_models():

@@ -33,3 +33,8 @@ def test_a_file_that_the_script_puts_there_is_read(overwrite, shared):
     shared.with_name("new").write_text("new")
     overwrite(shared.with_name("new"), shared)
     assert Path(private_copies.path_to_read(shared)).read_text() == "new"
+
+
+def test_removing_the_file_spares_the_later_one(shared):
+    os.remove(shared)
+    assert shared.read_text() == "later fold"

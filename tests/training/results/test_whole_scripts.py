@@ -166,3 +166,19 @@ def test_an_asynchronous_chief_saves_no_model_that_it_has_missed(strategy, units
     log, _ = launch(tmp_path, *flags, status=1, victims=[0], phases=["second"], **job)
     assert "ResultUnavailableError: This worker has missed `fit` call 1" in log, log
     assert [path.name for path in tmp_path.glob("*.keras")] == ["first.keras"]
+
+
+@pytest.mark.slow("other-scripts")
+def test_a_self_shuffling_dataset_continues_across_calls(uninterrupted, tmp_path):
+    job = {"script": "stages", **WITH_DROPOUT}
+    launch(tmp_path, status=137, victims=[0, 1], phases=["epoch 3"], **job)
+    log, saved = launch(tmp_path, "--max_restarts=1", victims=[0], phases=["stage 1 save"], **job)
+    assert saved == uninterrupted("stages", is_elastic=False), log
+
+
+@pytest.mark.slow("other-scripts")
+def test_a_suspended_chief_and_its_stand_in_share_their_files(tmp_path):
+    launch(tmp_path, "--stop_on_failure", script="suspended_chief", backup_workers=1, options={})
+    for fold in range(2):
+        lines = (tmp_path / f"fold {fold}.csv").read_text().splitlines()
+        assert [line.partition(",")[0] for line in lines] == ["epoch", "0", "1", "2"]

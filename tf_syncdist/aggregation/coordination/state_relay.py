@@ -26,6 +26,10 @@ _MOST_REQUESTS = 16
 # How long a worker that needs a state waits for somebody who has one.
 _NOBODY_SECONDS = 45.0
 
+# A broadcast waits this long for a worker that has missed its heartbeats. Tracing a large model can
+# block them for several seconds.
+_SILENT_SECONDS = 30.0
+
 
 class Request(NamedTuple):
     """Who needs a state, and who was asked for it; see `StateRelay.ask`."""
@@ -42,6 +46,8 @@ class _Start:
         self.manifests: dict[int, tuple[Variable, ...]] = {}
         self.hashes: dict[int, tuple[int, ...]] = {}
         self.source = 0
+        # Unresponsive workers that it has started without. They restore a peer's state instead.
+        self.skipped: frozenset[int] = frozenset()
         self.agreed = False
         self.given = False
         self.failed = False
@@ -73,6 +79,7 @@ class StateRelay(JobPart):
         self._starts: dict[int, _Start] = {}
         self._requests: dict[int, Request] = {}
         self._ids = itertools.count(1)
+        self._silent_since: dict[int, float] = {}
         # Requests for which there is nobody to ask at the moment, and when they came.
         self._pending: dict[int, tuple[pb.StateRequest, float]] = {}
         # By giver, how many bytes it has sent without being told that it may send more.
@@ -130,14 +137,21 @@ class StateRelay(JobPart):
         joining = {worker for worker, (asked, _) in self._pending.items() if asked.needs_step}
         return (roster.present | roster.counted | (roster.away & sources)) - joining
 
+    def _find_unresponsive(self) -> frozenset[int]:
+        now, silent = self._clock(), self._roster.present - self._roster.counted
+        self._silent_since = {worker: self._silent_since.get(worker, now) for worker in silent}
+        return frozenset(w for w in silent if now - self._silent_since[w] > _SILENT_SECONDS)
+
     def decide(self) -> None:
         """Starts each broadcast for which all workers are ready, or whose source has been lost."""
-        expected = self._expected
+        everyone, unresponsive = self._expected, self._find_unresponsive()
         for step, start in self._starts.items():
+            skipped = unresponsive.difference(start.manifests)
+            expected = everyone - skipped
             is_settled = start.failed or start.given or (start.agreed and start.source in expected)
             if is_settled or not expected or not expected <= start.manifests.keys():
                 continue
-            start.agreed, start.source = True, min(expected)
+            start.agreed, start.source, start.skipped = True, min(expected), skipped
             error = first_difference(start.manifests, start.source)
             start.failed = bool(error)
             self._tell_verdict(step, error)
@@ -152,7 +166,9 @@ class StateRelay(JobPart):
         verdict = pb.ManifestVerdict(
             step=run, error=error, names=names, differing=differing, source=start.source
         )
-        self._streams.tell_all(pb.ToWorker(manifest_verdict=verdict))
+        for worker in self._streams:
+            if worker not in start.skipped:
+                self._streams.tell(worker, pb.ToWorker(manifest_verdict=verdict))
 
     def _give(self, start: _Start) -> None:
         """Takes note that all workers hold the variables of a start alike."""
@@ -185,7 +201,7 @@ class StateRelay(JobPart):
                 "only after all workers have reported matching variable lists. Received: "
                 f"worker={worker}, step={message.step}."
             )
-        self._hand_on(relayed, self._streams.keys() - {worker})
+        self._hand_on(relayed, self._streams.keys() - {worker} - start.skipped)
         if is_last and not start.given:
             self._give(start)
 
@@ -292,6 +308,8 @@ class StateRelay(JobPart):
 
     def tick(self) -> None:
         """Asks again for the workers that could be given nothing before."""
+        if self._silent_since:
+            self.decide()
         self._cancel_overtaken()
         self._let_more_come()
         for receiver, (asked, since) in list(self._pending.items()):

@@ -212,9 +212,10 @@ class LaunchedJob:
     def _cancel_late_restarts(self) -> None:
         """Gives up the restarts that can no longer join the job."""
         for task in verdict.late_restarts(self._workers):
+            action = "stopping the restarted" if task.running else "not restarting"
             task.abandon_restart()
             self._failed.append(task)
-            self.relay.say(f"not restarting {task.name}, because training has finished")
+            self.relay.say(f"{action} {task.name}, because training has finished")
             self._stop_services_if_unused()
 
     def _stop_services_if_unused(self) -> None:

@@ -77,6 +77,8 @@ class Fit:
         leader: The worker that writes the callbacks' files and logs warnings: the lowest one that
             took part in the start.
         attachment: A small value of the driver. At the end, the lowest worker's replaces it.
+        is_staggered: Whether worker 0 was late for it, or this worker has ended it after the job.
+            Another worker may then write the same files, for this or a different `fit`.
     """
 
     number: int
@@ -86,6 +88,7 @@ class Fit:
     result: FitResult | None = None
     leader: int = 0
     attachment: Any = None
+    is_staggered: bool = False
 
     def resume(self, epoch: int, step: int) -> None:
         """Moves the start to the position of a checkpoint, unless the job has passed that epoch."""

@@ -332,6 +332,9 @@ class SyncLifecycle(JobLifecycle):
             met = session.collectives.reduce(FIT_END.at(step, fit.number), terms)
             is_any_incomplete, fit.attachment = met.values
             is_needed |= bool(is_any_incomplete) or len(met.workers) < session.config.num_workers
+            is_chief_late = fit.leader != 0 or (self._worker == 0 and fit.start.is_late)
+            has_job_moved_on = session.job_state.epoch.fit > self.number
+            fit.is_staggered |= is_chief_late or has_job_moved_on
             self._observer.on_workers_met(met.workers)
         if is_complete:
             if is_needed:

@@ -118,6 +118,8 @@ class FitDriver:
         if worker.has_rounds:
             self._hooks.warnings.release(fit.attachment or ())
             self._result.callbacks.check_best_model()
+            if fit.is_staggered and self._result.is_training and not call.is_legacy:
+                self._result.separate_from_other_writers()
         if self.resumable is not None:
             self.resumable.checkpointer.keep_until_script_ends()
 
@@ -177,7 +179,7 @@ class FitDriver:
             shuffles=bool(arguments.get("shuffle", True)),
             share=(self._index, worker.role.num_workers) if hooks.deals_batches else (0, 1),
             is_replayed=worker.controller.replays if skips and worker.member else None,
-            share_random_state=order.share_python_state,
+            share_random_state=order.end_python_epoch,
         )
 
     def _with_callbacks(self) -> contextlib.AbstractContextManager:

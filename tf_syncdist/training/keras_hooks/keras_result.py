@@ -30,12 +30,15 @@ class KerasResult(TrainingResult):
         return super().capture() | {
             "stopped": bool(vars(self._call.model).get("stop_training")),
             "end_epoch": self.end_epoch,
+            "python_states": {} if self.order is None else self.order.python_states(),
             "earlier_files": self.callbacks.saves.read_earlier_files(),
             "files": [file_identity(path) for path in self.callbacks.saves.paths],
         }
 
     def restore(self, result: FitResult) -> None:
         if not self.is_training and self.end_epoch < result["end_epoch"]:
+            if self.order is not None:
+                self.order.replay_python_states(result["python_states"])
             self._skip_input(range(self._call.first_epoch, result["end_epoch"]))
         super().restore(result)
         self.end_epoch = result["end_epoch"]
@@ -57,6 +60,12 @@ class KerasResult(TrainingResult):
                 "the restored `fit` does not advance its generator. That is harmless unless the "
                 "script reads this generator again; if it does, create a new one for each `fit`"
             )
+
+    def separate_from_other_writers(self) -> None:
+        """Undoes the effects of a second writer of the callbacks' files; see `Fit.is_staggered`."""
+        self.callbacks.saves.write_private_copies()
+        if self._worker.role.task_index == 0:
+            self.callbacks.remove_duplicate_rows()
 
     # `shared_files.CallbackOutput`.
 

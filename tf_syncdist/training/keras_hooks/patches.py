@@ -8,7 +8,7 @@ TensorFlow; a single worker gets those of `resources.py` with its strategy.
 Two other changes are not functions: `Model.stop_training` becomes a descriptor (see
 `StopTraining`), and `warnings.showwarning` is wrapped (see `common_warnings.py`). Replacements that
 last only while a step is traced are made with `replacing.replaced_here`. A process that restores
-the file of a `ModelCheckpoint` also patches copying and renaming; see `private_copies.py`.
+the file of a `ModelCheckpoint` also patches a few file functions; see `private_copies.py`.
 """
 
 import functools

@@ -165,6 +165,7 @@ class SharedFiles:
         # Training is complete, whatever happens to the job now.
         with contextlib.suppress(AggregatorUnreachableError, ServiceError, WaitTimeoutError):
             are_complete = self._announce(fit, _FILES_COMPLETE, are_complete)
+        fit.is_staggered |= not are_complete
         if quiet and not are_complete:
             output.write_for_chief(fit.leader)
 

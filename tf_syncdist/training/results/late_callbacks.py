@@ -186,6 +186,17 @@ class LateCallbacks:
             if (logger in self.saves.silenced) == replaces_chief:
                 self._append_rows(logger)
 
+    def remove_duplicate_rows(self) -> None:
+        """Keeps one of the `CSVLogger` rows that both this worker and its stand-in have written."""
+        for logger in self._loggers:
+            rows, unique = _rows_of(logger), {}
+            for position, row in enumerate(rows):
+                is_of_other_fit = row[0].isdecimal() and int(row[0]) not in self.logs
+                unique[position if is_of_other_fit else tuple(row)] = row
+            if len(unique) < len(rows):
+                with tf.io.gfile.GFile(logger.filename, "w") as file:
+                    csv.writer(file, delimiter=logger.sep).writerows(unique.values())
+
     @property
     def _loggers(self) -> list[keras.callbacks.CSVLogger]:
         return [c for c in self._trainee.callbacks() if isinstance(c, keras.callbacks.CSVLogger)]

@@ -56,10 +56,10 @@ class ModelSaves:
             for key, callback in self._callbacks.items():
                 if private_copies.exists(callback.filepath):
                     warn(
-                        f"a restored `fit` call shares the file {callback.filepath!r} with a later "
-                        "one. That is harmless if the script reads it with Keras, `shutil` or "
-                        "`os.rename`. Other readers may get the later model; if there are any, "
-                        "give each call its own file name"
+                        f"several `fit` calls write {callback.filepath!r}, and a worker was late "
+                        "or restarted. That is harmless if the script reads the file with Keras, "
+                        "`shutil` or `os.rename`. Other readers may get another call's model; if "
+                        "there are any, give each call its own file name"
                     )
                 private_copies.drop(callback.filepath)
                 decide = getattr(callback, adapter.DECIDE_CHECKPOINT)
@@ -125,6 +125,10 @@ class ModelSaves:
             if not (is_up_to_date(path) and tf.io.gfile.exists(path)):
                 self._write(callback, save, path)
             self._write(callback, save, private_copies.create(path))
+
+    def write_private_copies(self) -> None:
+        for key, save in self._saves.items():
+            self._write(self._callbacks[key], save, private_copies.create(self._path_of(key)))
 
     def read_earlier_files(self) -> dict[str, bytes]:
         """Returns the files that were last written before this call, as by a preempted job."""

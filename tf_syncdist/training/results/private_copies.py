@@ -1,7 +1,7 @@
-"""Gives a script the version of a file that a restored `fit` had written.
+"""Gives a script the version of a file that a `fit` had written when it ended.
 
 Folds often share a `ModelCheckpoint` path, and load, copy or rename the file after each `fit`. When
-a restarted script gets there, that file may belong to a later fold, which still needs it.
+a late or restarted worker gets there, that file may belong to a later fold, which still needs it.
 """
 
 import contextlib
@@ -51,6 +51,8 @@ def _patch_file_functions() -> None:
     Patch(shutil, "open", _open, reason).install()
     Patch(os, "rename", _rename, reason).install()
     Patch(os, "replace", _rename, reason).install()
+    for name in ("remove", "unlink"):
+        Patch(os, name, _remove, "A later `fit` may still need the shared file.").install()
 
 
 def _open(original: Callable, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
@@ -73,3 +75,8 @@ def _rename(original: Callable, src: Any, dst: Any, **kwargs: Any) -> None:
         with contextlib.suppress(FileNotFoundError):
             os.remove(partial)
     drop(dst)
+
+
+def _remove(original: Callable, path: Any, **kwargs: Any) -> None:
+    if kwargs or not exists(path):
+        original(path, **kwargs)

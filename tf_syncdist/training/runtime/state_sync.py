@@ -112,8 +112,8 @@ class StateSync:
         if not (is_late or session.config.elastic or session.wait_started().in_progress):
             # It is connected while it catches up, so the job may not report it as absent.
             self._warn(
-                f"worker {self._worker} missed the broadcast of the initial variables because its "
-                "connection broke. The job skips its share of each batch until it has caught up, "
+                f"worker {self._worker} missed the broadcast of the initial variables because it "
+                "was unreachable. The job skips its share of each batch until it has caught up, "
                 "so the result may differ from a run without failures. Restart the job if you "
                 "need an exact result"
             )

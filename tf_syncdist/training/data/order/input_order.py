@@ -231,6 +231,11 @@ class InputOrder:
         if self._generators is not None:
             self._generators.end_pass(key)
 
+    def end_python_epoch(self, epoch: int) -> None:
+        """Like `share_python_state`, before a `PyDataset` shuffles itself."""
+        if self._generators is not None:
+            self._generators.end_epoch(epoch)
+
     def progress(self) -> list[int]:
         """Returns how far training has advanced each shuffle."""
         return [shuffle.progress for shuffle in self._shuffles.values()]

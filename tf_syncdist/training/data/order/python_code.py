@@ -49,8 +49,8 @@ class GlobalGenerators:
 
     Attributes:
         journal: The states of the generators that the program has seeded, at the end of every pass
-            and at the start of the last one; `None` unless checkpoints need them. With these, a
-            resumed job repeats the shuffles that a `PyDataset` has done between its epochs.
+            and at the start of the last one; `None` unless checkpoints or results need them. With
+            these, a resumed job repeats the shuffles that a `PyDataset` has done between epochs.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class GlobalGenerators:
         self._seed = seed
         self._worker = worker
         self._has_threads = has_threads
-        self._has_diverged = False
+        self._has_diverged = self._records_epochs = False
         self.journal: dict[tuple, list] | None = None
         self._replayed: dict[tuple, list] = {}
 
@@ -108,8 +108,16 @@ class GlobalGenerators:
 
     def end_pass(self, key: int | str) -> None:
         """Returns the generators to a state that all workers share."""
-        self._at_boundary("end", key)
+        # With `initial_epoch` or `steps_per_epoch`, a pass has the number of another epoch.
+        if not self._records_epochs:
+            self._at_boundary("end", key)
         self._reseed("end", key, includes_seeded=self._has_diverged)
+
+    def end_epoch(self, epoch: int) -> None:
+        """The same before a `PyDataset`'s `on_epoch_end`. The journal then counts in epochs."""
+        self._records_epochs, self.journal = True, self.journal or {}
+        self._at_boundary("end", epoch)
+        self.end_pass(epoch)
 
     def _reseed(self, *key: object, includes_seeded: bool) -> None:
         """Reseeds the generators, but preserves a user-seeded sequence where possible."""
