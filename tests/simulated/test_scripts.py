@@ -12,6 +12,7 @@ import pytest
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.checkpoints.backup_matching import BackupOwner, CallIdentity, match
+from tf_syncdist.training.job.fit_lifecycle import StartKind
 from tf_syncdist.training.job.result_file import BUDGET_VARIABLE
 
 from .fits import FitHost, FitJob, FitProgram
@@ -181,6 +182,22 @@ def test_a_new_model_trains_while_a_worker_is_suspended(job, worker):
         completed = []
         ScriptJob(seed, JOBS[job], {(worker, *point): suspend_for_long}).check()
         assert completed == [3], point
+
+
+@pytest.mark.parametrize("worker", [0, 1])
+def test_a_fit_does_not_begin_with_fewer_than_min_workers(worker):
+    class NeedsBoth(ScriptJob):
+        def config(self, host):
+            return super().config(host)._replace(min_workers=2)
+
+    def record_start(host):
+        starts.append(host.program.lifecycle.current.start.kind)
+
+    starts = []
+    for seed in range(10):
+        faults = {(worker, 2, "returned"): FitHost.kill_worker, (worker, 3, "begun"): record_start}
+        NeedsBoth(seed, JOBS["one host"], faults).check()
+    assert starts == 10 * [StartKind.FRESH]
 
 
 def test_a_worker_raises_if_a_result_is_gone(monkeypatch):

@@ -120,7 +120,11 @@ class CollectiveHost(JobPart):
             in_first_step: See `break_deadlock`.
         """
         roster, rounds = self._roster, self._rounds
-        job = JobProgress(self._clock(), roster.counted, roster.needed, rounds.begun, self._cutoff)
+        is_over = self._quorum.state.job_over is not None
+        is_paused = len(roster.counted) < self._hello.min_workers and not is_over
+        job = JobProgress(
+            self._clock(), roster.counted, roster.needed, rounds.begun, self._cutoff, is_paused
+        )
         while True:
             for key, (arrivals, _, _) in list(self._open.items()):
                 arrivals.is_superseded = arrivals.rule.is_ordered and self._has_later(key)

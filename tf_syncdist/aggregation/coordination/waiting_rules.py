@@ -18,6 +18,7 @@ class JobProgress(NamedTuple):
         steps_begun: Returns how many steps a worker has begun.
         cutoff: Applies the straggler policy to the time of the first data, the number of workers
             that have arrived, and the number that can arrive in all.
+        is_paused: Whether training waits until `min_workers` workers are live again.
     """
 
     now: float
@@ -25,6 +26,7 @@ class JobProgress(NamedTuple):
     needed: frozenset[int]
     steps_begun: Callable[[int], int]
     cutoff: Callable[[float, int, int], Decision]
+    is_paused: bool = False
 
 
 @dataclasses.dataclass(eq=False)
@@ -60,7 +62,10 @@ class Arrivals:
     def decide(self, job: JobProgress) -> Decision:
         """Decides whether the collective closes now."""
         awaited, wait_for = self.awaited(job), self.rule.wait_for
-        if not awaited:
+        # The job cannot train yet anyway, and a worker that returns would miss its first steps.
+        is_limited = self.rule.patience_seconds > 0 and self.first_data_at is not None
+        awaits_return = job.is_paused and wait_for == pb.WAIT_FOR_LIVE and is_limited
+        if not (awaited or awaits_return):
             return Decision(True, None, "no other worker can arrive")
         if self.first_data_at is None:
             # Otherwise a straggler that has replayed every step could close it without any data.
