@@ -31,5 +31,5 @@ def test_workers_that_come_again_take_over_the_central_model(tmp_path: Path) -> 
     # They have as many learners as the others have found to be worth while.
     everywhere = [n for lives in job.lives.values() for n in lives if n.result]
     assert len(everywhere) >= 3
-    assert len({life.result["learners"] for life in everywhere}) == 1
+    assert {life.result["learners"] for life in everywhere} == {2}
     assert job.text.count("learners per device\n") == 1

@@ -302,7 +302,9 @@ class ModelAveragingStrategy(MixingStrategy):
 
     def _prepare_input(self, call: KerasCall, dataset: tf.data.Dataset) -> tf.data.Dataset:
         tunes, self._tunes = self._tunes, False
-        if tunes and not (self.has_trained or self._tracer.counted_alone()[0]):
+        # A rejoining worker starts at the job's step, although it has run none.
+        has_run_steps = self.has_trained and self._central.runs_done
+        if tunes and not (has_run_steps or self._tracer.counted_alone()[0]):
             dataset = tune(
                 self._tracer, call, dataset, self._member and self._member.session, self._lifted
             )

@@ -5,8 +5,11 @@ import numpy as np
 import tensorflow as tf
 
 import tf_syncdist
+from tf_syncdist.training.model_mixing import learner_tuning
 
 BATCH_SIZE = 4
+# On any machine, the job must choose another number of learners than a new process has.
+learner_tuning._runs_per_second = lambda model, batch, learners: 1.0 if learners <= 2 else 0.1
 
 
 class Trace(member.Trace):

@@ -42,7 +42,8 @@ class MixingState(CommonState):
         # that has restored an earlier `fit` therefore creates them in another order.
         used = super()._used_by(traced_step)
         of_script = [v for v in used if not v.name.startswith(_PREFIX)]
-        moves = (getattr(variable, "move", None) for variable in of_script)
+        # `getattr` would read a metric variable, and so start a reduction.
+        moves = (vars(variable).get("move") for variable in of_script)
         ranks = {id(move.distributed): rank for rank, move in enumerate(moves) if move is not None}
         private = (v for v in used if v.name.startswith(_PREFIX))
         return [*of_script, *sorted(private, key=lambda v: (v.name, ranks.get(id(v), 0)))]
