@@ -31,13 +31,15 @@ def environment(home: Path) -> dict[str, str]:
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
         "RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S": "200",
         "RAY_USAGE_STATS_ENABLED": "0",
+        # By default, Ray's processes have so low a priority that other tests starve them.
+        "RAY_worker_niceness": "0",
     }
 
 
 @pytest.mark.skipif(
     importlib.util.find_spec("ray") is None, reason="needs Ray: pip install '.[ray]'"
 )
-@pytest.mark.timeout(290)
+@pytest.mark.timeout(820)
 def test_the_job_goes_on_from_its_backup_when_a_worker_is_killed(tmp_path: Path) -> None:
     death = tmp_path / "worker_1_was_killed"
     # Ray's sockets lie there, and their paths may have 107 characters.
@@ -50,7 +52,9 @@ def test_the_job_goes_on_from_its_backup_when_a_worker_is_killed(tmp_path: Path)
             text=True,
         )
         try:
-            output, _ = job.communicate(timeout=270)
+            output, _ = job.communicate(timeout=800)
+        except subprocess.TimeoutExpired as error:
+            pytest.fail(f"timed out after this output:\n{(error.output or b'').decode()}")
         finally:
             # Ray ends its processes when the one that has started it ends.
             with contextlib.suppress(ProcessLookupError):

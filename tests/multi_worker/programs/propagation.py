@@ -204,7 +204,7 @@ CASES: dict[str, Callable[[], keras.Model]] = {
 
 
 def main() -> None:
-    results = {}
+    results, models = {}, []
     for number, (name, train) in enumerate(CASES.items()):
         if name not in task.ARGUMENTS.get("only", CASES):
             continue
@@ -214,6 +214,8 @@ def main() -> None:
         controller._plans.clear()
         counts = task.Counts(strategy)
         model = train()
+        # When a dropped model leaves the common state depends on the garbage collector.
+        models.append(model)
         uses = [key[1] for key in controller._plans if key[1] is not None]
         # A run whose update waits is not counted yet.
         controller.settle()

@@ -47,7 +47,9 @@ def check(strategy, monkeypatch):
             model.make_train_function()
         with adapter.FuncGraph("step").as_default():
             planned = planning.plan_of(tracer, model, "train", model.train_step, batch, 2)
-        run.before = [variable.numpy() for variable in tracer.registry.alive()]
+        # Otherwise the models of earlier tests may be freed before the comparison.
+        run.variables = tracer.registry.alive()
+        run.before = [variable.numpy() for variable in run.variables]
         found = example_mixing.warnings_for(tracer, model, batch, planned.assumptions, False, True)
         return model, warnings + found
 
