@@ -53,6 +53,7 @@ SLOW = (
     "python -m benchmarks.propagation",
     "python -m benchmarks.public_programs",
     "python -m benchmarks.recovery",
+    "python -m benchmarks.results",
     "python -m benchmarks.scale",
     "python -m benchmarks.speedup",
     "python -m benchmarks.time_to_accuracy",
