@@ -41,6 +41,23 @@ def validation_batches(model: keras.Model) -> int | None:
     return -(-batches.steps_per_epoch // batches.steps_per_execution) * batches.steps_per_execution
 
 
+# Older releases read a batch in the step's graph. At the end of the input, that graph still adds a
+# static batch size to the count of the loss, which makes the loss of every shard too small.
+_MAY_READ_IN_STEP = tuple(map(int, keras.__version__.split(".")[:2])) < (3, 16)
+
+
+class _ReadEagerly:
+    """Makes Keras read each batch before the step. `OutOfRangeError` ends the iteration."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset, self.element_spec = dataset, dataset.element_spec
+
+    def __iter__(self) -> Iterator[Any]:
+        batches = iter(self._dataset)
+        while True:
+            yield batches.get_next()
+
+
 @contextlib.contextmanager
 def validating(model: keras.Model, dataset: Any) -> Iterator[Any]:
     """Lets `evaluate`, called by `fit`, read another dataset to its end; yields Keras' iterator.
@@ -48,6 +65,9 @@ def validating(model: keras.Model, dataset: Any) -> Iterator[Any]:
     `fit` makes that iterator once, and there is no public way to give `evaluate` another one.
     """
     batches = model._eval_epoch_iterator
+    is_stock = type(model).make_test_function is keras.Model.make_test_function
+    if _MAY_READ_IN_STEP and is_stock and model.steps_per_execution == 1:
+        dataset = _ReadEagerly(dataset)
     as_unknown = {
         "_distributed_dataset": dataset,
         "data_adapter": CountedBatches(batches.data_adapter, None),
