@@ -12,6 +12,8 @@ import pytest
 from tf_syncdist.errors import BackupError
 from tf_syncdist.training.checkpoints import backup_names
 from tf_syncdist.training.checkpoints.backup_directory import BackupDirectory
+from tf_syncdist.training.checkpoints.backup_matching import CallIdentity
+from tf_syncdist.training.checkpoints.backup_search import DirectoryHistory
 from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.training.checkpoints.job_backups import JobBackups, TeamOfOne
 from tf_syncdist.training.checkpoints.storage.fsspec_urls import FsspecStorage
@@ -316,3 +318,20 @@ def test_a_call_that_hangs_fails_at_its_deadline_and_threads_do_not_pile_up():
     finally:
         released.set()
     assert len(calls) <= 3
+
+
+def test_a_retry_raises_if_the_first_attempt_has_completed_its_backup(tmp_path):
+    def call(statements, history):
+        directory = BackupDirectory(tmp_path, 1, print)
+        return JobBackups(directory, 0, "host", print, CallIdentity(statements), history)
+
+    team, retry = TeamOfOne(0), call(2, DirectoryHistory())
+    retry.start(team)
+    retry.save(Checkpoint(7, owner=retry.owner), retry.plan(team))
+    history = DirectoryHistory()
+    found = call(1, history).start(team)
+    # While the first attempt has not completed, the retry resumes it.
+    assert call(2, history).start(team).checkpoint.epoch == 7
+    history.closed.add(found.name.training)
+    with pytest.raises(BackupError, match="would repeat the training"):
+        call(2, history).start(team)

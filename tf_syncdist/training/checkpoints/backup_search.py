@@ -50,6 +50,8 @@ class DirectoryHistory:
         opened: The trainings that its calls have started or resumed.
         closed: The trainings of its completed calls. No later call may resume them.
         unclear: The trainings that it could not assign to a call, and must keep.
+        adopted: The trainings that it has resumed although other statements had written them, by
+            `CallIdentity.statements`. That is right if the user has edited the call since.
         owners: The owner of each checkpoint that it has read.
         wait_for_write: Waits until the last result has been written.
     """
@@ -57,6 +59,7 @@ class DirectoryHistory:
     opened: set[int] = dataclasses.field(default_factory=set)
     closed: set[int] = dataclasses.field(default_factory=set)
     unclear: set[int] = dataclasses.field(default_factory=set)
+    adopted: dict[int, int] = dataclasses.field(default_factory=dict)
     owners: dict[BackupName, BackupOwner] = dataclasses.field(default_factory=dict)
     wait_for_write: Callable[[], object] = lambda: None
 
@@ -137,9 +140,13 @@ class BackupSearch:
         described = sorted(pair for report in reports.values() for pair in report["owners"])
         known = {training: BackupOwner.parse(owner) for (_, training), owner in described}
         call = BackupOwner.parse(reports[min(reports)]["call"])
+        self._check_not_adopted(call)
         found = backup_matching.match(
             call, {training: known.get(training) for training in newest}, opened
         )
+        for training in known.keys() & set(found.own) - opened:
+            if (statements := known[training].identity.statements) != call.identity.statements:
+                self._history.adopted[statements] = training
         for training in newest.keys() & known.keys() - set(found.own):
             self.of_other_calls[training] = (newest[training], known[training])
         if self._worker == min(reports):
@@ -148,6 +155,15 @@ class BackupSearch:
         self._history.unclear.update(found.unclear)
         self._history.unclear.difference_update(found.own)
         return found.own
+
+    def _check_not_adopted(self, call: BackupOwner) -> None:
+        if self._history.adopted.get(call.identity.statements) in self._history.closed:
+            raise BackupError(
+                "An earlier `fit` call has resumed and completed this call's backup in "
+                f"{self._directory.path}, so this call would repeat the training. If it retries "
+                "the earlier call, make it only after an exception, and run the script again. "
+                "Otherwise give each call a new directory."
+            )
 
     def _explain(self, unclear: list[BackupName], outdated: list[BackupName]) -> None:
         if unclear:
