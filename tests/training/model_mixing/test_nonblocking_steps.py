@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from tf_syncdist.errors import ResultUnavailableError
 from tf_syncdist.observability.mixing_reports import Exchanges
 from tf_syncdist.training.model_mixing.nonblocking_steps import NonblockingSteps
 
@@ -26,6 +27,9 @@ class Model:
     def is_like(self, other: "Model") -> bool:
         """See `MixedModel`, as for the others."""
         return self.variable == other.variable
+
+    def includes(self, other: "Model") -> bool:
+        return other.variable in self.variable.split()
 
     def has(self, variable: object) -> bool:
         """."""
@@ -199,9 +203,17 @@ def test_another_model_is_trained_where_the_program_is(worker: Worker) -> None:
     worker.step(Model("one"))
     worker.others.key = None
     worker.fit = 2
-    worker.step(Model("other"))
+    worker.step(Model("one and more"))
     worker.fit = 3
     worker.step(Model("one"))
     with pytest.raises(ValueError, match="cannot alternate"):
-        worker.step(Model("other"))
+        worker.step(Model("one and more"))
     assert worker.others.asked == [(1, 0), (2, 0), (3, 0)]
+
+
+def test_a_late_worker_does_not_leave_a_missed_model_behind(worker: Worker) -> None:
+    worker.others.key = (2, 0)
+    worker.step(Model("teacher"))
+    worker.fit = 2
+    with pytest.raises(ResultUnavailableError, match="missed `fit` call 1"):
+        worker.step(Model("student"))
