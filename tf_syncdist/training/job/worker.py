@@ -23,12 +23,12 @@ from tf_syncdist.training.job.learning_rates import CommonRates, copy_rates
 from tf_syncdist.training.job.membership import Membership, ScriptEnd, say
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.job.script_collectives import ScriptCollectives
-from tf_syncdist.training.job.script_frame import ScriptFrame
 from tf_syncdist.training.job.seeds import Seeds
 from tf_syncdist.training.job.sync_lifecycle import SyncLifecycle
 from tf_syncdist.training.metrics.epoch_state import EpochState
 from tf_syncdist.training.metrics.step_logs import StepLogs
 from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.training.runtime.script_frame import ScriptFrame
 from tf_syncdist.training.step.common_variables import CommonState
 from tf_syncdist.training.tf_internals.variables import VariableRegistry
 from tf_syncdist.transport.session.session import Session, SessionConfig

@@ -7,7 +7,7 @@ import pytest
 
 START = """
 import atexit, sys
-from tf_syncdist.training.job.script_frame import ScriptFrame
+from tf_syncdist.training.runtime.script_frame import ScriptFrame
 frame = (lambda: ScriptFrame())()
 assert not frame.has_returned
 atexit.register(lambda: print(frame.has_returned))
