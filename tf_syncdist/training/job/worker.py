@@ -28,7 +28,6 @@ from tf_syncdist.training.job.sync_lifecycle import SyncLifecycle
 from tf_syncdist.training.metrics.epoch_state import EpochState
 from tf_syncdist.training.metrics.step_logs import StepLogs
 from tf_syncdist.training.runtime.controller import RunController
-from tf_syncdist.training.runtime.script_frame import ScriptFrame
 from tf_syncdist.training.step.common_variables import CommonState
 from tf_syncdist.training.tf_internals.variables import VariableRegistry
 from tf_syncdist.transport.session.session import Session, SessionConfig
@@ -72,7 +71,6 @@ class Worker:
         self.lifecycle = FitLifecycle()
         self.restored_steps = 0
         self._duty = ChiefDuty()
-        self._script = ScriptFrame()
         self._slices_batches = slices_batches
         self._job_seed: int | None = None
         self._logged: set[str] = set()
@@ -128,8 +126,8 @@ class Worker:
     def _share_caught_error(self) -> None:
         """Lets a script finish normally that has caught an exception from its last `fit`."""
         assert self.member is not None
-        cause = self.member.failure
-        if cause and cause.is_of_program and self._script.has_returned and self._ends_by_itself():
+        cause, script = self.member.failure, self.lifecycle.script_frame
+        if cause and cause.is_of_program and script.has_returned and self._ends_by_itself():
             self._sync.failures.report()
             self.member.failure = None
 
@@ -220,7 +218,7 @@ class Worker:
         if error is None:
             # Frameworks such as Hydra turn an exception from `fit` into `sys.exit(1)`.
             has_failed = in_fit is not None and issubclass(in_fit, Exception)
-            return not has_failed or self._script.has_returned
+            return not has_failed or self.lifecycle.script_frame.has_returned
         was_training = in_fit is not None or self.lifecycle.current is not None
         is_of_script = isinstance(error, Exception) and not isinstance(error, SyncDistError)
         return is_of_script and not was_training and not departures.will_restart()
