@@ -58,8 +58,8 @@ class ModelSaves:
                     warn(
                         f"several `fit` calls write {callback.filepath!r}, and a worker was late "
                         "or restarted. That is harmless if the script reads the file with Keras, "
-                        "`shutil` or `os.rename`. Other readers may get another call's model; if "
-                        "there are any, give each call its own file name"
+                        "`shutil.copy`, `shutil.move` or `os.rename`. Other readers may get "
+                        "another call's model; if there are any, give each call its own file name"
                     )
                 private_copies.drop(callback.filepath)
                 decide = getattr(callback, adapter.DECIDE_CHECKPOINT)

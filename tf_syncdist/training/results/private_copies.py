@@ -4,16 +4,22 @@ Folds often share a `ModelCheckpoint` path, and load, copy or rename the file af
 a late or restarted worker gets there, that file may belong to a later fold, which still needs it.
 """
 
+import atexit
 import contextlib
+import errno
 import os
 import shutil
 import tempfile
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
+from tf_syncdist.training.runtime.script_frame import ScriptFrame
 from tf_syncdist.training.tf_internals.patching import Patch
 
 _folders: dict[str, tempfile.TemporaryDirectory] = {}
+# The paths that the script has removed or renamed, and whose shared files it must not see.
+_removed: set[str] = set()
 
 
 def create(path: str) -> str:
@@ -32,12 +38,40 @@ def path_to_read(path: Any) -> Any:
     """Returns the file that has what `path` had at this point of an uninterrupted script."""
     if not exists(path):
         return path
+    _check_not_removed(path)
     return os.path.join(_folders[_key_of(path)].name, os.path.basename(path))
 
 
 def drop(path: Any) -> None:
     if exists(path):
         _folders.pop(_key_of(path)).cleanup()
+        _removed.discard(_key_of(path))
+
+
+def _check_not_removed(path: Any) -> None:
+    if _removed and _key_of(path) in _removed:
+        raise FileNotFoundError(
+            errno.ENOENT,
+            "The script has removed or renamed this file. It is still listed, because a later "
+            "`fit` may need it. Check with `os.path.exists`, or give each `fit` its own file name",
+            os.fspath(path),
+        )
+
+
+def _hide(path: Any) -> None:
+    """Removes a file for this process now, and for all others once the script has finished."""
+    _check_not_removed(path)
+    _removed.add(_key_of(path))
+    script = ScriptFrame()
+    script.find_main()
+    atexit.register(_remove_if_finished, _key_of(path), script)
+
+
+def _remove_if_finished(path: str, script: ScriptFrame) -> None:
+    if path in _removed and script.has_returned:
+        drop(path)
+        with contextlib.suppress(FileNotFoundError):
+            os.remove(path)
 
 
 def _key_of(path: Any) -> str:
@@ -53,6 +87,19 @@ def _patch_file_functions() -> None:
     Patch(os, "replace", _rename, reason).install()
     for name in ("remove", "unlink"):
         Patch(os, name, _remove, "A later `fit` may still need the shared file.").install()
+    stat = os.stat
+    for owner in (os, Path):
+        Patch(owner, "stat", _stat, "The next fold may load the file if it exists.").install()
+    # `shutil` looks the function up in these sets.
+    for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+        if stat in supported:
+            supported.add(os.stat)
+
+
+def _stat(original: Callable, path: Any, **kwargs: Any) -> os.stat_result:
+    if kwargs.get("dir_fd") is None:
+        _check_not_removed(path)
+    return original(path, **kwargs)
 
 
 def _open(original: Callable, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
@@ -74,9 +121,12 @@ def _rename(original: Callable, src: Any, dst: Any, **kwargs: Any) -> None:
     finally:
         with contextlib.suppress(FileNotFoundError):
             os.remove(partial)
+    _hide(src)
     drop(dst)
 
 
 def _remove(original: Callable, path: Any, **kwargs: Any) -> None:
     if kwargs or not exists(path):
         original(path, **kwargs)
+    else:
+        _hide(path)
