@@ -114,6 +114,8 @@ def test_status_0_means_that_a_chief_has_saved_all_files(phase, status, uninterr
         assert "no chief has run the script to its end" in log and "teacher" not in saved
         log, saved = launch(tmp_path, **job)
         assert log.count("already complete; restoring its result") == 3
+    else:
+        assert log.count("new models start from the weights of worker 1") == 1, log
     assert_close(saved, uninterrupted("distillation", is_elastic=True), log)
 
 

@@ -46,6 +46,7 @@ class StateSync:
         self._worker = session.config.worker
         self._synchronized: weakref.WeakSet[StepRecord] = weakref.WeakSet()
         self._frozen: _State | None = None
+        self._has_replaced_worker_0 = False
 
     @property
     def skips_step(self) -> bool:
@@ -89,6 +90,7 @@ class StateSync:
         while not session.agree(step, specs, store.read_new()):
             if self._worker == session.states.source:
                 session.give_variables(0, step, store.read_new())
+                self._warn_if_successor()
                 return True
             if (state := session.receive_variables(specs)) is not None:
                 store.assign_new(state.values)
@@ -99,6 +101,16 @@ class StateSync:
             if not session.states.has_new_source:
                 break
         return False
+
+    def _warn_if_successor(self) -> None:
+        if self._worker and not self._has_replaced_worker_0:
+            self._has_replaced_worker_0 = True
+            self._warn(
+                "worker 0 is absent, so new models start from the weights of worker "
+                f"{self._worker}. That is harmless if all workers build and load their models in "
+                "the same way. Weights that only worker 0 had loaded are missing; if there are "
+                "any, load them on all workers and restart the job"
+            )
 
     def _join(self) -> None:
         session, is_late = self._session, self.lacks_state
