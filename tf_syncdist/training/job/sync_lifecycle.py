@@ -256,6 +256,10 @@ class SyncLifecycle(JobLifecycle):
     def _meet_peers(self, fit: Fit) -> None:
         """Waits for the others at the start of a `fit`, and admits those that have skipped one."""
         session, controller, state = self._session, self._controller, self._state
+        if not state.lacks_state and 0 < state.resume_at == controller.run:
+            # It has restored the state after the previous call's last step. The job would not wait
+            # for it until its next step, which is too late for the search for checkpoints.
+            state.join_level(session.exchanges.lineage, state.rounds)
         position = (controller.run, session.exchanges.lineage, state.rounds)
         terms = [(Combination.LARGEST, self._has_skipped_fits), (Combination.ONE, position)]
         # The label is common if its maximum and its minimum among up-to-date workers are equal.
