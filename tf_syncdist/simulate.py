@@ -30,9 +30,7 @@ flags.DEFINE_string(
     f"Distribution of step times: {', '.join(laws.NAMES)}, or trace. A value may follow, such as "
     "lognormal:0.3 or regime_switching:2.5. Default: trace if there is one, else chen2016.",
 )
-flags.DEFINE_integer(
-    "nodes", None, "Number of nodes, for --law=regime_switching.", lower_bound=1
-)
+flags.DEFINE_integer("nodes", None, "Number of nodes, for --law=regime_switching.", lower_bound=1)
 flags.DEFINE_string("trace", None, "A file with recorded step times.")
 flags.DEFINE_list(
     "cutoff",
@@ -48,6 +46,7 @@ flags.DEFINE_boolean(
     "Whether late workers finish their step, as real workers do, instead of starting the next "
     "round with the others.",
 )
+flags.DEFINE_boolean("paper_rule", False, "Whether adaptive cutoffs use min_gain=None.")
 flags.DEFINE_integer("first_round", 0, "First round to include in the results.", lower_bound=0)
 flags.DEFINE_integer("seed", 0, "Seed of the step times.", lower_bound=0)
 flags.DEFINE_boolean(
@@ -61,9 +60,7 @@ flags.DEFINE_float(
 flags.DEFINE_string(
     "model", None, "Keras model file. Predicts its speed-up with PriorityPropagation by bandwidth."
 )
-flags.DEFINE_float(
-    "compute_seconds", 0.3, "For --model: compute time per step.", lower_bound=1e-6
-)
+flags.DEFINE_float("compute_seconds", 0.3, "For --model: compute time per step.", lower_bound=1e-6)
 flags.DEFINE_string("plot", None, "File for a figure; needs `pip install matplotlib`.")
 flags.DEFINE_string("json_out", None, "File for all results, with drops per worker.")
 

@@ -21,8 +21,8 @@ from tf_syncdist.cutoff import (
     RoundTimes,
 )
 from tf_syncdist.cutoff.planning import PlannedPolicy, least_count
+from tf_syncdist.cutoff.policies.count_choice import best_count
 from tf_syncdist.cutoff.policies.learned import LearnedCutoff
-from tf_syncdist.cutoff.policies.order_statistics import best_count
 from tf_syncdist.cutoff.predictors import models
 from tf_syncdist.cutoff.predictors.markov import Markov
 from tf_syncdist.cutoff.predictors.network import Network
@@ -153,10 +153,10 @@ def policies(
         f"backup:{few}": BackupWorkers(few),
         "backup:best": BackupWorkers(sweep(measured, busy, most=16).best),
         "deadline:best": best_deadline(measured),
-        "elfving": Elfving(),
-        "order_statistics": OrderStatistics(),
+        "elfving": Elfving(min_gain=None),
+        "order_statistics": OrderStatistics(min_gain=None),
         "learned:smoother": Alone("smoother"),
-        "learned": LearnedCutoff(),
+        "learned": LearnedCutoff(min_gain=None),
     }
     if model is not None:
         found["learned:chains"] = Alone("chains", model)

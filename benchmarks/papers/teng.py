@@ -51,7 +51,7 @@ def _best_cutoff_of_normal_times() -> tuple[str, bool]:
             seconds = laws.law(f"normal:{cv}").sample(rounds, workers, np.random.default_rng(2))
             throughputs = static_throughputs(seconds)
             gained.append(throughputs.max() / throughputs[-1] - 1)
-            planner = Elfving().planner(workers)
+            planner = Elfving(min_gain=None).planner(workers)
             for row in seconds[:20]:
                 planner.observe(RoundTimes(0, row, row.max(), np.ones(workers, bool)))
             found.append(planner.plan().count)
@@ -71,7 +71,8 @@ def _prediction() -> tuple[str, bool]:
     oracle = oracle_throughput(seconds, _LEAST)
     static = static_throughputs(seconds)
     learned, elfving = (
-        simulate(seconds, policy).throughput / oracle for policy in (LearnedCutoff(), Elfving())
+        simulate(seconds, policy).throughput / oracle
+        for policy in (LearnedCutoff(min_gain=None), Elfving(min_gain=None))
     )
     best, full = static.max() / oracle, static[-1] / oracle
     figure = (
@@ -159,7 +160,7 @@ def _time_to_accuracy() -> tuple[str, bool]:
     seconds = _regimes(1000)
     (full_steps, full), (steps, learned) = (
         _seconds_to_accuracy(simulate(seconds, policy), 0.93)
-        for policy in (FullSync(), LearnedCutoff())
+        for policy in (FullSync(), LearnedCutoff(min_gain=None))
     )
     figure = (
         f"93 % accuracy after {steps} updates instead of {full_steps}, in {learned / full:.2f} of "

@@ -10,4 +10,4 @@ _DEFAULTS = dict.fromkeys(
 def parsed(**given: object) -> SimpleNamespace:
     """Returns flags as they are after parsing, when these were given."""
     others = {"sweep": False, "late_workers_stay_busy": False, "seed": 0, "first_round": 0}
-    return SimpleNamespace(**{**_DEFAULTS, **others, **given})
+    return SimpleNamespace(**{**_DEFAULTS, **others, "paper_rule": False, **given})

@@ -20,12 +20,25 @@ class RoundTimes(NamedTuple):
             gradients arrived; NaN if they had not arrived when the round closed.
         closed_seconds: Duration of the round. A present worker with a NaN time took longer.
         present: bool, shape `(num_workers,)`. Whether each worker was able to take part.
+        gap_seconds: Time between the previous round and this one, as for the update.
+        late_seconds: float64, shape `(num_workers,)`, or `None`. For a late worker, its step time
+            as estimated from its latest steps; NaN if that is unknown.
     """
 
     run: int
     seconds: np.ndarray
     closed_seconds: float
     present: np.ndarray
+    gap_seconds: float = 0.0
+    late_seconds: np.ndarray | None = None
+
+    def with_late_workers(self) -> "RoundTimes":
+        """Returns the round with the times that late workers would need after a punctual start."""
+        if self.late_seconds is None:
+            return self
+        is_late = self.present & np.isnan(self.seconds)
+        estimates = np.maximum(self.late_seconds, self.closed_seconds)
+        return self._replace(seconds=np.where(is_late, estimates, self.seconds), late_seconds=None)
 
 
 class Plan(NamedTuple):
@@ -165,6 +178,11 @@ def check_number(name: str, value: Any, most: float, what: str) -> None:
 def check_integer(name: str, value: Any, least: int) -> None:
     is_integer = isinstance(value, int) and not isinstance(value, bool)
     check(is_integer and value >= least, name, value, f"an integer of at least {least}")
+
+
+def check_min_gain(min_gain: Any) -> None:
+    if min_gain is not None and min_gain != 0:
+        check_number("min_gain", min_gain, 100, "a number from 0 to 100, such as 0.1, or None")
 
 
 def check_min_fraction(min_fraction: Any) -> None:

@@ -8,8 +8,8 @@ import numpy as np
 
 from tf_syncdist.cutoff import BackupWorkers, CutoffPolicy, Plan
 from tf_syncdist.cutoff.planning import PlannedPolicy, least_count
+from tf_syncdist.cutoff.policies.count_choice import best_count
 from tf_syncdist.cutoff.policies.learned import Lesson
-from tf_syncdist.cutoff.policies.order_statistics import best_count
 from tf_syncdist.cutoff.policies.replay import oracle_throughput, static_throughputs
 from tf_syncdist.cutoff.predictors.models import RunTimeModel
 from tf_syncdist.simulation import microbatches

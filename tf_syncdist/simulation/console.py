@@ -1,5 +1,6 @@
 """`python -m tf_syncdist.simulate`: from its flags to what it prints."""
 
+import dataclasses
 import json
 import sys
 from pathlib import Path
@@ -78,6 +79,12 @@ def threshold(text: str) -> Threshold | None:
     return FixedThreshold(positive_number(value, "partial:SECONDS", text))
 
 
+def _with_paper_rule(policy: CutoffPolicy | Threshold) -> CutoffPolicy | Threshold:
+    if isinstance(policy, OrderStatistics | LearnedCutoff):
+        return dataclasses.replace(policy, min_gain=None)
+    return policy
+
+
 _WORKERS = 100
 _ROUNDS = 1000
 _CUTOFFS = ("backup:4",)
@@ -91,6 +98,8 @@ def run(arguments: flags.FlagValues) -> None:
         comparison.check()
     seconds, source, parts = _times(arguments)
     cutoffs = _cutoffs(arguments, seconds.shape[1], parts is not None)
+    if arguments.paper_rule:
+        cutoffs = {name: _with_paper_rule(policy) for name, policy in cutoffs.items()}
     first_round = arguments.first_round
     if first_round >= len(seconds):
         raise ValueError(

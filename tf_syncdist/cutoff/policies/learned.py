@@ -13,9 +13,10 @@ from tf_syncdist.cutoff.planning import (
     check,
     check_integer,
     check_min_fraction,
+    check_min_gain,
     least_count,
 )
-from tf_syncdist.cutoff.policies.order_statistics import best_count
+from tf_syncdist.cutoff.policies.count_choice import CountChoice
 from tf_syncdist.cutoff.policies.training import LEAST_ROUNDS, trained, untrained
 from tf_syncdist.cutoff.predictors import models
 from tf_syncdist.cutoff.predictors.models import RunTimeModel
@@ -26,6 +27,10 @@ from tf_syncdist.cutoff.traces import Recorder, Trace
 _PAST_ROUNDS = 50
 
 _MOST_ROUNDS = 4000
+
+# After a pause, or while the load moves to another worker, predictions are off for a round or two.
+# In a small job, following them costs more than reacting late to a real change.
+_PATIENCE, _SMALL_JOB = 5, 8
 
 # A model is trained anew when there are four times as many rounds, or so many more.
 _MOST_BETWEEN = 20_000
@@ -53,6 +58,9 @@ class LearnedCutoff(PlannedPolicy):
         min_fraction: Minimum fraction of workers to wait for, in (0, 1]. Raise it if updates from
             few workers are too noisy. Default: 0.25.
         seed: Non-negative seed for training and sampling. Default: 0.
+        min_gain: Gradients are dropped only if that is expected to raise the throughput by this
+            fraction, counting the time between rounds. `None` selects the paper's rule, which
+            drops for any gain within the round. Default: 0.1.
 
     Raises:
         ValueError: If an argument has the wrong type or is out of range.
@@ -74,6 +82,7 @@ class LearnedCutoff(PlannedPolicy):
     warmup_rounds: int = 500
     min_fraction: float = 0.25
     seed: int = 0
+    min_gain: float | None = 0.1
 
     def __post_init__(self) -> None:
         is_path = isinstance(self.model, str) and self.model != ""
@@ -81,6 +90,7 @@ class LearnedCutoff(PlannedPolicy):
         check_integer("warmup_rounds", self.warmup_rounds, LEAST_ROUNDS)
         check_integer("seed", self.seed, 0)
         check_min_fraction(self.min_fraction)
+        check_min_gain(self.min_gain)
 
     @classmethod
     def load(cls, path: str | os.PathLike, **arguments: Any) -> "LearnedCutoff":
@@ -129,6 +139,7 @@ class LearnedPlanner:
         self._policy = policy
         self._num_workers = num_workers
         self._least = least_count(policy.min_fraction, num_workers)
+        self._choice = CountChoice(policy.min_gain, _PATIENCE if num_workers < _SMALL_JOB else 1)
         self._recorder = Recorder(num_workers, max(_MOST_ROUNDS, policy.warmup_rounds))
         self._experts = Experts(untrained(num_workers, policy.seed))
         self._present = np.ones(num_workers, bool)
@@ -143,6 +154,7 @@ class LearnedPlanner:
     def observe(self, times: RoundTimes) -> None:
         if np.isnan(times.seconds).all():
             return
+        times = self._choice.observe(times)
         self._recorder.observe(times)
         self._experts.observe(times)
         self._present = times.present | ~np.isnan(times.seconds)
@@ -157,7 +169,7 @@ class LearnedPlanner:
                 "The step time model predicted a non-finite value: "
                 f"{order[~np.isfinite(order)][0]} from {self._experts.followed}."
             )
-        count = best_count(order, self._least)
+        count = self._choice.choose(order, self._least)
         reason = f"predicted by {self._experts.followed}{self._note}"
         return Plan(count, float(order[count - 1]), reason)
 

@@ -14,8 +14,10 @@ from tf_syncdist.cutoff.planning import (
     RoundTimes,
     check_integer,
     check_min_fraction,
+    check_min_gain,
     least_count,
 )
+from tf_syncdist.cutoff.policies.count_choice import CountChoice
 from tf_syncdist.cutoff.predictors.last_rounds import LastRounds
 from tf_syncdist.cutoff.predictors.predictor import expected_order
 
@@ -32,6 +34,9 @@ class OrderStatistics(PlannedPolicy):
             lower it if the same workers are slow for a few consecutive rounds. Default: 10.
         min_fraction: Minimum fraction of workers to wait for, in (0, 1]. Raise it if updates from
             few workers are too noisy. Default: 0.25.
+        min_gain: Gradients are dropped only if that is expected to raise the throughput by this
+            fraction, counting the time between rounds. `None` selects the paper's rule, which
+            drops for any gain within the round. Default: 0.1.
 
     Raises:
         ValueError: If an argument has the wrong type or is out of range.
@@ -53,10 +58,12 @@ class OrderStatistics(PlannedPolicy):
 
     window: int = 10
     min_fraction: float = 0.25
+    min_gain: float | None = 0.1
 
     def __post_init__(self) -> None:
         check_integer("window", self.window, 1)
         check_min_fraction(self.min_fraction)
+        check_min_gain(self.min_gain)
 
     def planner(self, num_workers: int) -> Planner:
         """Returns a new planner with an empty window."""
@@ -66,28 +73,22 @@ class OrderStatistics(PlannedPolicy):
 class OrderStatisticsPlanner:
     def __init__(self, policy: OrderStatistics, num_workers: int) -> None:
         self._least = least_count(policy.min_fraction, num_workers)
+        self._choice = CountChoice(policy.min_gain)
         self._present = np.ones(num_workers, bool)
         self._last = LastRounds(policy.window)
 
     def observe(self, times: RoundTimes) -> None:
         if times.present.any():
             self._present = times.present
-            self._last.observe(times)
+            self._last.observe(self._choice.observe(times))
 
     def plan(self) -> Plan:
         if not len(self._last):
             return Plan(len(self._present), None, "no round has completed yet")
         expected = expected_order(self._last.samples(self._present))
-        count = best_count(expected, self._least)
+        count = self._choice.choose(expected, self._least)
         reason = f"best of the last {len(self._last)} round(s)"
         return Plan(count, float(expected[count - 1]), reason)
-
-
-def best_count(expected_seconds: np.ndarray, least: int) -> int:
-    """Returns the c that maximises c / E[time of the c-th arrival]: `least`, all, or between."""
-    first = min(least, len(expected_seconds)) - 1
-    counts = np.arange(first + 1, len(expected_seconds) + 1)
-    return int(counts[np.argmax(counts / np.maximum(expected_seconds[first:], 1e-12))])
 
 
 _NORMAL = statistics.NormalDist()
@@ -108,6 +109,9 @@ class Elfving(OrderStatistics):
         window: Number of recent rounds to use, at least 1. Default: 20.
         min_fraction: Minimum fraction of workers to wait for, in (0, 1]. Raise it if updates from
             few workers are too noisy. Default: 0.25.
+        min_gain: Gradients are dropped only if that is expected to raise the throughput by this
+            fraction, counting the time between rounds. `None` selects the paper's rule, which
+            drops for any gain within the round. Default: 0.1.
 
     Raises:
         ValueError: If an argument has the wrong type or is out of range.
@@ -116,7 +120,7 @@ class Elfving(OrderStatistics):
 
     >>> import numpy as np
     >>> from tf_syncdist.cutoff import Elfving, RoundTimes
-    >>> planner = Elfving().planner(num_workers=158)
+    >>> planner = Elfving(min_gain=None).planner(num_workers=158)
     >>> seconds = np.random.default_rng(0).normal(1, 0.1, 158)
     >>> planner.observe(RoundTimes(0, seconds, seconds.max(), np.ones(158, bool)))
     >>> planner.plan().count
@@ -137,18 +141,22 @@ class Elfving(OrderStatistics):
 class ElfvingPlanner:
     def __init__(self, policy: Elfving, num_workers: int) -> None:
         self._least = least_count(policy.min_fraction, num_workers)
+        self._choice = CountChoice(policy.min_gain)
         self._num_workers = num_workers
+        self._last = LastRounds(policy.window)
         # Of each round the times that are known, how many were longer, and than what.
         self._rounds: collections.deque[tuple[np.ndarray, int, float]]
         self._rounds = collections.deque(maxlen=policy.window)
         self._mean, self._deviation = 0.0, 0.0
 
     def observe(self, times: RoundTimes) -> None:
+        times = self._choice.observe(times)
         known = times.seconds[times.present & ~np.isnan(times.seconds)]
         if not len(known):
             return
         late = int(times.present.sum()) - len(known)
         self._rounds.append((known, late, times.closed_seconds))
+        self._last.observe(times)
         self._estimate()
 
     def plan(self) -> Plan:
@@ -158,7 +166,9 @@ class ElfvingPlanner:
         expected = self._mean + self._deviation * normal_scores(len(known) + late)
         # A normal law knows negative times; contributions per second would be best just above 0.
         first = int(np.searchsorted(expected, 0.0, side="right")) + 1
-        count = best_count(expected, max(self._least, first))
+        # One outlier widens the distribution, which then promises a gain that does not exist.
+        measured = expected_order(self._last.samples(np.ones(len(expected), bool)))
+        count = self._choice.choose(expected, max(self._least, first), measured)
         reason = (
             f"normal distribution with mean {self._mean:.3g} s and standard deviation "
             f"{self._deviation:.2g} s over the last {len(self._rounds)} round(s)"

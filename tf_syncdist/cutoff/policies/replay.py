@@ -3,7 +3,7 @@
 import numpy as np
 
 from tf_syncdist.cutoff.planning import RoundTimes
-from tf_syncdist.cutoff.policies.order_statistics import best_count
+from tf_syncdist.cutoff.policies.count_choice import best_count
 from tf_syncdist.cutoff.predictors.predictor import Predictor, expected_order
 
 

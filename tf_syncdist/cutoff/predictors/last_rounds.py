@@ -35,7 +35,7 @@ class LastRounds:
         late = int(times.present.sum()) - len(known)
         if len(known) + late:
             tail = self._longer_than(times.closed_seconds, late)
-            row = np.concatenate((known, tail))
+            row = np.sort(np.concatenate((known, tail)))
             self._rows.append(row)
             self._logs.append(np.log(np.maximum(_resized(row, min(len(row), _ENOUGH)), 1e-6)))
 
