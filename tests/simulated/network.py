@@ -314,7 +314,7 @@ class Connection:
         self._up.send(KEY)
         self.send(first)
 
-    def report(self) -> pb.ReportReply:
+    def report(self, with_updates: bool = False) -> pb.ReportReply:
         return self._call_once(pb.ReportRequest())
 
     def abort(self, request: pb.AbortRequest) -> None:

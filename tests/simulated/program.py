@@ -249,7 +249,7 @@ class SharingProgram(Program):
             goes_on = True
             while goes_on:
                 gradient = np.zeros(self._size, "f4")
-                for piece in controller.take_share(_PIECES):
+                for piece, _ in controller.take_share(_PIECES):
                     compute()
                     gradient[piece] += 1
                 goes_on = controller.all_reduce_share([gradient])

@@ -178,6 +178,7 @@ class AllReduce(JobPart):
                 return
             if message.row_elements:
                 delivery.check_rows(key, message.row_elements, worker)
+            delivery.check_shares(key, message.worker_shares, worker)
             if not local_sums.admits(worker, key, spec, message.others):
                 return
             is_first = is_new and not local_sums.has_offered(worker, key)
@@ -271,6 +272,7 @@ def report_of(rounds: Rounds, cutoff: pb.CutoffReport | None = None) -> pb.Repor
                 nonfinite=counts.nonfinite,
                 step_seconds=counts.step_seconds,
                 input_seconds=counts.input_seconds,
+                busy_seconds=rounds.worker_times.busy_seconds(index),
             )
             for index, counts in enumerate(rounds.counts)
         ],

@@ -24,6 +24,8 @@ class WorkerReport(NamedTuple):
         nonfinite: Rounds in which it withheld its gradients because they contained NaN or Inf.
         step_seconds: Total step time, including the wait for input.
         input_seconds: Total time spent waiting for input.
+        busy_seconds: Median time of its recent steps, with input and callbacks, but without waits
+            for all-reduces; 0 if unknown.
     """
 
     worker: int
@@ -36,6 +38,7 @@ class WorkerReport(NamedTuple):
     nonfinite: int = 0
     step_seconds: float = 0.0
     input_seconds: float = 0.0
+    busy_seconds: float = 0.0
 
     @property
     def input_share(self) -> float:
@@ -137,6 +140,7 @@ class Report(NamedTuple):
         some = f"{len(there)} of " * (len(there) < len(self.workers))
         lines = [f"{self.rounds} steps with {some}{len(self.workers)} workers"]
         median = statistics.median([w.mean_delay_seconds for w in there] or [0.0])
+        usual = 1000 * statistics.median_low([w.busy_seconds for w in there] or [0.0])
         for w in there:
             behind = (w.mean_delay_seconds - median) * 1000
             # Rounds that a worker skipped by restoring from a peer count as absent, not late.
@@ -154,7 +158,11 @@ class Report(NamedTuple):
                 line += f", withheld gradients with NaN or Inf in {w.nonfinite}"
             than = "slower than" if behind > 0 else "faster than"
             delay = "as fast as" if abs(behind) < 0.5 else f"{abs(behind):.0f} ms {than}"
-            line += f", {delay} the median"
+            if late > w.contributed and w.busy_seconds:
+                # Its delay covers only the few rounds in which it has computed gradients.
+                line += f", needs {1000 * w.busy_seconds:.0f} ms per step (median: {usual:.0f} ms)"
+            else:
+                line += f", {delay} the median"
             if w.input_share >= _MENTIONED_SHARE:
                 line += f", waited for input {100 * w.input_share:.0f} % of the time"
             lines.append(line)

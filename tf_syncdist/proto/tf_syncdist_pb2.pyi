@@ -662,7 +662,7 @@ class Location(_message.Message):
     def __init__(self, segment: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("step", "all_reduce", "slice", "num_slices", "dtype", "elements", "layout", "location", "row_elements", "priority", "elapsed_seconds", "withheld", "memory", "others", "offset", "buffer_bytes", "lineage")
+    __slots__ = ("step", "all_reduce", "slice", "num_slices", "dtype", "elements", "layout", "location", "row_elements", "priority", "elapsed_seconds", "withheld", "memory", "others", "offset", "buffer_bytes", "lineage", "worker_shares")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
     SLICE_FIELD_NUMBER: _ClassVar[int]
@@ -680,6 +680,7 @@ class Contribution(_message.Message):
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     BUFFER_BYTES_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    WORKER_SHARES_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduce: int
     slice: int
@@ -697,7 +698,8 @@ class Contribution(_message.Message):
     offset: int
     buffer_bytes: int
     lineage: int
-    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., row_elements: _Optional[int] = ..., priority: _Optional[int] = ..., elapsed_seconds: _Optional[float] = ..., withheld: bool = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., others: _Optional[_Iterable[int]] = ..., offset: _Optional[int] = ..., buffer_bytes: _Optional[int] = ..., lineage: _Optional[int] = ...) -> None: ...
+    worker_shares: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., row_elements: _Optional[int] = ..., priority: _Optional[int] = ..., elapsed_seconds: _Optional[float] = ..., withheld: bool = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., others: _Optional[_Iterable[int]] = ..., offset: _Optional[int] = ..., buffer_bytes: _Optional[int] = ..., lineage: _Optional[int] = ..., worker_shares: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LocalSum(_message.Message):
     __slots__ = ("step", "all_reduce", "slice", "others")
@@ -752,7 +754,7 @@ class RoundChoice(_message.Message):
     def __init__(self, step: _Optional[int] = ..., workers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StepFinished(_message.Message):
-    __slots__ = ("step", "all_reduces", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage", "wait_seconds", "elapsed_seconds")
+    __slots__ = ("step", "all_reduces", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage", "wait_seconds", "elapsed_seconds", "is_first")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCES_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
@@ -765,6 +767,7 @@ class StepFinished(_message.Message):
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    IS_FIRST_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduces: int
     outcome: Outcome
@@ -777,7 +780,8 @@ class StepFinished(_message.Message):
     lineage: int
     wait_seconds: float
     elapsed_seconds: float
-    def __init__(self, step: _Optional[int] = ..., all_reduces: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ..., wait_seconds: _Optional[float] = ..., elapsed_seconds: _Optional[float] = ...) -> None: ...
+    is_first: bool
+    def __init__(self, step: _Optional[int] = ..., all_reduces: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ..., wait_seconds: _Optional[float] = ..., elapsed_seconds: _Optional[float] = ..., is_first: bool = ...) -> None: ...
 
 class CollectiveKey(_message.Message):
     __slots__ = ("name", "index")
@@ -1198,11 +1202,23 @@ class Goodbye(_message.Message):
     def __init__(self, reason: _Optional[_Union[Leave, str]] = ..., step: _Optional[int] = ..., ends_script: bool = ...) -> None: ...
 
 class ReportRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("with_updates",)
+    WITH_UPDATES_FIELD_NUMBER: _ClassVar[int]
+    with_updates: bool
+    def __init__(self, with_updates: bool = ...) -> None: ...
+
+class UpdateSample(_message.Message):
+    __slots__ = ("compute_seconds", "other_seconds", "communication_seconds")
+    COMPUTE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    OTHER_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    COMMUNICATION_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    compute_seconds: _containers.RepeatedScalarFieldContainer[float]
+    other_seconds: _containers.RepeatedScalarFieldContainer[float]
+    communication_seconds: float
+    def __init__(self, compute_seconds: _Optional[_Iterable[float]] = ..., other_seconds: _Optional[_Iterable[float]] = ..., communication_seconds: _Optional[float] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
-    __slots__ = ("worker", "contributed", "late", "partly_used", "replayed", "missed", "mean_delay_seconds", "delays", "nonfinite", "step_seconds", "input_seconds", "mixed", "staleness_sum", "staleness_max", "too_stale")
+    __slots__ = ("worker", "contributed", "late", "partly_used", "replayed", "missed", "mean_delay_seconds", "delays", "nonfinite", "step_seconds", "input_seconds", "busy_seconds", "mixed", "staleness_sum", "staleness_max", "too_stale")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTED_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -1214,6 +1230,7 @@ class WorkerReport(_message.Message):
     NONFINITE_FIELD_NUMBER: _ClassVar[int]
     STEP_SECONDS_FIELD_NUMBER: _ClassVar[int]
     INPUT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    BUSY_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MIXED_FIELD_NUMBER: _ClassVar[int]
     STALENESS_SUM_FIELD_NUMBER: _ClassVar[int]
     STALENESS_MAX_FIELD_NUMBER: _ClassVar[int]
@@ -1229,11 +1246,12 @@ class WorkerReport(_message.Message):
     nonfinite: int
     step_seconds: float
     input_seconds: float
+    busy_seconds: float
     mixed: int
     staleness_sum: int
     staleness_max: int
     too_stale: int
-    def __init__(self, worker: _Optional[int] = ..., contributed: _Optional[int] = ..., late: _Optional[int] = ..., partly_used: _Optional[int] = ..., replayed: _Optional[int] = ..., missed: _Optional[int] = ..., mean_delay_seconds: _Optional[float] = ..., delays: _Optional[int] = ..., nonfinite: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., mixed: _Optional[int] = ..., staleness_sum: _Optional[int] = ..., staleness_max: _Optional[int] = ..., too_stale: _Optional[int] = ...) -> None: ...
+    def __init__(self, worker: _Optional[int] = ..., contributed: _Optional[int] = ..., late: _Optional[int] = ..., partly_used: _Optional[int] = ..., replayed: _Optional[int] = ..., missed: _Optional[int] = ..., mean_delay_seconds: _Optional[float] = ..., delays: _Optional[int] = ..., nonfinite: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., busy_seconds: _Optional[float] = ..., mixed: _Optional[int] = ..., staleness_sum: _Optional[int] = ..., staleness_max: _Optional[int] = ..., too_stale: _Optional[int] = ...) -> None: ...
 
 class CutoffReport(_message.Message):
     __slots__ = ("policy", "rounds", "mean_count", "least", "most", "closed_seconds", "expected_seconds", "reason", "failure")
@@ -1258,7 +1276,7 @@ class CutoffReport(_message.Message):
     def __init__(self, policy: _Optional[str] = ..., rounds: _Optional[int] = ..., mean_count: _Optional[float] = ..., least: _Optional[int] = ..., most: _Optional[int] = ..., closed_seconds: _Optional[float] = ..., expected_seconds: _Optional[float] = ..., reason: _Optional[str] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class ReportReply(_message.Message):
-    __slots__ = ("rounds", "workers", "inherited_rounds", "refused", "cutoff", "center_bytes", "timing")
+    __slots__ = ("rounds", "workers", "inherited_rounds", "refused", "cutoff", "center_bytes", "timing", "recent_updates")
     class RefusedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1273,6 +1291,7 @@ class ReportReply(_message.Message):
     CUTOFF_FIELD_NUMBER: _ClassVar[int]
     CENTER_BYTES_FIELD_NUMBER: _ClassVar[int]
     TIMING_FIELD_NUMBER: _ClassVar[int]
+    RECENT_UPDATES_FIELD_NUMBER: _ClassVar[int]
     rounds: int
     workers: _containers.RepeatedCompositeFieldContainer[WorkerReport]
     inherited_rounds: int
@@ -1280,7 +1299,8 @@ class ReportReply(_message.Message):
     cutoff: CutoffReport
     center_bytes: int
     timing: TimingReport
-    def __init__(self, rounds: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerReport, _Mapping]]] = ..., inherited_rounds: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ..., cutoff: _Optional[_Union[CutoffReport, _Mapping]] = ..., center_bytes: _Optional[int] = ..., timing: _Optional[_Union[TimingReport, _Mapping]] = ...) -> None: ...
+    recent_updates: _containers.RepeatedCompositeFieldContainer[UpdateSample]
+    def __init__(self, rounds: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerReport, _Mapping]]] = ..., inherited_rounds: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ..., cutoff: _Optional[_Union[CutoffReport, _Mapping]] = ..., center_bytes: _Optional[int] = ..., timing: _Optional[_Union[TimingReport, _Mapping]] = ..., recent_updates: _Optional[_Iterable[_Union[UpdateSample, _Mapping]]] = ...) -> None: ...
 
 class TimingReport(_message.Message):
     __slots__ = ("update_seconds", "compute_seconds", "communication_seconds")

@@ -140,6 +140,10 @@ def _of_training(
         cost.append("Backup workers would not make this job faster.")
     elif not waits and alternatives:
         cost.append(_cost_of_waiting(len(here) - contributions, alternatives))
+    if waits and others and not any(row.get("pieces") for row in here):
+        cost.append(
+            'In fit, worker_shares="auto" gives a slow machine less work and drops no data.'
+        )
     usual = _usual_input_share(here)
     if usual >= _MUCH_INPUT:
         cost.append(f"Most workers wait for input {100 * usual:.0f} % of the time.")

@@ -6,10 +6,12 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.strategies.missing_shares import MissingShares
+from tf_syncdist.strategies.replica_input.fit_division import FitDivision
+from tf_syncdist.training.balancing.share_option import ShareOption, check_equal_parts
 from tf_syncdist.training.checkpoints.checkpointer import Setting
 from tf_syncdist.training.checks import example_mixing
 from tf_syncdist.training.compression.low_rank_tracer import LowRankTracer
+from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.batches.rows import Part
 from tf_syncdist.training.elastic import elastic_batches
 from tf_syncdist.training.elastic.elastic_batches import Preparer, Unprepared
@@ -34,23 +36,30 @@ class ReplicaFitHooks(FitHooks):
         preparer: How an elastic step prepares its rows of the current input, if it does.
         prepares_whole_batches: Whether the current input could not be divided.
         why_input_moves_rows: Why the current input gives a worker other rows of each batch.
-        missing_shares: Handles the examples of lost workers, if no other worker takes them.
+        division: Changes the workers' parts of the batch between the epochs of the current `fit`.
     """
 
     # The strategies that average models need more than legacy Keras reveals.
     supports_legacy_keras = True
 
     def __init__(
-        self, worker: Worker, tracer: StepTracer, pieces: int, is_elastic: bool, deals_batches: bool
+        self,
+        worker: Worker,
+        tracer: StepTracer,
+        pieces: int,
+        is_elastic: bool,
+        deals_batches: bool,
+        shares: ShareOption,
     ) -> None:
         super().__init__(worker, tracer, pieces)
         self.is_elastic, self.deals_batches = is_elastic, deals_batches
+        self._shares = shares
         self.keys_traces = pieces > 1 and not is_elastic
         self.has_batch_for_each_step = bool(tracer.capabilities.waits_for_all) and not deals_batches
         self.preparer: Preparer | None = None
         self.prepares_whole_batches = False
         self.why_input_moves_rows = ""
-        self.missing_shares: MissingShares | None = None
+        self.division: FitDivision | None = None
         # The step count at which a single worker last averaged its devices' statistics.
         self._averaged_at = 0
 
@@ -64,8 +73,29 @@ class ReplicaFitHooks(FitHooks):
             self.before_reading_model()
         elif call.method == "fit" and self.is_alone_on_devices:
             self.worker.seeds.fold()
+        if call.trains and self.worker.member is not None:
+            self._prepare_shares(call)
         with super().around(call):
             yield
+
+    def _prepare_shares(self, call: KerasCall) -> None:
+        has_equal_parts, session = self.tracer.capabilities.has_equal_parts, self.worker.session
+        if call.is_legacy:
+            check_equal_parts(has_equal_parts, "legacy Keras")
+        if call.has_input:
+            check_equal_parts(has_equal_parts, "a dataset that the script has distributed")
+        if isinstance(call.data, tf.data.Dataset) and sharding.is_per_worker(call.data):
+            check_equal_parts(has_equal_parts, "an auto-shard policy other than AUTO or DATA")
+        if not self._shares.is_auto:
+            return
+        if call.method != "fit":
+            self.worker.say_once(
+                '`train_on_batch` divides its batch equally, because worker_shares="auto" needs '
+                "the epochs of `fit`. Pass a list of shares instead"
+            )
+        if call.method != "fit" or self.division is not None:
+            # A callback may make this call, and its own `fit` then continues with its shares.
+            call.cleanup.enter_context(adapter.changed(session, {"worker_shares": ()}))
 
     def before_reading_model(self) -> None:
         if self.is_alone_on_devices and tf.executing_eagerly():
@@ -129,8 +159,8 @@ class ReplicaFitHooks(FitHooks):
         return self.why_input_moves_rows
 
     def begin_epoch(self, epoch: int) -> None:
-        if self.missing_shares is not None:
-            self.missing_shares.begin_epoch(epoch)
+        if self.division is not None:
+            self.division.begin_epoch(epoch)
         times = self.worker.controller.input.times
         waiting = times.share if times.seconds > _MIN_WAITING_SECONDS else 0.0
         if self.prepares_whole_batches and waiting > _MUCH_WAITING:
@@ -143,6 +173,10 @@ class ReplicaFitHooks(FitHooks):
                 'each worker prepares" in docs/input.md'
             )
 
+    def end_batch(self, batch: int) -> None:
+        if self.division is not None:
+            self.division.end_batch(batch)
+
     def end_epoch(self) -> None:
-        if self.missing_shares is not None:
-            self.missing_shares.end_epoch()
+        if self.division is not None:
+            self.division.end_epoch()

@@ -6,6 +6,7 @@ from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.cutoff import CutoffPolicy, FullSync, is_fixed, serialize, waits_for_all
 from tf_syncdist.propagation import PriorityPropagation, Propagation
 from tf_syncdist.propagation import serialize as serialize_propagation
+from tf_syncdist.training.balancing.share_option import ShareOption
 from tf_syncdist.training.capabilities.step_capabilities import (
     StepCapabilities,
     StepOptions,
@@ -23,6 +24,7 @@ class ReplicaOptions:
     """See `SyncReplicasStrategy`. Creating it checks all that does not depend on the cluster."""
 
     cutoff: CutoffPolicy
+    worker_shares: ShareOption
     partial: bool
     elastic: bool
     pieces: int | None
@@ -48,6 +50,19 @@ class ReplicaOptions:
         if self.partial:
             options.check_partial(self.cutoff, self.propagation)
         self.low_rank()
+        self.worker_shares.check_options(self._requested.allows_shares, self.deterministic)
+
+    @property
+    def _requested(self) -> StepCapabilities:
+        """What the options allow in a cluster, so that a single process reports conflicts too."""
+        requested = StepOptions(
+            has_cutoff=not waits_for_all(self.cutoff),
+            partial=self.partial,
+            elastic=self.elastic,
+            prioritized=self.is_prioritized,
+            whole_batches=self.whole_batches,
+        )
+        return capabilities_of(requested)
 
     @property
     def is_prioritized(self) -> bool:
@@ -59,12 +74,7 @@ class ReplicaOptions:
 
     def low_rank(self) -> LowRankCompression | None:
         """Returns the settings of low-rank compression; raises for an invalid `compression`."""
-        requested = StepOptions(
-            partial=self.partial, elastic=self.elastic, prioritized=self.is_prioritized
-        )
-        return options.low_rank(
-            self.compression, capabilities_of(requested).keeps_compression_error
-        )
+        return options.low_rank(self.compression, self._requested.keeps_compression_error)
 
     def in_cluster(self, role: ClusterRole) -> "ReplicaOptions":
         """Checks the options against a cluster; returns them with their effective values."""
@@ -79,7 +89,8 @@ class ReplicaOptions:
         options.check_planner(cutoff, role)
         if self.synchronize_batch_norm:
             options.check_batch_norm(cutoff, self.partial)
-        return dataclasses.replace(self, cutoff=cutoff, pieces=pieces)
+        shares = self.worker_shares.in_cluster(role.num_workers)
+        return dataclasses.replace(self, cutoff=cutoff, pieces=pieces, worker_shares=shares)
 
     def parts_of_batch(self, num_workers: int) -> int:
         return self.pieces or self.cutoff.replicas_to_aggregate(num_workers)
@@ -92,6 +103,7 @@ class ReplicaOptions:
             elastic=bool(self.pieces),
             prioritized=self.is_prioritized and num_workers > 1,
             whole_batches=self.deals_batches and num_workers > 1,
+            has_shares=bool(self.worker_shares),
         )
         return capabilities_of(step_options)
 
@@ -99,6 +111,8 @@ class ReplicaOptions:
         # Workers compare this text when they join.
         strategy += f"(pieces={self.pieces})" if self.pieces else ""
         strategy += f"(compression={self.low_rank()})" if self.low_rank() else ""
+        if self.worker_shares:
+            strategy += f"(worker_shares={list(self.worker_shares.shares) or 'auto'})"
         return SessionConfig(
             cutoff=serialize(self.cutoff),
             history_rounds=self.history_rounds,

@@ -14,19 +14,20 @@ from tf_syncdist.cutoff import CutoffPolicy, waits_for_all
 from tf_syncdist.observability import advice
 from tf_syncdist.propagation import AutoPropagation, Propagation
 from tf_syncdist.strategies.base import KerasStrategy
-from tf_syncdist.strategies.missing_shares import MissingShares
 from tf_syncdist.strategies.replica_fit_hooks import ReplicaFitHooks
+from tf_syncdist.strategies.replica_input.division import InputDivision
 from tf_syncdist.strategies.replica_options import ReplicaOptions
+from tf_syncdist.strategies.straggler_advice import StragglerAdvice
+from tf_syncdist.training.balancing.share_option import ShareOption, check_equal_parts
+from tf_syncdist.training.balancing.turns import TurnPolicy
 from tf_syncdist.training.checks.loop_losses import LoopChecks
 from tf_syncdist.training.compression.low_rank_tracer import LowRankTracer
 from tf_syncdist.training.compression.savings import dense_bytes
 from tf_syncdist.training.compression.settings import LowRankCompression
 from tf_syncdist.training.data import input_warnings, sharding
 from tf_syncdist.training.data.batches import rows
-from tf_syncdist.training.data.batches.assignment import Assignment
 from tf_syncdist.training.data.batches.rows import Part
 from tf_syncdist.training.data.input_plan import (
-    FitInput,
     ReplicaLayout,
 )
 from tf_syncdist.training.data.iterators import WorkerDataset
@@ -34,10 +35,8 @@ from tf_syncdist.training.data.lone_input import lone_input
 from tf_syncdist.training.data.order.input_order import InputOrder
 from tf_syncdist.training.data.training_input import (
     InputStart,
-    ReplicaInput,
 )
-from tf_syncdist.training.elastic import elastic_batches
-from tf_syncdist.training.elastic.elastic_controller import ElasticController
+from tf_syncdist.training.elastic.elastic_controller import SUBDIVISION, ElasticController
 from tf_syncdist.training.elastic.elastic_steps import ElasticTracer
 from tf_syncdist.training.elastic.pieces import PiecesOfBatch
 from tf_syncdist.training.job import joining, options
@@ -71,6 +70,17 @@ def _has_narrow_gradients(model: keras.Model) -> bool:
     )
 
 
+def _normalizes_batches(call: KerasCall) -> bool:
+    """Returns whether the model, which may not be built yet, has per-replica batch statistics."""
+    layers = () if call.is_legacy else adapter.all_layers(call.model)
+    return any(
+        isinstance(each, keras.layers.BatchNormalization)
+        and each.trainable
+        and not each.synchronized
+        for each in layers
+    )
+
+
 class SyncReplicasStrategy(KerasStrategy):
     """Synchronous data-parallel training on several workers, with `model.fit` or a custom loop.
 
@@ -93,9 +103,13 @@ class SyncReplicasStrategy(KerasStrategy):
         cutoff: A straggler policy from `tf_syncdist.cutoff`, which decides how long each step
             waits. Use it instead of `backup_workers` if the number of stragglers changes during
             training. See docs/cutoffs.md. Default: `FullSync()`.
+        worker_shares: The relative sizes of the workers' parts of each global batch in `fit`, for
+            machines of unequal speed or memory. `[2, 1]` gives worker 0 two thirds. "auto" follows
+            the speeds that it measures in each epoch, and logs its list. No example is dropped, and
+            the update remains that of one process. See docs/cutoffs.md. Default: equal parts.
         partial: Whether a straggler contributes the microbatches that it has finished. Use it if
-            some batches take longer than others, such as long sequences, or if one worker is always
-            slower. Requires an optimizer with `gradient_accumulation_steps`. Default: `False`.
+            some batches take longer than others, such as long sequences. Requires an optimizer with
+            `gradient_accumulation_steps`. Default: `False`.
         elastic: Whether workers may join and leave during training, for example on spot instances.
             The connected workers split each batch among themselves, so the global batch size stays
             constant. See docs/elastic.md. Default: `False`.
@@ -210,6 +224,7 @@ class SyncReplicasStrategy(KerasStrategy):
         cluster_resolver: tf.distribute.cluster_resolver.ClusterResolver | None = None,
         *,
         cutoff: CutoffPolicy | None = None,
+        worker_shares: Sequence[float] | str | None = None,
         partial: bool = False,
         elastic: bool = False,
         pieces: int | None = None,
@@ -242,6 +257,7 @@ class SyncReplicasStrategy(KerasStrategy):
         given = ReplicaOptions(
             cutoff=options.policy(backup_workers, cutoff),
             propagation=options.propagation(propagation),
+            worker_shares=ShareOption.checked(worker_shares),
             partial=partial,
             elastic=elastic,
             pieces=pieces,
@@ -275,7 +291,6 @@ class SyncReplicasStrategy(KerasStrategy):
         self._pieces, self._chooses_pieces = chosen.pieces, given.pieces is None
         self._aggregate = chosen.parts_of_batch(role.num_workers)
         self._slices_batches = not chosen.deals_batches
-        self._waits_for_all = waits_for_all(chosen.cutoff)
         self._is_input_for_fit = self._optimizer_sums_gradients = False
         config = functools.partial(chosen.session_config, role, type(self).__name__)
         trace = options.record_trace(record_trace, role)
@@ -283,7 +298,12 @@ class SyncReplicasStrategy(KerasStrategy):
         devices = local_devices()
         tracer = self._make_tracer(chosen, devices)
         hooks = ReplicaFitHooks(
-            self._worker, tracer, self._aggregate, elastic, chosen.deals_batches
+            self._worker,
+            tracer,
+            self._aggregate,
+            elastic,
+            chosen.deals_batches,
+            chosen.worker_shares,
         )
         super().__init__(tracer, hooks, devices)
         if self._member is not None:
@@ -326,9 +346,35 @@ class SyncReplicasStrategy(KerasStrategy):
         self._loop_checks = LoopChecks(lambda: tracer.replicas_in_update, tracer.say)
         self._worker.inputs.on_uneven_batch = self._on_uneven_batch
         self._eager_runs = EagerSteps(tracer, self._controller)
+        self._start_balancing(chosen)
+
+    def _start_balancing(self, chosen: ReplicaOptions) -> None:
+        """Creates the parts that divide the work, and that watch for stragglers."""
+        worker, shares, devices = self._worker, chosen.worker_shares, self.extended.worker_devices
+        layout = ReplicaLayout(
+            self._aggregate,
+            tuple(devices),
+            has_gpus=are_gpus(devices),
+            is_elastic=bool(self._pieces),
+            whole_batches=chosen.deals_batches,
+            waits_for_all=waits_for_all(chosen.cutoff),
+        )
+        drops_examples = chosen.partial or not layout.waits_for_all
+        self._division = InputDivision(worker, layout, shares, drops_examples, self._begin_input)
+        worker.turn_policy = TurnPolicy(shares.shares, may_measure=not chosen.deterministic)
+        self._advice = StragglerAdvice(worker, chosen)
+        self._controller.after_round = self._after_round
+
+    def _after_round(self, outcome: int) -> None:
+        self._division.unused_data.after_round(outcome)
+        self._advice.after_round()
 
     def _on_traced(self, traced_step: TracedStep) -> None:
+        call = keras_call.current()
+        if traced_step.updates and call is None:
+            check_equal_parts(self._tracer.capabilities.has_equal_parts, "a custom loop")
         super()._on_traced(traced_step)
+        self._advice.record_step(call, bool(self._hooks.why_input_moves_rows))
         self._optimizer_sums_gradients = (
             bool(traced_step.updates) and not traced_step.changes_gradients
         )
@@ -351,7 +397,8 @@ class SyncReplicasStrategy(KerasStrategy):
             all_reduces=max(len(plans), 1),
             gpu_workers_on_host=machines.count(machine_of(self._role.address)) if can_merge else 0,
         )
-        return "\n".join([str(report), *advice.about_communication(report, setup)])
+        lines = [*self._advice.lines(), *advice.about_communication(report, setup)]
+        return "\n".join([str(report), *lines])
 
     def scope(self) -> Any:
         """Returns a context manager: build and compile models within it."""
@@ -493,67 +540,40 @@ class SyncReplicasStrategy(KerasStrategy):
                 is_batch_statistic(v.value) for v in call.model.weights
             ):
                 how["min_rows"] = _NORMALIZED_ROWS
+            elif self._chooses_pieces and not compiles and self._allows_any_size():
+                how["subdivision"] = SUBDIVISION
         cut = functools.partial(PiecesOfBatch, **how)
         return self._tracer.in_pieces(step, cut, compiles, call and call.model.train_function)
 
-    # Input.
+    def _allows_any_size(self) -> bool:
+        """Returns whether a step depends neither on the size nor on the number of its pieces."""
+        scale = self._tracer.replica_weighting
+        if scale is None or not scale.planned.is_analyzed:
+            return False
+        return not (scale.planned.needs_static_size or scale.planned.plan.all_reduces_in_step)
 
-    def _replica_input(
-        self, dataset: tf.data.Dataset, order: InputOrder, fit: FitInput | None, rotation: int = 0
-    ) -> ReplicaInput:
-        """Divides a dataset; with a `rotation`, this worker takes the rows of a later worker."""
-        index = (self.worker_index + rotation) % self.num_workers
-        layout = ReplicaLayout(
-            self._aggregate,
-            tuple(self.extended.worker_devices),
-            has_gpus=are_gpus(self.extended.worker_devices),
-            is_elastic=bool(self._pieces),
-            whole_batches=self._hooks.deals_batches,
-            waits_for_all=self._waits_for_all,
-        )
-        assignment = Assignment(self._aggregate, index, self.num_workers)
-        return ReplicaInput(
-            dataset,
-            order,
-            fit,
-            self._worker.inputs,
-            layout,
-            assignment,
-            elastic_batches.preparer_of,
-        )
+    # Input.
 
     def _resumable_input(
         self, dataset: tf.data.Dataset, order: InputOrder, start: InputStart
     ) -> Any:
         """Returns the input of a `ResumableLoop`."""
         if self._member is not None:
-            return self._replica_input(dataset, order, None).distribute(self._begin_input, start)
+            return self._division.divide(dataset, order, None).distribute(self._begin_input, start)
         devices = self.extended.worker_devices
         return lone_input(dataset, order, None, start, self._count_alone, devices)
 
-    def _rotated_input(
-        self, dataset: tf.data.Dataset, call: KerasCall, rotation: int, epochs: int
-    ) -> WorkerDataset:
-        """Returns the input of a `fit` after some epochs, with the workers' rows rotated."""
-        found = self._replica_input(
-            dataset, self._order_of(dataset, call), call.fit_input(), rotation
-        )
-        # Unshuffled arrays are the same in every epoch, so nothing needs to be skipped.
-        start = InputStart(0 if call.examples else epochs, is_resumed=True)
-        return found.distribute(self._begin_input, start)
-
     def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
-        found = self._replica_input(
-            dataset, self._order_of(dataset, call), call and call.fit_input()
-        )
+        order = self._order_of(dataset, call)
+        found = self._division.divide(dataset, order, call)
         if call is None:
             self._loop_checks.begin_input()
         else:
             call.global_batch_size = call.batch_size or adapter.static_batch_size(dataset)
-        if call is not None and self._waits_for_all and not self._pieces:
-            rotated = functools.partial(self._rotated_input, dataset, call)
-            shares = MissingShares(self._worker, call, found.plan.has_own_batches, rotated)
-            call.cleanup.enter_context(adapter.changed(self._hooks, {"missing_shares": shares}))
+            synchronizes = self._tracer.batch_statistics.synchronizes_all
+            min_rows = 1 if synchronizes or not _normalizes_batches(call) else _NORMALIZED_ROWS
+            division = self._division.for_fit(dataset, order, call, found.plan, min_rows)
+            call.cleanup.enter_context(adapter.changed(self._hooks, {"division": division}))
         if found.plan.has_own_batches:
             self._hooks.why_input_moves_rows = (
                 "the auto-shard option of the dataset gives each worker whole batches, which are "
@@ -569,6 +589,7 @@ class SyncReplicasStrategy(KerasStrategy):
     def _grouped(self, dataset: tf.data.Dataset, ends: bool) -> tuple[tf.data.Dataset, int]:
         if not self._hooks.is_elastic:
             dataset = sharding.reporting_size_changes(dataset, self._warn_of_unweighted_batches)
+        self._division.use_own_data()
         return super()._grouped(dataset, ends)
 
     def _begin_input(self) -> None:

@@ -16,6 +16,7 @@ ARGUMENTS = {
     "`elastic`": {"options": {"elastic": True}},
     "`propagation`": {"prioritized": True},
     XLA: {"jit_compile": True},
+    "`worker_shares`": {"options": {"worker_shares": [3, 1]}},
 }
 # Other files run the remaining cells of the default, and features that no option affects.
 QUICK = {

@@ -149,10 +149,11 @@ class CollectiveHost(JobPart):
         return self._results.has_later(key) or any(n == name and i > index for n, i in pinned)
 
     def _close(self, key: Key, skipped: set[int]) -> None:
-        _, parts, pinned = self._open.pop(key)
+        arrivals, parts, pinned = self._open.pop(key)
         result = parts.result(skipped)
         self._results.add(result)
-        if pinned:
+        # The result of a worker that is behind must not displace a later one.
+        if pinned and not arrivals.is_superseded:
             self._pin(result, pinned)
         _send(result, self._streams.values())
 

@@ -3,7 +3,7 @@
 import collections
 import functools
 import itertools
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from tf_syncdist.aggregation.reduce import sums
 from tf_syncdist.aggregation.reduce.local_sums import LocalSums
@@ -60,6 +60,16 @@ class Delivery(JobPart):
                 f"Expected rows of {slot.row_elements} elements in slice {key.slice} of step "
                 f"{key.run}, as another worker sent. Received: rows of {row_elements} from worker "
                 f"{worker}. Build the same model on every worker."
+            )
+
+    def check_shares(self, key: SliceKey, shares: Sequence[int], worker: int) -> None:
+        """Checks that workers have divided the batch alike, or its parts would overlap."""
+        slot, count = self._slots.get(key), self._hello.num_workers
+        is_valid = not shares or (len(shares) == count and all(shares))
+        if not is_valid or (slot is not None and slot.worker_shares != shares):
+            raise RoundError(
+                f"Expected the same {count} positive shares of the batch from all workers in step "
+                f"{key.run}. Received: {shares[:count]} from worker {worker}. Restart that worker."
             )
 
     def claim(

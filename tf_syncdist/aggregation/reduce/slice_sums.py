@@ -34,6 +34,7 @@ class SliceSum:
         incarnations: In an elastic job, the process from which each worker's values have come.
         nbytes: Size of the values if all of them travel.
         row_elements: Size of a row, if workers may send some rows only; else 0.
+        worker_shares: The relative sizes of the workers' parts of the batch, if they differ.
     """
 
     def __init__(self, message: pb.Contribution, service: int) -> None:
@@ -44,6 +45,7 @@ class SliceSum:
         self.lineage: int | None = None
         self.incarnations: dict[int, int] = {}
         self.row_elements = message.row_elements
+        self.worker_shares = message.worker_shares
         self._message = message
         self._opened_at = time.monotonic()
         self._sum_seconds = 0.0
@@ -55,6 +57,14 @@ class SliceSum:
     def urgency(self) -> Urgency:
         """When the result leaves, if results leave by urgency."""
         return Urgency(self.closed.key.run, self.closed.key.exchange, self._message.priority)
+
+    def _scale(self, total: np.ndarray, replicas_to_aggregate: int) -> None:
+        """Makes up for the parts of the batch that the sum lacks."""
+        contributors, shares = self.closed.contributors, self.worker_shares
+        if shares:
+            sums.scale(total, sum(shares[worker] for worker in contributors), sum(shares))
+        else:
+            sums.scale(total, len(contributors), replicas_to_aggregate)
 
     def _header(self, nbytes: int, **more: Any) -> pb.ToWorker:
         more.update(aggregator=self._service, lineage=self.lineage, sum_seconds=self._sum_seconds)
@@ -110,7 +120,7 @@ class DenseSlice(SliceSum):
         self._add_parts()
         if self._so_far is not self._total:
             self._total[...] = self._so_far
-        sums.scale(self._total, len(self.closed.contributors), replicas_to_aggregate)
+        self._scale(self._total, replicas_to_aggregate)
         if self._summed != self._on_wire:
             sums.narrow(self._total, self._message.dtype, self._data.view(self._on_wire))
         self._total = self._so_far = None
@@ -174,7 +184,7 @@ class SparseSlice(SliceSum):
         total = rows.add([self._parts.pop(w) for w in sorted(self._parts)], self._num_rows)
         is_whole = not isinstance(total, Rows)
         values = (total if is_whole else total.values).reshape(-1)
-        sums.scale(values, len(self.closed.contributors), replicas_to_aggregate)
+        self._scale(values, replicas_to_aggregate)
         if self._summed != self._on_wire:
             total_values, values = values, np.empty(values.size, self._on_wire)
             sums.narrow(total_values, self._message.dtype, values)

@@ -84,6 +84,10 @@ class WorkerCounts:
         self.delays = 0
         # For how long it had computed when it was heard of last.
         self.elapsed_seconds = 0.0
+        # When that was, and whether its round had already closed.
+        self.heard_at, self.was_late = 0.0, False
+        # That round, and its `elapsed_seconds` for the round before in which it computed.
+        self.heard_in, self.earlier_seconds = -1, 0.0
         # How long its steps have taken, and for how much of that it has waited for their input.
         self.step_seconds = self.input_seconds = 0.0
 

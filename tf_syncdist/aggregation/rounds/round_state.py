@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable
 from tf_syncdist.aggregation.rounds.round_events import SliceKey, SliceSpec, WorkerCounts
 from tf_syncdist.aggregation.rounds.round_timer import RoundTimer
 from tf_syncdist.aggregation.rounds.update_times import UpdateTimes
+from tf_syncdist.aggregation.rounds.worker_times import WorkerTimes
 from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.control.roster import Roster
 from tf_syncdist.cutoff import CutoffPolicy, Decision, FullSync, Plan, SliceView, is_fixed
@@ -147,6 +148,7 @@ class RoundState:
         self.replicas_to_aggregate = policy.replicas_to_aggregate(num_workers)
         self.counts = [WorkerCounts() for _ in range(num_workers)]
         self.update_times = UpdateTimes()
+        self.worker_times = WorkerTimes(num_workers)
         self.rounds = self.inherited_rounds = 0
         self.roster = Roster(num_workers)
         self.quorum = quorum or Quorum(num_workers, is_alone=True)

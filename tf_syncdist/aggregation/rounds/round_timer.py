@@ -55,4 +55,5 @@ class RoundTimer:
         present = np.zeros(len(seconds), bool)
         present[list(takes_part)] = True
         present |= ~np.isnan(seconds)
-        return RoundTimes(run, seconds, self.closed_at - self.opened_at, present)
+        gap = self.opened_at - self._since if math.isfinite(self._since) else 0.0
+        return RoundTimes(run, seconds, self.closed_at - self.opened_at, present, gap)

@@ -34,6 +34,7 @@ OPTIONS = {
     "`elastic`": StepOptions(elastic=True),
     "`propagation`": StepOptions(prioritized=True),
     XLA: StepOptions(),
+    "`worker_shares`": StepOptions(has_shares=True),
 }
 
 

@@ -39,6 +39,7 @@ class StepOptions:
         prioritized: Whether an update is applied at the start of the next step (P3).
         whole_batches: Whether each worker slices batches of its own.
         has_learners: Whether the strategy averages models instead of gradients.
+        has_shares: Whether workers may get unequal parts of a batch.
     """
 
     has_cutoff: bool = False
@@ -48,6 +49,7 @@ class StepOptions:
     prioritized: bool = False
     whole_batches: bool = False
     has_learners: bool = False
+    has_shares: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,6 +68,8 @@ class StepCapabilities:
         uses_several_devices: Whether a worker may divide its examples among several devices.
         keeps_compression_error: Whether a worker may send a part of its gradient in two dependent
             all-reduces, and keep the rest for later updates.
+        allows_shares: Whether `worker_shares` can determine each worker's part of a batch.
+        has_equal_parts: Whether those parts are equal, as code that divides by their number needs.
     """
 
     shares_batch: Capability
@@ -78,6 +82,8 @@ class StepCapabilities:
     runs_eagerly: Capability
     uses_several_devices: Capability
     keeps_compression_error: Capability
+    allows_shares: Capability
+    has_equal_parts: Capability
 
 
 _CUTOFF = Capability(
@@ -106,6 +112,9 @@ _WHOLE_BATCHES = Capability(
     "`whole_batches` splits each worker's batches over consecutive updates",
     "Remove `whole_batches`",
 )
+_SHARES = Capability(
+    "`worker_shares` gives the workers unequal parts of each batch", "Remove `worker_shares`"
+)
 _LEARNERS = Capability(
     "each learner (local replica) takes its own optimizer steps", "Use SyncReplicasStrategy"
 )
@@ -117,6 +126,8 @@ def capabilities_of(options: StepOptions) -> StepCapabilities:
     partial = (options.partial, _PARTIAL)
     elastic = (options.elastic, _ELASTIC)
     prioritized = (options.prioritized, _PRIORITIZED)
+    whole_batches = (options.whole_batches, _WHOLE_BATCHES)
+    shares = (options.has_shares, _SHARES)
     return StepCapabilities(
         shares_batch=_unless((options.has_learners, _LEARNERS)),
         waits_for_all=_unless(cutoff),
@@ -127,11 +138,14 @@ def capabilities_of(options: StepOptions) -> StepCapabilities:
         keeps_rows=_unless(
             elastic,
             (options.has_backup_workers, _BACKUP_WORKERS),
-            (options.whole_batches, _WHOLE_BATCHES),
+            whole_batches,
+            shares,
         ),
         runs_eagerly=_unless((options.elastic, _ELASTIC_GRAPH)),
         uses_several_devices=_unless(elastic, partial),
         keeps_compression_error=_unless(elastic, partial, prioritized),
+        allows_shares=_unless(elastic, cutoff, partial, whole_batches),
+        has_equal_parts=_unless(shares),
     )
 
 

@@ -25,3 +25,18 @@ def partial_epochs(pieces: int) -> str:
         "shards, remove `shard` and the option, since the strategy divides the batches itself, or "
         f"use `strategy.distribute_datasets_from_function`. {_SEE}"
     )
+
+
+def shorter_passes(pieces: int, workers: int) -> str:
+    return (
+        f"with backup workers, each step reads {workers}/{pieces} batches. The length of the input "
+        f"is unknown, so it cannot be repeated, and a pass has only {pieces}/{workers} as many "
+        "steps as batches. That is harmless if the input is endless. Otherwise, state its length "
+        "with `tf.data.experimental.assert_cardinality`, or `repeat()` it and set `steps_per_epoch`"
+    )
+
+
+SHARED_PIECES = (
+    "with backup workers, `train_on_batch` gives some workers the same part of the batch, so an "
+    "update may hold that part twice and lack another. Use `fit` or a distributed dataset"
+)

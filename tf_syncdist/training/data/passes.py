@@ -6,6 +6,7 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tf_syncdist.training.data.batches.fingerprints import InputCheck
+from tf_syncdist.training.data.batches.rotation import Rotation
 from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
 from tf_syncdist.training.tf_internals.datasets import lifetime
 
@@ -29,6 +30,7 @@ class Passes:
         check: Compares the workers' batches.
         creates_own: Whether each worker creates only its own batches of a `PyDataset`.
         can_checkpoint: Whether an iterator has no state outside of TensorFlow.
+        rotation: Shifts the workers' pieces in each pass.
     """
 
     def __init__(
@@ -38,7 +40,9 @@ class Passes:
         check: InputCheck | None = None,
         creates_own: bool = False,
         can_checkpoint: bool = False,
+        rotation: Rotation | None = None,
     ) -> None:
+        self._rotation = rotation
         self._pipeline = pipeline
         self._count_steps = count_steps
         self._check = check
@@ -90,6 +94,8 @@ class Passes:
         self._first_step = self._count_steps()
         if self._check is not None:
             self._check.begin_pass(self._number)
+        if self._rotation is not None:
+            self._rotation.begin_pass(self._number)
         self._pipeline.order.begin_python_pass(self._number, self._creates_own)
         follows_read_pass = self._last_read == self._number - 1
         self._last_read = self._number if is_read else None

@@ -37,7 +37,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
         self.share = share
         self._dataset = dataset
         self._seed = seed
-        self._shuffles = shuffles
+        self.shuffles = shuffles
         self._is_replayed = is_replayed
         self._share_random_state = share_random_state
         # Keras calls `on_epoch_end` once before the first epoch.
@@ -103,7 +103,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
     def _shuffle(self) -> None:
         count = self._dataset.num_batches
         generator = np.random.default_rng([self._seed, self._pass])
-        self._order = generator.permutation(count) if self._shuffles else np.arange(count)
+        self._order = generator.permutation(count) if self.shuffles else np.arange(count)
 
     @property
     def num_batches(self) -> int:

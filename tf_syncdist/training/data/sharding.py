@@ -58,11 +58,12 @@ def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:
 def pieces_of_batches(rules: Rules, request: DivisionRequest, whole_batches: bool) -> Divided:
     """Returns a dataset with this worker's part of a global batch for each step.
 
-    The result has as many elements as `rules.dataset`, or no end if `request.repeats`.
+    The result has as many elements as `rules.dataset`, or no end if `request.repeats`. An input of
+    unknown length cannot be repeated, so with backup workers it has fewer steps than batches.
 
     Args:
         rules: The pipeline, and what may be deferred in it.
-        request: What this worker needs; its assignment is completed here.
+        request: What this worker needs.
         whole_batches: Whether each worker prepares whole batches, and slices them for N steps.
     """
     dataset, assignment = rules.dataset, request.assignment
@@ -74,12 +75,8 @@ def pieces_of_batches(rules: Rules, request: DivisionRequest, whole_batches: boo
         # Workers' shares may differ in length, but an epoch has the announced number of steps.
         limit = -1 if request.repeats or count < 0 else count
         return Divided(in_pieces(own.dataset, assignment.pieces, request.on_padding).take(limit))
-    # If the length is unknown, no worker can tell when the others' input ends.
-    assignment = assignment._replace(overlaps=count == _UNKNOWN)
     repeats = count != _UNKNOWN and (request.repeats or assignment.skips_batches)
-    own = divider.divide(
-        rules, dataclasses.replace(request, assignment=assignment, repeats=repeats)
-    )
+    own = divider.divide(rules, dataclasses.replace(request, repeats=repeats))
     if repeats and count >= 0 and not request.repeats:
         return dataclasses.replace(own, dataset=own.dataset.take(count))
     return own
@@ -87,14 +84,13 @@ def pieces_of_batches(rules: Rules, request: DivisionRequest, whole_batches: boo
 
 def own_batches(rules: Rules, request: DivisionRequest) -> Divided:
     """Returns the whole batches that one worker reads, by the dataset's auto-shard policy."""
-    dataset, (_, worker, num_workers, _) = rules.dataset, request.assignment
+    dataset, assignment = rules.dataset, request.assignment._replace(pieces=1)
     request = dataclasses.replace(request, with_shares=False, skip_control=None)
     if not is_per_worker(dataset):
-        assignment = Assignment(1, worker, num_workers)
         return divider.divide(rules, dataclasses.replace(request, assignment=assignment))
     if is_unsharded(dataset):
         return divider.divide(rules, dataclasses.replace(request, assignment=Assignment(1, 0, 1)))
-    dataset = adapter.shard_by_files(dataset, num_workers, worker)
+    dataset = adapter.shard_by_files(dataset, assignment.num_workers, assignment.worker)
     return Divided(dataset.repeat() if request.repeats else dataset)
 
 

@@ -52,7 +52,7 @@ class SkippingInput(BatchChooser):
         # The data may be prefetched, but the decisions may not.
         fresh = map_elements(dataset.prefetch(1), remember)
         if self.ends:
-            fresh = fresh.concatenate(previous_while(self.go_on_without))
+            fresh = fresh.concatenate(previous_while(self._continues))
         watched = sharding.choose(
             [fresh, map_elements(endless, previous)],
             tf.data.Dataset.range(1).flat_map(no_autograph(choices)),
@@ -62,6 +62,9 @@ class SkippingInput(BatchChooser):
         options = tf.data.Options()
         options.experimental_optimization.inject_prefetch = False
         return watched.with_options(options)
+
+    def _continues(self) -> bool:
+        return self.go_on_without(has_read=self._previous is not None)
 
     def _report_end(self) -> bool:
         self.find_end()

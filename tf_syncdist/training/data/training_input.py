@@ -6,13 +6,15 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.training.data import input_warnings, sharding
 from tf_syncdist.training.data.batches import rows
 from tf_syncdist.training.data.batches.assignment import Assignment
-from tf_syncdist.training.data.batches.elements import map_elements, reporting
-from tf_syncdist.training.data.batches.fingerprints import InputCheck
+from tf_syncdist.training.data.batches.elements import after, map_elements, python_int, reporting
+from tf_syncdist.training.data.batches.fingerprints import InputCheck, Sampler
+from tf_syncdist.training.data.batches.rotation import Rotation
 from tf_syncdist.training.data.division.divider import Divided, DivisionRequest
 from tf_syncdist.training.data.division.rules import Rules
 from tf_syncdist.training.data.division.skip_control import SkipControl
@@ -101,7 +103,12 @@ class JobInputs:
         return int(self.controller.run)
 
     def watch(
-        self, dataset: tf.data.Dataset, ends: bool, is_common: bool = False, skips: bool = False
+        self,
+        dataset: tf.data.Dataset,
+        ends: bool,
+        is_common: bool = False,
+        skips: bool = False,
+        is_short: Callable[[], bool] = bool,
     ) -> tf.data.Dataset:
         """Lets workers agree on the end of an input, and skip the input of replayed steps.
 
@@ -110,10 +117,12 @@ class JobInputs:
             ends: Whether the input ends at a step that is not known in advance.
             is_common: Whether it has the same length on all workers.
             skips: Whether a worker that is behind skips batches.
+            is_short: See `BatchChooser`.
         """
         if not (ends or skips):
             return dataset
-        return SkippingInput(self.session, self.controller, ends, is_common, skips).watch(dataset)
+        chooser = SkippingInput(self.session, self.controller, ends, is_common, skips, is_short)
+        return chooser.watch(dataset)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -126,8 +135,36 @@ class OpenInput:
     check: InputCheck
     count_steps: Callable[[], int]
 
-    def passes(self, creates_own: bool = False, can_checkpoint: bool = False) -> Passes:
-        return Passes(self.pipeline, self.count_steps, self.check, creates_own, can_checkpoint)
+    def passes(
+        self,
+        creates_own: bool = False,
+        can_checkpoint: bool = False,
+        rotation: Rotation | None = None,
+    ) -> Passes:
+        return Passes(
+            self.pipeline, self.count_steps, self.check, creates_own, can_checkpoint, rotation
+        )
+
+
+class _LastStep:
+    """A probe that also records whether the batches so far leave this worker out of a step."""
+
+    def __init__(self, assignment: Assignment, check: InputCheck) -> None:
+        self._assignment, self._check = assignment, check
+        self._lacks_piece = False
+
+    def __call__(
+        self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None
+    ) -> tf.Tensor:
+        recorded = python_int(self._record, self._assignment.lacks_last_piece(number))
+        return after(self._check(number, raw, prepared), recorded)
+
+    def _record(self, lacks_piece: np.bool_) -> np.int64:
+        self._lacks_piece = bool(lacks_piece)
+        return np.int64(0)
+
+    def lacks_piece(self) -> bool:
+        return self._lacks_piece
 
 
 class ReplicaInput:
@@ -159,6 +196,7 @@ class ReplicaInput:
         find_preparer: Callable[[Rules, RandomStreams, tf.data.Dataset], Any],
     ) -> None:
         self._fit, self._job, self._layout = fit, job, layout
+        self._assignment = assignment
         facts = DatasetFacts(
             int(dataset.cardinality()),
             sharding.is_per_worker(dataset),
@@ -184,6 +222,13 @@ class ReplicaInput:
         self._skip_control = None
         if plan.replayed is ReplayedInput.SKIPPED:
             self._skip_control = SkipControl(lambda: controller.replays(controller.run))
+        self._last_step: _LastStep | None = None
+        is_sliced = plan.division in (Division.SLICE, Division.LOOP_SLICE)
+        if is_sliced and plan.agrees_on_end and assignment.skips_batches:
+            self._last_step = _LastStep(assignment, self._input.check)
+            controller.say_once(
+                input_warnings.shorter_passes(layout.pieces, assignment.num_workers)
+            )
         self._divided = self._divide(assignment)
         self.prepares_all = self._divided.prepares_all and not (is_arrays or _is_in_memory(dataset))
 
@@ -202,7 +247,7 @@ class ReplicaInput:
             opened.streams,
             repeats=plan.repeats,
             with_shares=plan.with_shares,
-            probe=opened.check,
+            probe=self._last_step or opened.check,
             skip_control=self._skip_control,
             on_padding=self._warn_of_padding,
         )
@@ -231,7 +276,10 @@ class ReplicaInput:
             self._for_steps(self._divided.dataset),
             self.plan.reading,
             on_iter,
-            self._input.passes(self.plan.division is Division.OWN_PYTHON_BATCHES),
+            self._input.passes(
+                self.plan.division is Division.OWN_PYTHON_BATCHES,
+                rotation=self._assignment.rotation,
+            ),
             self._seek(start),
             self._skip_control if self._divided.can_skip else None,
             spec=self.preparer and self.preparer.spec,
@@ -240,8 +288,9 @@ class ReplicaInput:
     def _for_steps(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
         plan = self.plan
         keeps_batches = plan.replayed is ReplayedInput.KEPT
+        is_short = self._last_step.lacks_piece if self._last_step else bool
         dataset = self._job.watch(
-            dataset, plan.agrees_on_end, not plan.has_own_batches, keeps_batches
+            dataset, plan.agrees_on_end, not plan.has_own_batches, keeps_batches, is_short
         )
         return rows.split(dataset, len(self._layout.devices), min_rows=int(self._fit is not None))
 

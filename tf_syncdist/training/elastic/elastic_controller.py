@@ -12,6 +12,9 @@ from tf_syncdist.training.runtime.controller import Mode, RunController, remembe
 from tf_syncdist.training.runtime.interfaces import StepRecord
 from tf_syncdist.transport.session.session import Session
 
+# Where the step allows it, a batch has this many times more pieces than `pieces`, and one pass
+# computes that many adjacent ones. That balances better, without more passes or more memory.
+SUBDIVISION = 4
 # A worker's time per piece is the median of its last `_RECENT` steps, and is reported once it has
 # timed `_ENOUGH` steps. This keeps a step that includes compilation from skewing the estimate.
 _RECENT, _ENOUGH = 5, 3
@@ -173,6 +176,21 @@ def shares(count: int, seconds: Mapping[int, float]) -> dict[int, int]:
     return given
 
 
+def merged(pieces: Iterable[int], max_length: int) -> list[tuple[int, int]]:
+    """Joins adjacent pieces into ranges, each of which one pass computes.
+
+    Example:
+
+    >>> merged([0, 1, 2, 5], 2)
+    [(0, 2), (2, 3), (5, 6)]
+    """
+    ranges: list[tuple[int, int]] = []
+    for piece in pieces:
+        extends = ranges and ranges[-1][1] == piece and piece - ranges[-1][0] < max_length
+        ranges.append((ranges.pop()[0] if extends else piece, piece + 1))
+    return ranges
+
+
 class ElasticController(RunController):
     """Step controller that repeats the all-reduce until every piece of the batch is aggregated."""
 
@@ -180,7 +198,8 @@ class ElasticController(RunController):
         super().__init__(session, *args, **options)
         config = session.config
         self._is_new = True
-        self._pieces = Pieces(config.worker, config.num_workers, pieces)
+        self._pieces = Pieces(config.worker, config.num_workers, SUBDIVISION * pieces)
+        self._passes = pieces
         self._computes: tuple[int, ...] = ()
         self._since: float | None = None
         self._total: list[np.ndarray] = []
@@ -218,7 +237,7 @@ class ElasticController(RunController):
         return self._pieces.expected
 
     def take_share(self, filled: int, is_timed: bool = True) -> np.ndarray:
-        """Returns the indices of the batch pieces that this worker must compute now.
+        """Returns the ranges of batch pieces that this worker must compute now, one per pass.
 
         Args:
             filled: Number of non-empty pieces in the batch.
@@ -231,10 +250,11 @@ class ElasticController(RunController):
             is_open = self._exchanges.gives and self._session.exchanges_of(self.run) is None
             self._computes = self._pieces.mine if is_open else ()
             own = [piece for piece in self._computes if piece < filled]
+            ranges = merged(own, -(-filled // self._passes))
             if is_timed:
-                self._session.pieces += len(own)
+                self._session.pieces += len(ranges)
                 self.share += len(own) / filled
-            return np.array(own, np.int32)
+            return np.array(ranges, np.int32).reshape(-1, 2)
 
     def all_reduce_share(
         self, sums: Sequence[np.ndarray], tables: stage_sums.Tables = stage_sums.NO_TABLES

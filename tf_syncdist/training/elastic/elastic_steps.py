@@ -231,11 +231,11 @@ class ElasticTracer(StepTracer):
             (share,) = adapter.call_python(
                 lambda count: [self.controller.take_share(int(count), is_last)],
                 [batch.count],
-                [tf.TensorSpec([None], tf.int32)],
+                [tf.TensorSpec([None, 2], tf.int32)],
             )
 
             def add(index: tf.Tensor, own: list, _: list) -> tuple:
-                piece = batch.piece(share[index])
+                piece = batch.piece(share[index, 0], share[index, 1])
                 found, results = stage.compute(piece, known)
                 return index + 1, plus(own, piece, found), results
 
@@ -245,7 +245,7 @@ class ElasticTracer(StepTracer):
 
             zeros = [_zeros(spec) for spec in starts]
             _, own, results = tf.while_loop(
-                lambda index, *_: index < tf.size(share),
+                lambda index, *_: index < tf.shape(share)[0],
                 add,
                 (tf.constant(0), zeros, results),
                 shape_invariants=shapes,

@@ -40,6 +40,7 @@ class PiecesOfBatch:
         min_rows: The minimum number of examples in a piece, if the batch has that many.
         preparer: Prepares the rows of an `Unprepared` argument.
         is_of_keras: Whether all tensors belong to a batch, even if their lengths differ.
+        subdivision: Multiplies the number of pieces, of which a pass then takes several.
 
     Attributes:
         count: The number of pieces in this batch.
@@ -53,10 +54,12 @@ class PiecesOfBatch:
         min_rows: int = 1,
         preparer: Preparer | None = None,
         is_of_keras: bool = False,
+        subdivision: int = 1,
     ) -> None:
         self.again = functools.partial(
-            type(self), arguments, max_pieces, min_rows, preparer, is_of_keras
+            type(self), arguments, max_pieces, min_rows, preparer, is_of_keras, subdivision
         )
+        self._subdivision, max_pieces = subdivision, max_pieces * subdivision
         self._is_of_keras = is_of_keras
         given = arguments[0][0] if is_of_keras else None
         self._unprepared = given if isinstance(given, Unprepared) else None
@@ -72,7 +75,8 @@ class PiecesOfBatch:
             self.count = tf.cast(tf.clip_by_value(self._size // min_rows, 1, max_pieces), tf.int32)
         # A program may rely on a static batch size.
         self._count = size and max(1, min(size // min_rows, max_pieces))
-        self._rows = size // self._count if size and size % self._count == 0 else None
+        is_constant = size and size % self._count == 0 and subdivision == 1
+        self._rows = size // self._count if is_constant else None
         flat = tf.nest.flatten(self._arguments)
         specs = [self._spec_of(flat[n]) for n in self._places]
         self.spec = BatchPiece(tf.TensorSpec((), tf.int32), tf.TensorSpec((), tf.float32), specs)
@@ -92,21 +96,27 @@ class PiecesOfBatch:
         are_equal = tf.reduce_all(tf.equal(sizes, self._size))
         return [tf.raw_ops.Assert(condition=are_equal, data=[_UNEQUAL, tf.stack(sizes)])]
 
-    def piece(self, number: tf.Tensor) -> BatchPiece:
-        """Returns per-replica batch `number`, sliced from the global batch."""
+    def piece(self, number: tf.Tensor, stop: tf.Tensor | None = None) -> BatchPiece:
+        """Returns piece `number` of the global batch, joined with the others before `stop`."""
         given = self._unprepared
         with tf.device(_HOST):
             count = tf.cast(self.count, tf.int64)
-            first, last = bounds(tf.cast(number, tf.int64), count, self._size)
+            ends = (number, number + 1 if stop is None else stop)
+
+            def rows_of(size: tf.Tensor) -> list[tf.Tensor]:
+                return [bounds(tf.cast(end, tf.int64), count, size)[0] for end in ends]
+
+            first, last = rows_of(self._size)
             if given is None:
-                found = rows.piece(self._whole, number, count, min_rows=0)
+                found = [rows.between(v, *rows_of(rows.row_count(v))) for v in self._whole]
             else:
                 flat = tf.nest.flatten(self._prepared(given, first, last))
                 found = [flat[n] for n in self._places]
             for value, spec in zip(found, self.spec.rows, strict=True):
                 if isinstance(value, tf.Tensor):
                     value.set_shape(spec.shape)
-            return BatchPiece(number, rows.share_of(last - first, self._size), found)
+            replica = number // self._subdivision
+            return BatchPiece(replica, rows.share_of(last - first, self._size), found)
 
     def _prepared(self, given: Unprepared, first: tf.Tensor, last: tf.Tensor) -> Any:
         preparer = self._preparer

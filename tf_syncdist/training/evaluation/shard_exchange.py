@@ -84,6 +84,8 @@ class ShardExchange:
         worker: The index of this worker.
         members: The workers among which the next window is divided.
         is_open: Whether the other workers expect another exchange.
+        batch_seconds: This worker's time for a batch, which the next exchange shares; 0 if unknown.
+        seconds_of: That time for each member, as of the last exchange.
     """
 
     def __init__(
@@ -94,6 +96,8 @@ class ShardExchange:
         self.worker = session.config.worker
         self.members = [self.worker]
         self.is_open = True
+        self.batch_seconds = 0.0
+        self.seconds_of: dict[int, float] = {}
 
     def compare(self, checksum: int, why_different: str) -> None:
         """Finds the `members`, and withdraws unless they all have the same checksum."""
@@ -156,14 +160,15 @@ class ShardExchange:
         try:
             gathered = self._session.collectives.all_gather(
                 dataclasses.replace(self._collective, index=index),
-                [claim, list(arrays)],
+                [claim, list(arrays), self.batch_seconds],
                 terms,
                 has_data=claim is not None,
             )
         except (AggregatorUnreachableError, ServiceError, WaitTimeoutError) as error:
             return f"the exchange with the other workers has failed: {error}"
         self.members = list(gathered.values)
-        claims = {worker: theirs for worker, (theirs, _) in gathered.values.items() if theirs}
+        self.seconds_of = {worker: seconds for worker, (*_, seconds) in gathered.values.items()}
+        claims = {worker: theirs for worker, (theirs, *_) in gathered.values.items() if theirs}
         for worker, (their_status, _) in claims.items():
             if their_status == _Status.WITHDRAWS:
                 return f"worker {worker} has failed or cannot divide this call; see its log"

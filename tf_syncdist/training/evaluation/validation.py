@@ -27,13 +27,15 @@ from tf_syncdist.training.evaluation.metric_states import MetricStates, has_stoc
 from tf_syncdist.training.evaluation.shard_exchange import SHARDS, ShardExchange
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.step.step_tracing import StepTracer
-from tf_syncdist.training.tf_internals import epoch_iterators
+from tf_syncdist.training.tf_internals import adapter, epoch_iterators
 from tf_syncdist.training.tf_internals import variables as vars_lib
 from tf_syncdist.training.tf_internals.datasets.lifetime import LocalInput
 
 # Where rounds do not wait for all workers, a slow worker's shard is awaited for as long as the
 # first shard took, but at least this long.
 _MIN_PATIENCE_SECONDS = 5.0
+# The assumed length of validation data that does not state its own.
+_USUAL_BATCHES = 20
 
 _OTHER_INPUT = (
     "its order differs between workers or between passes, or a callback or a layer has changed "
@@ -45,7 +47,7 @@ _OTHER_INPUT = (
 class Validation:
     """Evaluates a model on the validation data of one `fit`, together with the other workers.
 
-    Whole batches are assigned round-robin, so each batch updates the metrics as in plain Keras. A
+    Workers take turns with whole batches, so each batch updates the metrics as in plain Keras. A
     worker reads only its own shard, and a lost or slow worker's in another pass over the data.
 
     Args:
@@ -70,8 +72,9 @@ class Validation:
         self.has_batch_callbacks = False
         self._why_not: str | None = None
         self._states = MetricStates(tracer)
-        # The dataset of each shard, by (number of shards, shard index).
-        self._parts: dict[tuple[int, int | None], Any] = {}
+        # The `Assignment.turns` of the shard being read. As a variable, it needs no new pipeline.
+        with tf.init_scope(), tf.device("/CPU:0"):
+            self._shard_turns = adapter.plain_variable([True], shape=[None], trainable=False)
         # A fingerprint of the first batch of the unsharded data.
         self._first_batch = 0
         # How many batches there are, if that is known.
@@ -79,6 +82,8 @@ class Validation:
         # The workers that have a shard of the current validation, and when it began.
         self._members: Sequence[int] = ()
         self._began_at = 0.0
+        # The owners of consecutive batches, in a cycle.
+        self._turns: Sequence[int] = ()
         self._validated_step = worker.epochs.last_step
 
     @contextlib.contextmanager
@@ -95,12 +100,15 @@ class Validation:
             with self._reading_all(model):
                 yield
             return
-        worker = self._worker.role.task_index
-        own = members.index(worker) if worker in members else None
         self._shards, self._began_at = MetricShards(model, self._states), time.monotonic()
-        self._members, self._count = members, epoch_iterators.validation_batches(model)
+        self._count = epoch_iterators.validation_batches(model)
+        seconds = [float(epochs.forward_seconds[member]) for member in members]
+        turns = self._worker.turn_policy.turns(members, seconds, self._count or _USUAL_BATCHES)
+        # A straggler that gets no batch is not awaited either.
+        self._turns = turns if len(turns) == len(members) else turns[: self._count or None]
+        self._members = sorted(set(self._turns))
         try:
-            with self._reading(model, len(members), own):
+            with self._reading(model, self._turns_of(self._worker.role.task_index)):
                 yield
         finally:
             self._members = ()
@@ -115,7 +123,7 @@ class Validation:
         if not self._merge_shards(model):
             # Shards from different orders would skip some examples and repeat others.
             self._shards = MetricShards(model, self._states)
-            self._compute(model, 1, 0)
+            self._compute(model, (True,))
             self._shards.merge([self._shards.end_shard()])
         return self._shards.logs(self._worker.epochs)
 
@@ -126,10 +134,10 @@ class Validation:
         checksums = set()
 
         def checksum() -> int:
-            return stable_hash([members, weights, self._first_batch])
+            return stable_hash([self._turns, weights, self._first_batch])
 
         def compute(member: int) -> None:
-            self._compute(model, len(members), members.index(member))
+            self._compute(model, self._turns_of(member))
             checksums.add(checksum())
 
         own = checksum() if exchange.worker in members else None
@@ -169,9 +177,12 @@ class Validation:
     def _explain(self, why: str) -> None:
         self._say_once(f"each worker computes all of the validation data, because {why}")
 
-    def _compute(self, model: keras.Model, count: int, part: int) -> None:
-        """Evaluates shard `part` of `count` shards."""
-        with self._reading(model, count, part) as batches:
+    def _turns_of(self, worker: int) -> tuple[bool, ...]:
+        return tuple(owner == worker for owner in self._turns)
+
+    def _compute(self, model: keras.Model, turns: tuple[bool, ...]) -> None:
+        """Evaluates the shard that takes these turns."""
+        with self._reading(model, turns) as batches:
             batches.reset()
             with batches.catch_stop_iteration():
                 for *_, iterator in batches:
@@ -184,24 +195,24 @@ class Validation:
         data = sharding.in_order(self.data if is_all else self.data.take(self._count))
         return data, OrderedPipeline(self._order, data)
 
+    @functools.cached_property
+    def _shard(self) -> tf.data.Dataset:
+        """The batches that `_shard_turns` selects."""
+        (data, pipeline), role = self._ordered, self._worker.role
+        # With seeded random numbers, validation must see the values of one process.
+        rules = Rules(data, pipeline.randomness, self._order.may_divide_python, defers_seeded=False)
+        assignment = Assignment(1, role.task_index, role.num_workers, turns=self._shard_turns)
+        streams = RandomStreams(role.task_index)
+        request = divider.DivisionRequest(assignment, streams, probe=self._probe)
+        return divider.divide(rules, request).dataset.prefetch(1)
+
     def _reading(
-        self, model: keras.Model, count: int, part: int | None
+        self, model: keras.Model, turns: tuple[bool, ...]
     ) -> contextlib.AbstractContextManager:
-        """Makes Keras read shard `part` of `count` shards, or no data if `part` is `None`."""
-        data, pipeline = self._ordered
-        if (count, part) not in self._parts:
-            found = data.take(0)
-            if part is not None:
-                # With seeded random numbers, validation must see the values of one process.
-                defers_python = self._order.may_divide_python
-                rules = Rules(data, pipeline.randomness, defers_python, defers_seeded=False)
-                assignment = Assignment(1, part, count)
-                request = divider.DivisionRequest(
-                    assignment, RandomStreams(part), probe=self._probe
-                )
-                found = divider.divide(rules, request).dataset.prefetch(1)
-            self._parts[count, part] = found
-        ordered = pipeline.for_pass(self._parts[count, part], self.epoch)
+        """Makes Keras read the shard that takes these turns, which may be empty."""
+        _, pipeline = self._ordered
+        self._shard_turns.assign(turns)
+        ordered = pipeline.for_pass(self._shard, self.epoch).take(-1 if any(turns) else 0)
         return epoch_iterators.validating(model, self._local(ordered))
 
     def _reading_all(self, model: keras.Model) -> contextlib.AbstractContextManager:

@@ -83,9 +83,13 @@ class DividedLoop(abc.ABC):
             self._exchange.withdraw(why_not)
             return
         model = checksums.model_checksum(self._model, self.function_name == "test_function")
+        worker = self._hooks.worker
+        self._exchange.batch_seconds = worker.controller.speed.forward_seconds
         self._exchange.compare(stable_hash([self.function_name, results, model]), _OTHER_MODEL)
         if self._exchange.is_open:
-            self._windows = Windows(self._exchange, self._compute, self._begin_results())
+            self._windows = Windows(
+                self._exchange, self._compute, self._begin_results(), worker.turn_policy
+            )
 
     def _end(self) -> None:
         """Restores the patched model attributes, and exchanges the last batches' results."""

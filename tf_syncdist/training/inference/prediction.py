@@ -1,6 +1,5 @@
 """Predicts in shards, and puts the predictions back into the order of the input."""
 
-import itertools
 import weakref
 from collections.abc import Sequence
 from typing import Any
@@ -124,10 +123,11 @@ class DividedPrediction(DividedLoop):
         return shard
 
     def merge(self, shards: Sequence[list[np.ndarray]]) -> None:
-        for index, output in enumerate(self._outputs):
-            by_worker = [shard[index :: len(self._outputs)] for shard in shards]
-            for turn in itertools.zip_longest(*by_worker):
-                output.extend(batch for batch in turn if batch is not None)
+        assert self._windows is not None
+        remaining = [iter(shard) for shard in shards]
+        for owner in self._windows.owners:
+            for output in self._outputs:
+                output.append(next(remaining[owner]))
         self._merged_bytes += sum(array.nbytes for shard in shards for array in shard)
 
     def _predictions(self) -> Any:

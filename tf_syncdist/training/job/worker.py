@@ -13,6 +13,7 @@ from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.propagation import Propagation
 from tf_syncdist.propagation.policies import cutter
+from tf_syncdist.training.balancing.turns import TurnPolicy
 from tf_syncdist.training.data.order.agreement import OrderAgreement
 from tf_syncdist.training.data.training_input import JobInputs
 from tf_syncdist.training.job import fatal_errors
@@ -47,6 +48,7 @@ class Worker:
         lifecycle: Tracks where this worker is in the script.
         restored_steps: How many steps checkpoints have saved a single worker. The order of its
             input depends on the number of steps before a `fit`.
+        turn_policy: Assigns the batches of evaluations and predictions to workers.
         member: The connection to the job; `None` if this is the only worker. All attributes below
             exist only with a connection, and the last two only if workers are synchronous.
         controller: Takes the worker through its steps.
@@ -70,6 +72,7 @@ class Worker:
         self.member: Membership | None = None
         self.lifecycle = FitLifecycle()
         self.restored_steps = 0
+        self.turn_policy = TurnPolicy()
         self._duty = ChiefDuty()
         self._slices_batches = slices_batches
         self._job_seed: int | None = None

@@ -23,7 +23,7 @@ class FitEvents(Protocol):
 
     def after_epoch_begin(self, epoch: int) -> None: ...
 
-    def after_batch(self) -> None: ...
+    def after_batch(self, batch: int) -> None: ...
 
     def before_epoch_end(self, epoch: int, logs: dict | None) -> None: ...
 
@@ -64,7 +64,7 @@ class LastCallback(_ForwardsEvents):
         self._events.after_epoch_begin(epoch)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
-        self._events.after_batch()
+        self._events.after_batch(batch)
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
         self._events.after_epoch_end(epoch, logs)

@@ -60,6 +60,8 @@ class StrategyHooks(Protocol):
 
     def begin_epoch(self, epoch: int) -> None: ...
 
+    def end_batch(self, batch: int) -> None: ...
+
     def may_save(self, is_epoch_end: bool) -> bool: ...
 
     def end_epoch(self) -> None: ...
@@ -320,6 +322,7 @@ class FitDriver:
             worker.controller.input.times.pause()
             worker.rates.begin_epoch(self._fit.number, variables.learning_rates(call.model))
             self._hooks.begin_epoch(epoch)
+            worker.controller.speed.reset()
 
     def _begin_input_epoch(self, epoch: int) -> None:
         worker, call = self._worker, self._call
@@ -338,11 +341,12 @@ class FitDriver:
                 "its own random generator, whose state is not saved in a backup"
             )
 
-    def after_batch(self) -> None:
+    def after_batch(self, batch: int) -> None:
         if self._only_fetches_model:
             self._fit.decisions.request_stop(True)
         if self._worker.has_rounds:
             self._worker.rates.after_batch()
+            self._hooks.end_batch(batch)
         self._fit.decisions.after_step()
 
     def before_epoch_end(self, epoch: int, logs: dict | None) -> None:

@@ -10,7 +10,8 @@ import tensorflow as tf
 from tf_syncdist.training.checkpoints.checkpointer import Setting
 from tf_syncdist.training.checks import common_warnings
 from tf_syncdist.training.checks.first_examples import FirstBatch
-from tf_syncdist.training.data.batches import rows
+from tf_syncdist.training.data import input_warnings
+from tf_syncdist.training.data.batches import rotation, rows
 from tf_syncdist.training.data.order.input_order import InputOrder, Inputs, StoredOrder
 from tf_syncdist.training.evaluation.validation import Validation
 from tf_syncdist.training.job.fit_lifecycle import Fit, StartKind
@@ -114,6 +115,9 @@ class FitHooks:
     def begin_epoch(self, epoch: int) -> None:
         """Called after the user's `on_epoch_begin` callbacks, in a synchronous job."""
 
+    def end_batch(self, batch: int) -> None:
+        """Called after the user's `on_train_batch_end` callbacks, in a synchronous job."""
+
     def may_save(self, is_epoch_end: bool) -> bool:
         """Returns whether a `ModelCheckpoint` may write the current weights."""
         return self.worker.may_save(is_epoch_end)
@@ -177,19 +181,22 @@ class FitHooks:
             return self._fitting(call)
         if not self.is_elastic:
             call.global_batch_size = rows.size_of_arrays(call.arguments.get("x"))
-            self._take_own_rows(call.arguments)
+            self._take_own_rows(call)
         return contextlib.nullcontext()
 
-    def _take_own_rows(self, arguments: dict[str, Any]) -> None:
+    def _take_own_rows(self, call: KerasCall) -> None:
         """Replaces the arguments of `train_on_batch` by this worker's rows."""
-        # Backup workers see all pieces in turn. Otherwise a worker keeps its piece, as a stateful
-        # recurrent layer requires.
-        turn = self.worker.controller.run if self.pieces < self.worker.role.num_workers else 0
-        index = (turn + self._index) % self.pieces
-        self.share = rows.share_of_arrays(arguments.get("x"), index, self.pieces)
+        worker, arguments, shift = self.worker, call.arguments, 0
+        # A straggler must not drop the same piece each time, but a stateful RNN keeps its own.
+        if not (self.tracer.capabilities.waits_for_all or recurrent_states(call.model)):
+            shift = rotation.aperiodic(worker.controller.run, self.pieces)
+        if 1 < self.pieces < worker.role.num_workers:
+            worker.say_once(input_warnings.SHARED_PIECES)
+        piece = ((shift + self._index) % self.pieces, self.pieces, worker.session.worker_shares)
+        self.share = rows.share_of_arrays(arguments.get("x"), *piece)
         for name in ("x", "y", "sample_weight"):
             if arguments.get(name) is not None:
-                arguments[name] = rows.piece_of_arrays(arguments[name], index, self.pieces)
+                arguments[name] = rows.piece_of_arrays(arguments[name], *piece)
 
     @contextlib.contextmanager
     def _fitting(self, call: KerasCall) -> Iterator[None]:

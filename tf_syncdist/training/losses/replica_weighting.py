@@ -206,7 +206,7 @@ class ReplicaWeighting:
         has_gradients = self._position(positions.ALL_REDUCE) in self._plan.gradient_all_reduces
         with self.suspended():
             if not has_gradients:
-                return self.summed(values, reduce) if is_sum(reduce_op) else reduce(values)
+                return (self.summed if is_sum(reduce_op) else self._averaged)(values, reduce)
             weight = self.share if is_sum(reduce_op) else self.share * int(self.replicas)
             return reduce(self.parts(values, weight))
 
@@ -236,6 +236,18 @@ class ReplicaWeighting:
 
         own = tf.nest.map_structure(if_counted, with_gradient_times(values, self._num_parts()))
         return with_gradient_times(reduce(own), self.share)
+
+    def _averaged(self, values: Any, reduce: Callable[[Any], Any]) -> Any:
+        """Averages values over the replicas, weighted by `worker_shares` if the job has them."""
+        if current_tracer().capabilities.has_equal_parts:
+            return reduce(values)
+        weight = self.share * int(self.replicas)
+
+        def weighted(value: Any) -> Any:
+            value = tf.convert_to_tensor(value)
+            return times(value, weight) if value.dtype.is_floating else value
+
+        return self.summed(tf.nest.map_structure(weighted, values), reduce)
 
     def all_sum(self, values: list[tf.Tensor]) -> list[tf.Tensor]:
         """Returns the sums of float64 tensors over the replicas."""

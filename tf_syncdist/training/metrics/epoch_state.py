@@ -38,6 +38,7 @@ class EpochState:
         last_step: The number of steps at the last reduction.
         weight: How many steps this worker had computed since the reduction before that one.
         present: The workers that contributed to the last reduction.
+        forward_seconds: By worker, its time for a forward pass at the last reduction, or 0.
     """
 
     def __init__(self, session: Session, state: CommonState, controller: RunController) -> None:
@@ -61,6 +62,7 @@ class EpochState:
         self._watched: set[int] = set()
         self.last_step = self.weight = 0
         self.present: Sequence[int] = ()
+        self.forward_seconds = np.zeros(session.config.num_workers)
         # How many steps this worker had computed at the last reduction.
         self._computed = 0
         # How often the script had assigned weights at the last reduction.
@@ -143,7 +145,15 @@ class EpochState:
     def contributions(self, combined: Sequence[tf.Variable]) -> tuple[list[Term], float]:
         """Returns this worker's values and weight for the epoch-end cross-worker reduction."""
         weight = max(self._controller.runs_done[1] - self._computed, 1)
-        return [self._term(variable, _values(variable)) for variable in combined], weight
+        return [
+            self._term(variable, _values(variable)) for variable in combined
+        ], weight * self._share
+
+    @property
+    def _share(self) -> int:
+        """The relative size of this worker's batches, by which its means are weighted."""
+        shares = self._session.worker_shares
+        return shares[self._session.config.worker] if shares else 1
 
     def forget_steps(self) -> None:
         """Excludes all steps so far from the next reduction, after a failed or skipped `fit`."""
@@ -218,13 +228,17 @@ class EpochState:
         weights = self.fingerprints() if compares else self.no_fingerprints()
         assignments, self._assignments = self._assignments, self._state.count_assignments()
         flags = [self.lacks_callback_state, not compares and assignments != self._assignments]
+        seconds = np.zeros_like(self.forward_seconds)
+        seconds[self._session.config.worker] = self._controller.speed.forward_seconds
         reduced = self._session.collectives.reduce(
             _METRICS.at(self._controller.run, self.last_step),
-            [*terms, (Combination.LARGEST, flags), weights.term],
-            self.weight,
+            [*terms, (Combination.LARGEST, flags), (Combination.SUM, seconds), weights.term],
+            self.weight * self._share,
             layout=names,
         )
-        *common, (any_lacks_callback_state, has_any_assigned), _ = reduced.values
+        *common, (any_lacks_callback_state, has_any_assigned), self.forward_seconds, _ = (
+            reduced.values
+        )
         self.any_lacks_callback_state, self.present = (
             bool(any_lacks_callback_state),
             reduced.workers,

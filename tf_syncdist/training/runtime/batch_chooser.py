@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+from collections.abc import Callable
 
 from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.transport.session.session import Session
@@ -30,6 +31,8 @@ class BatchChooser:
         ends: Whether the input's length is unknown, so that workers must agree on its end.
         alike: Whether the input has the same length on all workers.
         skips: Whether a lagging worker may skip reading. Requires one step per batch.
+        is_short: Returns at the end of the input whether other workers have a piece for one more
+            step, as with backup workers. This worker then repeats its last piece in that step.
     """
 
     session: Session
@@ -37,6 +40,7 @@ class BatchChooser:
     ends: bool
     alike: bool
     skips: bool
+    is_short: Callable[[], bool] = bool
 
     def __post_init__(self) -> None:
         # The ID of the current pass over the input (its first step, the same on all workers), and
@@ -49,6 +53,7 @@ class BatchChooser:
         # The step of the first batch. The first pass's ID may be an earlier step, if another
         # dataset was read in between.
         self._first_step: int | None = None
+        self._has_padded = False
 
     def begin_pass(self) -> int:
         """Starts a new pass over the input; returns its ID, which is its first step."""
@@ -56,6 +61,7 @@ class BatchChooser:
         passes.may_end = passes.may_end or self.ends
         self._was_read, self._is_read, self._is_behind = self._is_read, False, False
         self._first_step = self.controller.run if self._first_step is None else 0
+        self._has_padded = False
         return passes.begin_pass(self.controller.run)
 
     def choose(self, begin: int, index: int, has_read: bool = True) -> Choice:
@@ -87,16 +93,21 @@ class BatchChooser:
         pass. Nothing is reported either if the workers' inputs can differ in length: workers with
         more input then take one more step, so that the step count does not depend on read speed.
         """
-        if self.alike and self._was_read and self._is_in_step:
+        if self.alike and self._was_read and self._is_in_step and not self.is_short():
             self._is_read = True
             input_pass, step = self._place
             self.session.enter_pass(input_pass, end=step + 1, is_common=True)
 
-    def go_on_without(self) -> bool:
+    def go_on_without(self, has_read: bool = True) -> bool:
         """Reports that this worker is out of input; returns whether the job still runs the step."""
         self._is_read = True
+        is_short = self.is_short() and not self._has_padded
+        self._has_padded = True
+        if is_short and has_read:
+            self.take()
+            return True
         input_pass, step = self._place
-        self.session.enter_pass(input_pass, end=step, is_common=self.alike)
+        self.session.enter_pass(input_pass, end=step, is_common=self.alike and not is_short)
         if self.session.wait_without_input(input_pass, step):
             return False
         if not self.alike:

@@ -13,6 +13,7 @@ import numpy as np
 from tf_syncdist.observability.reports import LocalReport
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.balancing.speed_meter import SpeedMeter
 from tf_syncdist.training.runtime.common_notices import CommonNotices
 from tf_syncdist.training.runtime.input_passes import InputPasses
 from tf_syncdist.training.runtime.interfaces import StepRecord, VariableStore
@@ -61,6 +62,8 @@ class RunController:
         share: How much of its last run's batch this worker has computed.
         state: Restores and serves the training state.
         notices: Logs messages once; `say_once` is its method.
+        speed: Measures this worker's speed.
+        after_round: Called with the outcome of each step that had an all-reduce.
     """
 
     def __init__(
@@ -84,6 +87,9 @@ class RunController:
         self.say_once = self.notices.say_once
         self._exchanges = RunExchanges(session, nonfinite)
         self.input = InputPasses(session)
+        self.speed = SpeedMeter()
+        self.after_round: Callable[[int], None] = lambda outcome: None
+        self._executed: weakref.WeakSet[StepRecord] = weakref.WeakSet()
         self._updates_at_once = False
         # The functions of which it was said that they are executed whole.
         self._explained: weakref.WeakSet[StepRecord] = weakref.WeakSet()
@@ -127,6 +133,9 @@ class RunController:
             self._on_begin()
             self.state.record_step(site)
             self._session.begin_run()
+            if site not in self._executed:
+                self._executed.add(site)
+                self._session.is_first_step = True
             self._exchanges.begin(self.run, site)
             self.answer_state_requests()
             if self._pending is not None and self._pending.site is not site:
@@ -235,7 +244,7 @@ class RunController:
                 # takes its place when all of it is done, and not while it still writes.
                 self._exchanges.lost, self._exchanges.gives = True, False
             else:
-                self._session.finish(pending.run, *pending.ended)
+                self._report_step(pending.run, *pending.ended)
             return [*map(np.asarray, token)]
 
     def keep_unless_known(self, flags: Sequence[np.ndarray]) -> list[np.ndarray]:
@@ -288,7 +297,7 @@ class RunController:
             # A thread that reads ahead may give this worker's state as soon as the run is finished.
             done, self.run = self.run, self.run + 1
             if self._exchanges.settings is None:
-                self._session.finish(done, *ended)
+                self._report_step(done, *ended)
             else:
                 self._pending = copy.copy(self._exchanges)
                 in_order = self._auto is not None and self._auto.in_order
@@ -311,10 +320,12 @@ class RunController:
             if pending is None or self.is_running or self._settles:
                 return
             self._settles = True
+            started = self._clock()
             try:
                 for number in reversed(range(len(pending.plan.buckets))):
                     self.pending_part(number)
                 self._received_at = self._clock()
+                self._session.step_seconds += self._received_at - started
                 if not pending.lost:
                     pending.site.deferral.apply_pending(pending.results, pending.settings)
                     self.finish_pending()
@@ -408,6 +419,14 @@ class RunController:
         self.run = max(self.run, run)
 
     # How.
+
+    def _report_step(self, step: int, all_reduces: int, outcome: int, nonfinite: bool) -> None:
+        session = self._session
+        if not session.is_first_step:
+            self.speed.add(session.step_seconds - session.wait_seconds, self.share)
+        session.finish(step, all_reduces, outcome, nonfinite)
+        if all_reduces:
+            self.after_round(outcome)
 
     def _used(self, plan: ExchangePlan) -> ExchangePlan:
         """Returns how an exchange travels now, of which a trace knows how it may."""

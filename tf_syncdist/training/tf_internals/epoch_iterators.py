@@ -129,9 +129,12 @@ def start_at_step(iterator: Any, step: int) -> None:
     iterator._enumerate_iterator = remaining_steps
 
 
-def replace_dataset(iterator: Any, dataset: Any) -> None:
-    """Lets the remaining epochs of a `fit` read another distributed dataset of the same length."""
-    iterator._distributed_dataset = dataset
+def replace_dataset(iterator: Any, dataset: Any, is_in_epoch: bool) -> None:
+    """Lets the remaining steps of a `fit` read another distributed dataset of the same length."""
+    previous, iterator._distributed_dataset = iterator._distributed_dataset, dataset
+    dataset.shorten_pass, dataset.on_wait = previous.shorten_pass, previous.on_wait
+    # With `steps_per_epoch`, Keras would continue its iterator over the previous dataset.
+    iterator._current_iterator = iter(dataset) if is_in_epoch else None
 
 
 def _is_alone_on_cpu(strategy: Any) -> bool:

@@ -229,8 +229,9 @@ class Connection:
         self._timeline.record(name, "sum", began - message.sum_seconds, began, **args)
         self._timeline.record(name, "pull", began, time.monotonic(), **args)
 
-    def report(self) -> pb.ReportReply:
-        return self._call_once(messages.REPORT, pb.ReportRequest(), pb.ReportReply)
+    def report(self, with_updates: bool = False) -> pb.ReportReply:
+        request = pb.ReportRequest(with_updates=with_updates)
+        return self._call_once(messages.REPORT, request, pb.ReportReply)
 
     def abort(self, request: pb.AbortRequest) -> None:
         self._call_once(messages.ABORT, request, pb.AbortReply)

@@ -18,6 +18,7 @@ import tf_syncdist
 from tf_syncdist.cluster import roles
 from tf_syncdist.cutoff import waits_for_all
 from tf_syncdist.observability.reports import LocalReport, Report
+from tf_syncdist.training.balancing.share_option import ShareOption
 from tf_syncdist.verification.plans import ScriptStopped
 
 CUSTOM_LOOP = "the script trains in a custom loop, and only `fit` can be compared"
@@ -126,10 +127,23 @@ def install_for_worker(
         _check_exact(options | {"backup_workers": backup_workers})
         os.environ["TF_CONFIG"] = cluster
         os.environ.pop(roles.JOIN_VARIABLE, None)
+        if options.get("worker_shares") is not None:
+            options["worker_shares"] = _shares_for(options["worker_shares"], num_workers)
         original(self, backup_workers, **options | _LOCAL_JOB | {"min_workers": num_workers})
         on_created(self, options)
 
     strategy_class.__init__ = init
+
+
+def _shares_for(given: Any, num_workers: int) -> list[int] | None:
+    """Returns shares for the local job that are as unequal as those of the real one may be."""
+    option = ShareOption.checked(given)
+    if not option:
+        return None
+    shares = option.shares or (2, 1)
+    if len(shares) == num_workers:
+        return list(shares)
+    return [max(shares), *[min(shares)] * (num_workers - 1)]
 
 
 def _check_exact(options: Mapping[str, Any]) -> None:

@@ -55,32 +55,36 @@ def extent_of(size: Any) -> tf.Tensor:
     return tf.zeros(tf.stack([tf.cast(size, tf.int64), 0]))
 
 
-def piece(batch: Any, index: Any, pieces: Any, min_rows: int = 1) -> Any:
+def piece(
+    batch: Any, index: Any, pieces: Any, min_rows: int = 1, shares: Sequence[int] = ()
+) -> Any:
     """Returns one piece of a nest of tensors, each of which is sliced by its own length.
 
     If there are fewer examples than pieces, some pieces repeat an example to have `min_rows`.
     """
-    index = tf.cast(index, tf.int64)
+    index = index if shares else tf.cast(index, tf.int64)
 
     def slice_tensor(tensor: Any) -> Any:
         if not has_batch_axis(tensor):
             return tensor
-        start, stop = bounds(index, pieces, row_count(tensor))
+        start, stop = bounds(index, pieces, row_count(tensor), shares)
         part = _between(tensor, start, tf.maximum(stop, start + min_rows))
         is_known = tensor.shape[:1].is_fully_defined() and not tf.is_tensor(pieces)
-        if is_known and tensor.shape[0] % pieces == 0 and isinstance(part, tf.Tensor):
+        own, total = (shares[index], sum(shares)) if shares else (1, pieces)
+        if is_known and tensor.shape[0] % total == 0 and isinstance(part, tf.Tensor):
             # Stateful recurrent layers need a static batch size.
-            part.set_shape([tensor.shape[0] // pieces, *tensor.shape[1:]])
+            part.set_shape([tensor.shape[0] // total * own, *tensor.shape[1:]])
         return part
 
     return tf.nest.map_structure(slice_tensor, batch)
 
 
-def part(batch: Any, index: Any, pieces: int, number: Any) -> Part:
+def part(batch: Any, index: Any, pieces: int, number: Any, shares: Sequence[int] = ()) -> Part:
     """Returns part `index` of a batch split into `pieces`, with its fraction of the examples."""
     size = batch_size(batch)
-    start, stop = bounds(tf.cast(index, tf.int64), pieces, size)
-    return Part(piece(batch, index, pieces), share_of(stop - start, size), number, extent_of(size))
+    start, stop = bounds(index if shares else tf.cast(index, tf.int64), pieces, size, shares)
+    own = piece(batch, index, pieces, shares=shares)
+    return Part(own, share_of(stop - start, size), number, extent_of(size))
 
 
 def share_of(count: tf.Tensor, total: tf.Tensor) -> tf.Tensor:
@@ -164,13 +168,13 @@ def for_devices(whole: Any, devices: int, min_rows: int = 1) -> Any:
     )
 
 
-def piece_of_arrays(data: Any, index: int, pieces: int) -> Any:
+def piece_of_arrays(data: Any, index: int, pieces: int, shares: Sequence[int] = ()) -> Any:
     """Returns one piece of the arrays that `train_on_batch` was given."""
 
     def slice_array(array: Any) -> Any:
         if array is None or not len(getattr(array, "shape", ())):
             return array
-        start, stop = bounds(index, pieces, int(array.shape[0]))
+        start, stop = bounds(index, pieces, int(array.shape[0]), shares)
         stop = max(stop, start + 1)
         if isinstance(array, np.ndarray | tf.Tensor | tf.RaggedTensor):
             return array[start:stop]
@@ -185,12 +189,12 @@ def size_of_arrays(data: Any) -> int | None:
     return next((int(size) for size in sizes if size is not None), None)
 
 
-def share_of_arrays(data: Any, index: int, pieces: int) -> float:
+def share_of_arrays(data: Any, index: int, pieces: int, shares: Sequence[int] = ()) -> float:
     """Returns the fraction of a batch of arrays that one piece holds."""
     size = size_of_arrays(data)
     if size is None:
         return 1 / pieces
-    start, stop = bounds(index, pieces, size)
+    start, stop = bounds(index, pieces, size, shares)
     return (stop - start) / size
 
 

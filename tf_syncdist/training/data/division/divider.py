@@ -133,7 +133,7 @@ class _Divider:
     def _may_defer(self, node: tf.data.Dataset) -> bool:
         if self._assignment.pieces == 1:
             return self._assignment.num_workers > 1 and self._rules.may_defer(node)
-        return self._assignment.is_fixed and self._rules.may_defer_rows(node)
+        return not self._assignment.skips_batches and self._rules.may_defer_rows(node)
 
     def _map(self, node: tf.data.Dataset, parts: tf.data.Dataset) -> tf.data.Dataset:
         """Applies a `map` that follows `batch` to this worker's examples only."""
@@ -189,7 +189,7 @@ class _Divider:
                 return Part(batch, 1.0, number, extent) if with_shares else batch
             index = assignment.piece_of(number)
             if with_shares:
-                return rows.part(batch, index, assignment.pieces, number)
+                return rows.part(batch, index, assignment.pieces, number, assignment.shares)
             return rows.piece(batch, index, assignment.pieces)
 
         numbered = (dataset.repeat() if repeats else dataset).enumerate()
@@ -205,10 +205,12 @@ class _Divider:
             return None
         self._can_skip = self._skip_control is not None
         assignment = self._assignment
-        pieces = [assignment.worker] if assignment.is_fixed else range(assignment.pieces)
-        sizes = {b - a for a, b in (bounds(p, assignment.pieces, batching.size) for p in pieces)}
+        sizes = assignment.sizes([batching.size])
+        # Through rounding, a piece of a smaller batch can be larger than that of a full one.
+        smallest = max(1, batching.size - max(assignment.pieces, sum(assignment.shares)))
+        last_sizes = range(smallest, smallest if batching.drops_remainder else batching.size)
         # Every full batch yields this many rows, so that `batch` finds the same boundaries.
-        group_size = max(1, *sizes)
+        group_size = max(1, *sizes, *assignment.sizes(last_sizes))
         # A smaller last batch is padded if another pass follows it.
         pads = repeats and not batching.drops_remainder
 
@@ -264,7 +266,7 @@ class _Divider:
         if probe is not None:
             total = after(total, probe(number, *samplers(examples, deferred)))
         index = assignment.piece_of(number)
-        start, stop = bounds(index, assignment.pieces, total)
+        start, stop = bounds(index, assignment.pieces, total, assignment.shares)
         # A worker without rows takes one that does not count.
         count = tf.maximum(stop - start, 1)
         taken = tf.where((total < batch_size) & (not pads), count, group_size)

@@ -135,6 +135,22 @@ class Rules:
         )
 
 
+def can_be_reread(dataset: tf.data.Dataset) -> bool:
+    """Returns whether abandoning a pass and reading it again has no effect but on random draws."""
+
+    def is_harmless(node: tf.data.Dataset, function: DatasetFunction) -> bool:
+        # TensorFlow marks the creation of an inner dataset as stateful.
+        creates_datasets = "Interleave" in nodes.kind(node) or nodes.kind(node) == "FlatMap"
+        is_pure = _has_independent_calls(function) or (creates_datasets and not function.variables)
+        return is_pure and not function.python_calls
+
+    return all(
+        nodes.kind(node) not in ("FileCache", "Snapshot")
+        and all(is_harmless(node, function) for function in nodes.functions(node))
+        for node in nodes.walk(dataset)
+    )
+
+
 def _has_independent_calls(function: DatasetFunction) -> bool:
     # It is not known which variable an assignment in an inner function writes.
     has_only_generators = len(function.generator_states) == len(function.variables)

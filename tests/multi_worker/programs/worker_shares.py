@@ -1,0 +1,173 @@
+"""Trains with unequal shares. The `slow` worker sleeps for each of its examples."""
+
+import functools
+import os
+import signal
+import time
+from pathlib import Path
+
+import beside_plain
+import keras
+import numpy as np
+import task
+import tensorflow as tf
+from beside_plain import STRATEGY
+from keras import layers
+
+import tf_syncdist
+
+X = np.random.default_rng(0).normal(size=(251, 3)).astype("float32")
+Y = X[:, :1] - X[:, 1:2] ** 2
+IS_SLOW = STRATEGY and task.ARGUMENTS.get("slow") == STRATEGY.worker_index
+DIRECTORY = Path(task.ARGUMENTS["directory"])
+SIZES = {True: [], False: []}
+
+
+class Paced(layers.Layer):
+    def call(self, inputs, training=False):
+        def pace(values):
+            SIZES[bool(training)].append(len(values))
+            time.sleep(0.03 * len(values) if IS_SLOW else 0)
+            return values
+
+        paced = tf.numpy_function(pace, [inputs], inputs.dtype, stateful=False)
+        return tf.ensure_shape(paced, inputs.shape)
+
+
+class Centered(layers.Layer):
+    def call(self, inputs):
+        context = tf.distribute.get_replica_context()
+        return inputs - context.all_reduce("MEAN", tf.reduce_mean(inputs, 0))
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+def compiled(first=Paced, last=layers.Identity, **options):
+    with beside_plain.scope():
+        hidden = [first(), layers.Dense(4, "tanh"), last()]
+        model = keras.Sequential([keras.Input((3,)), *hidden, layers.Dense(1)])
+        model.compile(keras.optimizers.SGD(0.05, momentum=0.5), "mse", metrics=["mae"], **options)
+    return model
+
+
+def examples(count=59):
+    return tf.data.Dataset.from_tensor_slices((X[:count], Y[:count]))
+
+
+def prepared(count=59):
+    return examples(count).shuffle(count, seed=1).map(lambda x, y: (2 * x, y)).batch(12)
+
+
+def fit(*data, model=None, **options):
+    if STRATEGY and beside_plain.OPTIONS.get("worker_shares") == "auto":
+        # Each case has to find its shares itself, and a new strategy takes seconds to start.
+        STRATEGY._worker.session.worker_shares = ()
+        STRATEGY._controller.speed.reset()
+    return beside_plain.fit(model or compiled(), *data, **options) | {"sizes": SIZES[True][-3:]}
+
+
+class Batches(keras.utils.PyDataset):
+    num_batches = 5
+
+    def __getitem__(self, index):
+        return X[12 * index :][:12], Y[12 * index :][:12]
+
+
+def on_batch():
+    model = compiled()
+    losses = [float(model.train_on_batch(X[:n], Y[:n])[0]) for n in (12, 7, 1)]
+    return beside_plain.trained(model, {"loss": losses})
+
+
+def inference():
+    model, counts = compiled(), []
+    result = fit(examples().batch(12), model=model, validation_data=examples(96).batch(4), epochs=1)
+    for method in ("evaluate", "predict"):
+        counts.append(len(SIZES[False]))
+        call = functools.partial(getattr(STRATEGY or keras.Model, method), model)
+        result["logs"][method] = np.ravel(call(examples(96).batch(4), verbose=0)).tolist()
+    return result | {"batches": np.diff([0, *counts, len(SIZES[False])]).tolist()}
+
+
+def refusals():
+    model, data, options = compiled(), examples().batch(12), tf.data.Options()
+    options.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
+    errors = []
+    for mistake in (
+        lambda: model.fit(data.with_options(options)),
+        lambda: model.fit(STRATEGY.experimental_distribute_dataset(data)),
+        tf.function(lambda: STRATEGY.run(model.train_step, ((tf.constant(X), tf.constant(Y)),))),
+    ):
+        try:
+            mistake()
+        except ValueError as error:
+            errors.append(str(error))
+    return {"errors": errors}
+
+
+def kill_once(victims):
+    marker = DIRECTORY / f"killed.{STRATEGY and STRATEGY.worker_index}"
+    if STRATEGY and STRATEGY.worker_index in victims and not marker.exists():
+        marker.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def lost_worker():
+    """All examples are equal, so the survivor's gradient is that of the whole batch."""
+    kill = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: kill_once([1]))
+    return fit(X[[0] * 24], Y[[0] * 24], batch_size=12, callbacks=[kill])
+
+
+def rejoining():
+    """Each example has a weight that counts its uses. Training ends soon after the restart."""
+    with beside_plain.scope():
+        counts = layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+        model = keras.Sequential([keras.Input((12,)), Paced(), counts])
+        model.compile(keras.optimizers.SGD(12.0), "mae")
+    is_restarted, uses = (DIRECTORY / f"killed.{STRATEGY.worker_index}").exists(), []
+
+    def after_step(batch, logs):
+        uses.append(counts.get_weights()[0].ravel())
+        if batch == 14:
+            kill_once([1])
+        if is_restarted and STRATEGY.local_report().contributed > 4:
+            model.stop_training = True
+
+    data = tf.data.Dataset.from_tensors((np.eye(12), np.full(12, 1e6))).repeat(10_000)
+    watch = keras.callbacks.LambdaCallback(on_train_batch_end=after_step)
+    model.fit(data, verbose=0, shuffle=False, callbacks=[watch])
+    return {"last_step": np.rint(uses[-1] - uses[-2]).tolist(), "size": SIZES[True][-1]}
+
+
+def resumed():
+    def stop(epoch, logs):
+        if epoch == task.ARGUMENTS.get("stops_in"):
+            task.meet(STRATEGY, "stop")
+            kill_once([0, 1])
+
+    directory = task.ARGUMENTS.get("backups")
+    backups = [tf_syncdist.callbacks.BackupAndRestore(directory)] if directory else []
+    stopper = keras.callbacks.LambdaCallback(on_epoch_begin=stop)
+    return fit(prepared(), epochs=4, callbacks=[*backups, stopper])
+
+
+SYNCHRONIZED = functools.partial(layers.BatchNormalization, synchronized=True)
+beside_plain.main(
+    {
+        "arrays": lambda: fit(X[:49], Y[:49], batch_size=12),
+        "long_arrays": lambda: fit(X, Y, batch_size=12),
+        "prepared": lambda: fit(prepared()),
+        "long_prepared": lambda: fit(prepared(251)),
+        "continued": lambda: fit(prepared(180), steps_per_epoch=5, epochs=4),
+        "repeated": lambda: fit(prepared(84).repeat(), steps_per_epoch=5, epochs=3),
+        "unknown_length": lambda: fit(prepared().filter(lambda *_: True)),
+        "py_dataset": lambda: fit(Batches(), steps_per_epoch=5),
+        "generator": lambda: fit((Batches()[n] for n in range(12)), steps_per_epoch=5),
+        "executions": lambda: fit(prepared(72), model=compiled(steps_per_execution=2)),
+        "xla": lambda: fit(prepared(), model=compiled(layers.Identity, jit_compile=True)),
+        "normalized": lambda: fit(prepared(), model=compiled(last=SYNCHRONIZED)),
+        "mean": lambda: fit(prepared(), model=compiled(last=Centered)),
+    }
+    | {f.__name__: f for f in (on_batch, inference, refusals, lost_worker, rejoining, resumed)}
+)

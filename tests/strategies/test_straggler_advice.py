@@ -1,0 +1,73 @@
+"""The report names the cause of waiting, and its advice gives the gain that it predicts."""
+
+import json
+import re
+
+import numpy as np
+import pytest
+
+from tf_syncdist.observability.reports import Report, WorkerReport
+from tf_syncdist.simulation.straggler_remedies import MeasuredUpdates
+from tf_syncdist.strategies.straggler_advice import Remedies, describe
+
+from ..multi_worker.harness import run_job
+
+EVEN = np.ones((40, 4))
+ONE_SLOW = EVEN * [1, 1, 3, 1]
+
+
+@pytest.mark.parametrize(
+    ("compute", "other", "remedies", "advice"),
+    [
+        (
+            ONE_SLOW,
+            0 * EVEN,
+            Remedies(),
+            'worker_shares=[3, 3, 1, 3] or "auto" would make steps about 2.5',
+        ),
+        (ONE_SLOW, 0 * EVEN, Remedies((1, 1, 3, 1)), "worker_shares=[1, 1, 1, 1]"),
+        (ONE_SLOW, 0 * EVEN, Remedies(allows_shares=False), "backup_workers=1"),
+        (ONE_SLOW, 0 * EVEN, Remedies((), False, False), "no option"),
+        (EVEN, ONE_SLOW, Remedies(), "worker 2 loses that time in its input pipeline or callbacks"),
+    ],
+)
+def test_the_remedy_suits_the_cause_and_the_job(compute, other, remedies, advice):
+    (_, cause, remedy), _ = describe(MeasuredUpdates(compute, other, 0.0), remedies)
+    assert cause.startswith("one machine is slow: worker 2") and remedy.startswith(advice)
+
+
+def test_equal_workers_get_no_advice():
+    compute = np.random.default_rng(0).normal(1, 0.05, EVEN.shape)
+    assert describe(MeasuredUpdates(compute, 0 * EVEN, 0.0), Remedies()) == ([], False)
+
+
+def test_a_worker_that_only_replays_is_described_by_its_step_time():
+    fast = WorkerReport(0, 96, 0, 0, 0, 0, 0.0, busy_seconds=0.004)
+    slow = WorkerReport(1, 1, 0, 0, 95, 0, 0.001, busy_seconds=0.2)
+    assert str(Report(96, (fast, slow))).endswith("for 95, needs 200 ms per step (median: 4 ms)")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("cause", "text", "option"),
+    [
+        ("slow", "one machine is slow: worker 1", "worker_shares"),
+        ("random", "the delays are random", "backup_workers"),
+    ],
+)
+def test_following_the_advice_gives_the_predicted_gain(cause, text, option, tmp_path):
+    def run(**arguments):
+        job = run_job(
+            "straggler_advice.py", tmp_path, workers=3, arguments={"cause": cause, **arguments}
+        )
+        return min(job.each("end")) - min(job.each("start")), job.logs["worker 0"]
+
+    before, log = run()
+    advice = re.search(rf"^{option}=(\[.*\]|\d).* about ([\d.]+) times as fast", log, re.M)
+    assert advice and text in log, log
+    if cause == "slow":
+        assert log.count("tf_syncdist: waiting for the slowest worker takes") == 1, log
+    chosen = {option: json.loads(advice[1])}
+    after, _ = run(options=chosen) if cause == "slow" else run(**chosen)
+    assert before / after == pytest.approx(float(advice[2]), rel=0.2)

@@ -1,0 +1,1 @@
+"""Decides which examples each worker of a `SyncReplicasStrategy` gets, epoch by epoch."""

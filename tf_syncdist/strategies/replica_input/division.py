@@ -1,0 +1,163 @@
+"""Gives a worker its part of each input, by the shares and the straggler policy of the job."""
+
+import functools
+from collections.abc import Callable
+
+import tensorflow as tf
+
+from tf_syncdist.strategies.replica_input.auto_shares import AutoShares
+from tf_syncdist.strategies.replica_input.fit_division import FitDivision
+from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
+from tf_syncdist.strategies.replica_input.unused_data import UnusedData
+from tf_syncdist.training.balancing.share_option import ShareOption
+from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data.batches.assignment import Assignment
+from tf_syncdist.training.data.batches.rotation import Rotation
+from tf_syncdist.training.data.input_plan import InputPlan, ReplicaLayout
+from tf_syncdist.training.data.iterators import WorkerDataset
+from tf_syncdist.training.data.order.input_order import InputOrder
+from tf_syncdist.training.data.order.shuffles import SHUFFLES
+from tf_syncdist.training.data.training_input import InputStart, ReplicaInput
+from tf_syncdist.training.elastic import elastic_batches
+from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
+from tf_syncdist.training.tf_internals import variables
+from tf_syncdist.training.tf_internals.datasets import nodes
+
+_OWN_DATA = "each worker reads its own data"
+
+
+class InputDivision:
+    """Divides the inputs of one strategy, in a job of several workers.
+
+    Args:
+        worker: This worker.
+        layout: How batches are spread.
+        shares: The value of `worker_shares`.
+        drops_examples: Whether a slow worker's examples may reach no update.
+        on_iter: Called whenever an iteration begins.
+    """
+
+    def __init__(
+        self,
+        worker: Worker,
+        layout: ReplicaLayout,
+        shares: ShareOption,
+        drops_examples: bool,
+        on_iter: Callable[[], None],
+    ) -> None:
+        self._worker, self._layout, self._shares = worker, layout, shares
+        self._drops_examples, self._on_iter = drops_examples, on_iter
+        self.unused_data = UnusedData(worker)
+        worker.session.worker_shares = shares.shares
+
+    def divide(
+        self, dataset: tf.data.Dataset, order: InputOrder, call: KerasCall | None, shift: int = 0
+    ) -> ReplicaInput:
+        """Divides a dataset. With a `shift`, this worker takes the place of a later worker."""
+        worker, count = self._worker, self._worker.role.num_workers
+        shares = worker.session.worker_shares if call is not None else ()
+        assignment = Assignment(
+            self._layout.pieces,
+            (worker.role.task_index + shift) % count,
+            count,
+            # Each worker keeps the size of its part.
+            shares=shares[-shift:] + shares[:-shift],
+            rotation=self._rotation(dataset, call),
+        )
+        fit = None if call is None else call.fit_input()
+        return ReplicaInput(
+            dataset,
+            order,
+            fit,
+            worker.inputs,
+            self._layout,
+            assignment,
+            elastic_batches.preparer_of,
+        )
+
+    def use_own_data(self) -> None:
+        """Records that the script has created this worker's input itself."""
+        self.unused_data.why_fixed = "" if self._layout.waits_for_all else _OWN_DATA
+
+    def for_fit(
+        self,
+        dataset: tf.data.Dataset,
+        order: InputOrder,
+        call: KerasCall,
+        plan: InputPlan,
+        min_rows: int,
+    ) -> FitDivision | None:
+        """Returns what changes the division between epochs, if the job can do that.
+
+        Automatic shares leave each worker at least `min_rows` examples of a batch.
+        """
+        worker = self._worker
+        if self._layout.is_elastic or not self._layout.waits_for_all:
+            return None
+        is_movable = not (plan.has_own_batches or variables.recurrent_states(call.model))
+        varies = _is_shuffled(call.data, call) and bool(call.examples or not plan.has_own_batches)
+        missing = MissingShares(
+            worker,
+            varies or (is_movable and self._drops_examples),
+            is_movable and not (call.arguments.get("steps_per_epoch") or call.is_legacy),
+        )
+        # Without a known batch size, assume 32 examples for each worker, as in Keras' default.
+        size = call.global_batch_size or 32 * worker.role.num_workers
+        auto = AutoShares(worker, min_rows / size) if self._shares.is_auto else None
+        divide = functools.partial(self._distribute, dataset, order, call)
+        return FitDivision(worker.session, call, plan, divide, missing, auto)
+
+    def _distribute(
+        self,
+        dataset: tf.data.Dataset,
+        order: InputOrder,
+        call: KerasCall,
+        shift: int,
+        start: InputStart,
+    ) -> WorkerDataset:
+        return self.divide(dataset, order, call, shift).distribute(self._on_iter, start)
+
+    def _rotation(self, dataset: tf.data.Dataset, call: KerasCall | None) -> Rotation | None:
+        """Returns the rotation of an input that needs and allows one."""
+        if not self._drops_examples:
+            return None
+        worker, data = self._worker, dataset if call is None else call.data
+        why_fixed = self._why_fixed(dataset, call)
+        self.unused_data.why_fixed = "" if self._layout.waits_for_all else why_fixed
+        if why_fixed or _is_shuffled(data, call):
+            return None
+        length = (call and call.batches) or int(dataset.cardinality())
+        use = worker.controller.run if call is None else worker.fit - 1
+        return Rotation(worker.role.num_workers, length, use)
+
+    def _why_fixed(self, dataset: tf.data.Dataset, call: KerasCall | None) -> str:
+        """Returns why a worker always gets the same examples, or ""."""
+        if sharding.is_per_worker(dataset):
+            return _OWN_DATA
+        if call is None:
+            is_stateful = any(map(variables.is_recurrent_state, self._worker.registry.alive()))
+        else:
+            is_stateful = bool(variables.recurrent_states(call.model))
+            if call.fit_input().creates_own_batches and not call.arguments["x"].shuffles:
+                return "each worker creates its own batches of an unshuffled `PyDataset`"
+        return "a stateful RNN keeps its part of each batch" if is_stateful else ""
+
+
+def _is_shuffled(data: object, call: KerasCall | None) -> bool:
+    """Returns whether examples change their position within a batch between epochs."""
+    if isinstance(data, tf.data.Dataset):
+        is_batched = any("Batch" in nodes.kind(node) for node in nodes.walk(data))
+        return is_batched and _reshuffles_examples(data)
+    return call is not None and bool(call.examples) and call.arguments.get("shuffle", True) is True
+
+
+def _reshuffles_examples(dataset: tf.data.Dataset) -> bool:
+    """A shuffle does not count if it moves whole batches or files, or if a cache freezes it."""
+    kind = nodes.kind(dataset)
+    if kind in nodes.CACHES or "FlatMap" in kind or "Interleave" in kind:
+        return False
+    if kind in SHUFFLES and nodes.reshuffles(dataset):
+        return not any("Batch" in nodes.kind(node) for node in nodes.walk(dataset))
+    sources = nodes.inputs(dataset)
+    return bool(sources) and all(map(_reshuffles_examples, sources))

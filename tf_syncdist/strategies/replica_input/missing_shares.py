@@ -1,0 +1,45 @@
+"""Handles the examples of a lost worker, which no other worker takes unless the job is elastic."""
+
+from tf_syncdist.training.job.membership import say
+from tf_syncdist.training.job.worker import Worker
+
+
+class MissingShares:
+    """Warns of the missing examples, and makes each epoch of a `fit` miss different ones.
+
+    Args:
+        worker: This worker.
+        varies: Whether a worker gets other examples in each epoch anyway.
+        can_rotate: Whether the workers' rows can otherwise rotate from epoch to epoch.
+    """
+
+    def __init__(self, worker: Worker, varies: bool, can_rotate: bool) -> None:
+        self._worker, self._varies, self._can_rotate = worker, varies, can_rotate
+        self._absent: list[int] = []
+
+    def end_epoch(self) -> None:
+        worker, before = self._worker, self._absent
+        count, present = worker.role.num_workers, worker.epochs.present
+        self._absent = sorted({*range(count)} - {*present}) if present else []
+        if not self._absent or self._absent == before or not worker.is_chief:
+            return
+        shares = worker.session.worker_shares or (1,) * count
+        fraction = sum(shares[absent] for absent in self._absent) / sum(shares)
+        # A share of more than half covers the middle of the batch in every rotation.
+        rotates = self._can_rotate and (fraction <= 0.5 or not worker.session.worker_shares)
+        say(
+            f"{len(self._absent)} of {count} workers are missing (worker "
+            f"{', '.join(map(str, self._absent))}), so each epoch leaves out "
+            f"{100 * fraction:.0f} % of the examples until they return. "
+            + (
+                "Different examples are left out in each epoch. "
+                if self._varies or rotates
+                else "They may always be the same examples. "
+            )
+            + "With `elastic=True`, the remaining workers train on all examples"
+        )
+
+    def shift(self, epoch: int) -> int:
+        """Returns by how many places each worker's part of the batch moves in an epoch."""
+        rotates = self._absent and self._can_rotate and not self._varies
+        return epoch % self._worker.role.num_workers if rotates else 0

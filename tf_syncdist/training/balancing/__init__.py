@@ -1,0 +1,1 @@
+"""Measures the workers' speeds, and divides work in proportion to them."""

@@ -1,0 +1,122 @@
+"""Turns the workers' speeds into their shares of the work. No I/O, clocks or TensorFlow."""
+
+import heapq
+import math
+import statistics
+from collections.abc import Sequence
+
+# Relative sizes in lowest terms, one for each worker. Empty if all are equal.
+Shares = tuple[int, ...]
+
+# Speeds within this factor of the median count as equal, so that noise changes nothing.
+_SIMILAR = 1.15
+# Measured shares are small numbers that a user can copy. Rounding may cost this factor.
+_MAX_SHARE, _ROUNDING_COST = 24, 1.04
+# New shares cost a trace of the step, so they must save this fraction of a step, and this long.
+_MIN_STEP_GAIN, _MIN_STEP_SECONDS = 0.08, 0.005
+# Unequal turns change the rounding of metrics, so they must save this long in an evaluation.
+_MIN_EVALUATION_SECONDS = 0.25
+
+
+def in_lowest_terms(shares: Sequence[int]) -> Shares:
+    divisor = math.gcd(*shares)
+    return tuple(share // divisor for share in shares) if len(set(shares)) > 1 else ()
+
+
+def seconds_with(shares: Shares, batch_seconds: Sequence[float]) -> float:
+    """Returns the slowest worker's time for its share, given each one's time for a whole batch."""
+    shares = shares or (1,) * len(batch_seconds)
+    return max(n * seconds for n, seconds in zip(shares, batch_seconds, strict=True)) / sum(shares)
+
+
+def by_speed(batch_seconds: Sequence[float], min_fraction: float = 0.0) -> Shares:
+    """Returns the shares with which all workers need about equally long.
+
+    Args:
+        batch_seconds: How long each worker would need for a whole batch.
+        min_fraction: The smallest fraction of a batch that a worker may get.
+
+    Example:
+
+    >>> by_speed([1.0, 1.05, 0.98, 2.9]), by_speed([1.0, 1.1])
+    ((3, 3, 3, 1), ())
+    """
+    seconds = _smoothed(batch_seconds)
+    speeds = [min(seconds) / each for each in seconds]
+    candidates = [
+        in_lowest_terms([max(smallest, round(largest * speed)) for speed in speeds])
+        for largest in range(1, _MAX_SHARE + 1)
+        for smallest in (1, 2, 3)
+    ]
+    allowed = [shares for shares in candidates if is_at_least(shares, min_fraction)]
+    best = min(seconds_with(shares, seconds) for shares in allowed)
+    return next(s for s in allowed if seconds_with(s, seconds) <= _ROUNDING_COST * best)
+
+
+def is_at_least(shares: Shares, fraction: float) -> bool:
+    return not shares or min(shares) >= fraction * sum(shares)
+
+
+def rebalanced(
+    current: Shares, epochs: Sequence[Sequence[float]], min_fraction: float = 0.0
+) -> Shares:
+    """Returns the shares for the next epoch.
+
+    Args:
+        current: The shares so far.
+        epochs: For one or more recent epochs, the latest last, each worker's time for a whole
+            batch. New shares must have been better in all, so that they do not chase a moving load.
+        min_fraction: See `by_speed`.
+    """
+
+    def gains(shares: Shares, batch_seconds: Sequence[float]) -> bool:
+        before = seconds_with(current, batch_seconds)
+        saved = before - seconds_with(shares, batch_seconds)
+        return saved >= max(_MIN_STEP_GAIN * before, _MIN_STEP_SECONDS)
+
+    best = by_speed(epochs[-1], min_fraction)
+    if all(gains(best, seconds) for seconds in epochs):
+        return best
+    return () if gains((), epochs[-1]) else current
+
+
+def turns_by_shares(workers: Sequence[int], shares: Sequence[int]) -> tuple[int, ...]:
+    """Returns a cycle that assigns whole batches to `workers` in proportion to their shares.
+
+    Each batch goes to the worker that would finish it first, so a part of a cycle is balanced too.
+
+    Example:
+
+    >>> turns_by_shares([0, 2], [3, 1])
+    (0, 0, 0, 2)
+    """
+    if max(shares, default=0) > _MAX_SHARE:
+        shares = by_speed([1 / share for share in shares])
+    if not in_lowest_terms(shares):
+        return tuple(workers)
+    ends = (
+        [(turn / share, -share, worker) for turn in range(1, share + 1)]
+        for worker, share in zip(workers, shares, strict=True)
+    )
+    return tuple(worker for *_, worker in heapq.merge(*ends))
+
+
+def turns_by_speed(
+    workers: Sequence[int], batch_seconds: Sequence[float], batches: int
+) -> tuple[int, ...]:
+    """Like `turns_by_shares`, but round-robin unless that clearly takes longer for `batches`.
+
+    A time of 0 stands for a worker whose speed is unknown.
+    """
+    known = [seconds for seconds in batch_seconds if seconds]
+    if not known:
+        return tuple(workers)
+    seconds = [each or statistics.median_low(known) for each in batch_seconds]
+    shares = by_speed(seconds)
+    saved = batches * (seconds_with((), seconds) - seconds_with(shares, seconds))
+    return turns_by_shares(workers, shares if saved >= _MIN_EVALUATION_SECONDS else ())
+
+
+def _smoothed(seconds: Sequence[float]) -> list[float]:
+    usual = statistics.median_low(seconds)
+    return [usual if 1 / _SIMILAR < each / usual < _SIMILAR else each for each in seconds]
