@@ -19,6 +19,7 @@ from absl import app, flags
 from benchmarks.hosts import cases
 from benchmarks.peers import plot as peers_plot
 from benchmarks.peers import tables as peers_tables
+from benchmarks.stragglers import table as straggler_table
 from benchmarks.time_to_accuracy import tables as accuracy_tables
 
 _ROWS = flags.DEFINE_list("rows", None, "Files that --json_out has written.", required=True)
@@ -184,6 +185,7 @@ def main(argv: Sequence[str]) -> None:
         "cutoffs": _cutoffs([row for row in rows if "decision_seconds" in row]),
         "papers": _papers([row for row in rows if "claim" in row and not row["is_check"]]),
         "paper_checks": _paper_checks([row for row in rows if row.get("is_check")]),
+        "stragglers": straggler_table.table(rows),
         **accuracy_tables.tables(rows),
     }
     for path in map(pathlib.Path, argv[1:]):

@@ -14,8 +14,8 @@ a custom loop. For a given seed, all systems have the same initial weights and b
 * equal_compute: the step times of low-rank compression and DDP's PowerSGD as in slow_links, with
   the faster framework padded by sleeping.
 * stragglers: workers compute true gradients of narrower models, then sleep until their step time
-  from --trace has passed. Communication and updates take additional, real time. The jobs are too
-  short to train the learned cutoff's models, so it uses the predictors that need no training.
+  from --trace has passed. Communication and updates take additional, real time. This part compares
+  the strategies; `benchmarks.stragglers` compares the options of `SyncReplicasStrategy`.
 
 The learning rate decays over --steps, where the final score is taken. The final score of dense
 synchronous training defines the target. Lossy systems continue for half as many steps again. Each

@@ -20,7 +20,6 @@ from tf_syncdist import (
     ModelAveragingStrategy,
     SyncReplicasStrategy,
 )
-from tf_syncdist.cutoff import LearnedCutoff
 from tf_syncdist.propagation import PriorityPropagation
 
 
@@ -44,10 +43,6 @@ def _strategy(work: worker.Assignment) -> Any:
             return ModelAveragingStrategy(
                 period=worker.SNAPSHOT_STEPS, outer_optimizer=keras.optimizers.SGD(1.0), **common
             )
-        case "backup":
-            return SyncReplicasStrategy(backup_workers=1, **common)
-        case "learned_cutoff":
-            return SyncReplicasStrategy(cutoff=LearnedCutoff(), **common)
         case "async":
             return AsyncStrategy(**common)
         case "gossip":

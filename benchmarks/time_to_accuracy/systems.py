@@ -52,8 +52,6 @@ PARTS = {
     "equal_compute": (_POWER_SGD, _LOW_RANK),
     "stragglers": (
         System("full_sync", "full synchronization"),
-        System("backup", "one backup worker", is_lossy=True),
-        System("learned_cutoff", "learned cutoff", is_lossy=True),
         System(
             "async",
             "asynchronous SGD",

@@ -28,7 +28,7 @@ _AXES = {1: (0,), 2: (1, 0), 4: (3, 2, 0, 1)}
 _TIMEOUT = datetime.timedelta(seconds=120)
 
 
-class _Model(torch.nn.Module):
+class TorchModel(torch.nn.Module):
     def __init__(self, task: Task, weights: list[np.ndarray]) -> None:
         super().__init__()
         self._task = task
@@ -74,7 +74,7 @@ class TorchTrainer:
         torch.set_num_threads(1)
         # As in TensorFlow. Denormal numbers would slow down the late steps.
         torch.set_flush_denormal(True)
-        self._model: torch.nn.Module = _Model(work.task, work.weights)
+        self._model: torch.nn.Module = TorchModel(work.task, work.weights)
         self._optimizer = torch.optim.Adam(self._model.parameters(), fused=True)
         self._rates = iter(work.learning_rates.tolist())
         self._is_compute_only = work.system.name == "compute"

@@ -56,6 +56,7 @@ SLOW = (
     "python -m benchmarks.results",
     "python -m benchmarks.scale",
     "python -m benchmarks.speedup",
+    "python -m benchmarks.stragglers",
     "python -m benchmarks.time_to_accuracy",
     "python -m tests.matrix",
     # tests/verification runs it by default, on a script of its own.

@@ -1,0 +1,95 @@
+"""Trains one scenario's CNN with `fit`, until it reaches the target accuracy."""
+
+import time
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from benchmarks.stragglers.scenarios import MAX_EPOCHS, STEPS_PER_EPOCH, Scenario
+from benchmarks.time_to_accuracy import keras_models, tasks
+
+_FORWARD_FRACTION = 1 / 3
+
+
+class Pacer:
+    """Sleeps in proportion to the examples, as if this worker computed a much larger model.
+
+    Args:
+        scenario: Gives the normal time.
+        slowdowns: This worker's factors on that time.
+        follows_clock: Whether the factor changes with time, as a host's load does, or per step.
+    """
+
+    def __init__(self, scenario: Scenario, slowdowns: np.ndarray, follows_clock: bool) -> None:
+        self._scenario, self._slowdowns, self._follows_clock = scenario, slowdowns, follows_clock
+        self._step, self._started = 0, 0.0
+
+    def end_step(self) -> None:
+        self._step += 1
+        self._started = self._started or time.monotonic()
+
+    def sleep(self, examples: float) -> None:
+        scenario, index = self._scenario, self._step
+        if self._follows_clock and self._started:
+            index = int((time.monotonic() - self._started) / scenario.step_seconds)
+        parts = examples * scenario.workers / scenario.batch_size
+        time.sleep(parts * scenario.step_seconds * self._slowdowns[index % len(self._slowdowns)])
+
+
+class _Paced(keras.layers.Layer):
+    def __init__(self, pacer: Pacer) -> None:
+        super().__init__()
+        self._pacer = pacer
+
+    def call(self, images: tf.Tensor, training: bool = False) -> tf.Tensor:
+        def pace(values: np.ndarray) -> np.ndarray:
+            self._pacer.sleep(len(values) * (1 if training else _FORWARD_FRACTION))
+            return values
+
+        paced = tf.numpy_function(pace, [images], images.dtype, stateful=False)
+        return tf.ensure_shape(paced, images.shape)
+
+
+def train(
+    strategy: Any, scenario: Scenario, data: tasks.Data, seed: int, pacer: Pacer | None
+) -> list[tuple[int, float, float]]:
+    """Returns the steps, the time and the validation accuracy: at the start, and of each epoch."""
+    keras.utils.set_random_seed(seed)
+    with strategy.scope():
+        model = keras_models.build(scenario.task)
+        if pacer is not None:
+            images = keras.Input((28, 28), dtype="uint8")
+            model = keras.Model(images, model(_Paced(pacer)(images)))
+        loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
+        model.compile(keras.optimizers.Adam(scenario.learning_rate), loss, metrics=["accuracy"])
+    examples, validation = (
+        tf.data.Dataset.from_tensor_slices(tuple(part)).batch(scenario.batch_size)
+        for part in (data.train, data.validation)
+    )
+    # The clock starts when both steps have been traced.
+    model.evaluate(validation.take(1), verbose=0)
+    curve: list[tuple[int, float, float]] = []
+
+    def end_step(batch: int, logs: dict) -> None:
+        if pacer is not None:
+            pacer.end_step()
+        if not curve:
+            curve.append((1, time.time(), 0.0))
+
+    def end_epoch(epoch: int, logs: dict) -> None:
+        curve.append(((epoch + 1) * STEPS_PER_EPOCH, time.time(), logs["val_accuracy"]))
+        model.stop_training = logs["val_accuracy"] >= scenario.target
+
+    clock = keras.callbacks.LambdaCallback(on_train_batch_end=end_step, on_epoch_end=end_epoch)
+    model.fit(
+        examples,
+        epochs=MAX_EPOCHS,
+        steps_per_epoch=STEPS_PER_EPOCH,
+        validation_data=validation,
+        shuffle=False,
+        callbacks=[clock],
+        verbose=0,
+    )
+    return curve

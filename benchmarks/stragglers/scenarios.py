@@ -1,0 +1,88 @@
+"""The scenarios of the straggler benchmark, and the options that it compares."""
+
+import dataclasses
+from typing import Any
+
+import numpy as np
+
+from benchmarks.time_to_accuracy import tasks
+from benchmarks.time_to_accuracy.pacing import Pace
+from tf_syncdist.cutoff import LearnedCutoff
+from tf_syncdist.simulation import laws
+
+STEPS_PER_EPOCH, MAX_EPOCHS, VALIDATION_EXAMPLES = 20, 15, 1536
+_STEPS = 2000
+
+OPTIONS: dict[str, dict[str, Any]] = {
+    "default": {},
+    "shares": {"worker_shares": "auto"},
+    "elastic": {"elastic": True},
+    "backup": {"backup_workers": 1},
+    "learned": {"cutoff": LearnedCutoff()},
+}
+LABELS = {
+    "default": "default",
+    "shares": '`worker_shares="auto"`',
+    "elastic": "`elastic=True`",
+    "backup": "`backup_workers=1`",
+    "learned": "`LearnedCutoff()`",
+    "one_worker": "one worker",
+    "ddp": "PyTorch DDP",
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Scenario:
+    """A cluster and its task.
+
+    Attributes:
+        label: The name in the table.
+        workers: The number of workers.
+        step_seconds: How long a normal worker sleeps for an equal part of a batch, or 0.
+        systems: The keys of `LABELS` to compare.
+        task: The CNN.
+        batch_size: The global batch size.
+        learning_rate: Adam's constant rate.
+        target: The validation accuracy at which training stops.
+    """
+
+    label: str
+    workers: int
+    step_seconds: float
+    systems: tuple[str, ...] = tuple(OPTIONS)
+    task: tasks.Task = tasks.NARROW["cnn"]
+    batch_size: int = 128
+    learning_rate: float = 0.005
+    target: float = 0.8
+
+
+SCENARIOS = {
+    "neighbor": Scenario(
+        "a busy neighbor on one of 2 cores",
+        workers=2,
+        step_seconds=0.0,
+        systems=("default", "shares", "elastic", "one_worker", "ddp"),
+        task=tasks.WIDE["cnn"],
+        batch_size=384,
+        learning_rate=0.002,
+        target=0.85,
+    ),
+    "one_slow": Scenario("one of 4 is three times slower", 4, 0.08),
+    "heavy_tail": Scenario("Chen's heavy tail, 8 workers", 8, 0.12),
+    "changing": Scenario("Teng and Wood's changing hosts, 8 workers", 8, 0.12),
+    "trace": Scenario("unequal sequences, 4 workers", 4, 0.08),
+}
+
+
+def slowdowns(name: str, seed: int, trace: str | None) -> np.ndarray:
+    """Returns the factors on a paced scenario's step time, by step and worker."""
+    workers, generator = SCENARIOS[name].workers, np.random.default_rng(seed)
+    if name == "one_slow":
+        return np.array([[1.0] * (workers - 1) + [3.0]])
+    if name == "trace":
+        return Pace(trace, workers, mean_seconds=1.0).seconds(_STEPS, seed)
+    if name == "heavy_tail":
+        seconds = laws.law("chen2016").sample(_STEPS, workers, generator)
+        return seconds / np.median(seconds)
+    # All hosts start at their normal speed, which is not typical.
+    return laws.law("regime_switching").sample(_STEPS, workers, generator)[_STEPS // 2 :]

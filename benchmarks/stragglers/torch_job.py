@@ -1,0 +1,50 @@
+"""Trains like `keras_job.py` with PyTorch DDP, from the same weights and batches."""
+
+import datetime
+import time
+
+import keras
+import torch
+from torch import distributed
+
+from benchmarks.stragglers.scenarios import MAX_EPOCHS, STEPS_PER_EPOCH, Scenario
+from benchmarks.time_to_accuracy import keras_models, tasks
+from benchmarks.time_to_accuracy.torch_trainer import TorchModel
+
+
+def train(
+    address: str, index: int, scenario: Scenario, data: tasks.Data, seed: int
+) -> list[tuple[int, float, float]]:
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    workers, size, timeout = scenario.workers, scenario.batch_size, datetime.timedelta(seconds=120)
+    distributed.init_process_group("gloo", f"tcp://{address}", timeout, workers, index)
+    keras.utils.set_random_seed(seed)
+    model = TorchModel(scenario.task, keras_models.build(scenario.task).get_weights())
+    parallel = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.Adam(model.parameters(), scenario.learning_rate, eps=1e-7, fused=True)
+    curve = []
+    for step in range(1, MAX_EPOCHS * STEPS_PER_EPOCH + 1):
+        own = data.train.take(slice((step - 1) * size + index, step * size, workers))
+        optimizer.zero_grad()
+        logits = parallel(torch.tensor(own.x))
+        torch.nn.functional.cross_entropy(logits, torch.tensor(own.y).long()).backward()
+        optimizer.step()
+        if step == 1:
+            curve.append((step, time.time(), 0.0))
+        if step % STEPS_PER_EPOCH == 0:
+            accuracy = _accuracy(model, data.validation, index, scenario)
+            curve.append((step, time.time(), accuracy))
+            if accuracy >= scenario.target:
+                break
+    distributed.destroy_process_group()
+    return curve
+
+
+@torch.no_grad()
+def _accuracy(model: TorchModel, examples: tasks.Examples, index: int, scenario: Scenario) -> float:
+    x, y = map(torch.tensor, examples.take(slice(index, None, scenario.workers)))
+    predicted = torch.cat([model(batch).argmax(-1) for batch in x.split(scenario.batch_size)])
+    correct = (predicted == y).sum()
+    distributed.all_reduce(correct)
+    return float(correct) / len(examples.y)
