@@ -41,6 +41,7 @@ spec:
                 {"cluster": {"worker": ["digits-0.digits.default.svc:2222",
                                         "digits-1.digits.default.svc:2222"]},
                  "task": {"type": "worker", "index": $(INDEX)}}
+            - {name: PYTHONHASHSEED, value: "0"}
             - {name: TF_SYNCDIST_TLS_CERT, value: /run/secrets/digits/tls.crt}
             - {name: TF_SYNCDIST_TLS_KEY, value: /run/secrets/digits/tls.key}
             - {name: TF_SYNCDIST_TLS_CA, value: /run/secrets/digits/tls.crt}
@@ -90,6 +91,7 @@ spec:
           env:
             # The service's name, which stands for both pods of the job.
             - {name: TF_SYNCDIST_JOIN, value: "digits.default.svc:2222"}
+            - {name: PYTHONHASHSEED, value: "0"}
             - {name: TF_SYNCDIST_TLS_CERT, value: /run/secrets/digits/tls.crt}
             - {name: TF_SYNCDIST_TLS_KEY, value: /run/secrets/digits/tls.key}
             - {name: TF_SYNCDIST_TLS_CA, value: /run/secrets/digits/tls.crt}

@@ -42,6 +42,7 @@ spec:
                                         "digits-1.digits.default.svc:2222",
                                         "digits-2.digits.default.svc:2222"]},
                  "task": {"type": "worker", "index": $(INDEX)}}
+            - {name: PYTHONHASHSEED, value: "0"}
             - {name: TF_SYNCDIST_TLS_CERT, value: /run/secrets/digits/tls.crt}
             - {name: TF_SYNCDIST_TLS_KEY, value: /run/secrets/digits/tls.key}
             - {name: TF_SYNCDIST_TLS_CA, value: /run/secrets/digits/tls.crt}

@@ -17,6 +17,7 @@ spec:
               image: registry.example/digits
               command: [python, examples/train_mnist.py]
               env:
+                - {name: PYTHONHASHSEED, value: "0"}
                 - {name: TF_SYNCDIST_TLS_CERT, value: /run/secrets/digits/tls.crt}
                 - {name: TF_SYNCDIST_TLS_KEY, value: /run/secrets/digits/tls.key}
                 - {name: TF_SYNCDIST_TLS_CA, value: /run/secrets/digits/tls.crt}

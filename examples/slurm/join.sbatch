@@ -9,6 +9,8 @@
 #SBATCH --open-mode=append
 # The first argument is the number of the job of train.sbatch that these nodes join.
 set -euo pipefail
+# Gives a set of strings the same order on all workers.
+export PYTHONHASHSEED=0
 job=$1
 shift
 

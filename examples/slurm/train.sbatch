@@ -12,6 +12,8 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 set -euo pipefail
+# Gives a set of strings the same order on all workers.
+export PYTHONHASHSEED=0
 
 # One certificate for this job's nodes. Only you can read its key.
 export TF_SYNCDIST_TLS_CERT=$PWD/digits-$SLURM_JOB_ID.pem TF_SYNCDIST_TLS_KEY=$PWD/digits-$SLURM_JOB_ID.key

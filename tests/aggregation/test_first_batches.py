@@ -48,7 +48,7 @@ def batch(tensors: list[pb.BatchTensor], *place: int) -> pb.FirstBatch:
         ([images(1)], [images(3)], "read different data"),
         # Labels that are all the same do not show that the examples are.
         ([images(1), one_class(2)], [images(3), one_class(2)], "read different data"),
-        ([images(1), words(2)], [images(3), words(2)], None),  # Random augmentation.
+        ([images(1), words(2)], [images(3), words(2)], "prepare the same examples differently"),
         ([words(1), words(2)], [words(3), words(2)], "prepare the same examples differently"),
         ([words(1), images(2)], [words(3), images(2)], "prepare the same examples differently"),
         ([words(1)], [words(1), words(2)], "prepare the same examples differently"),
@@ -111,3 +111,12 @@ def test_workers_with_data_of_their_own_must_differ(other, warns):
     batches.compare(0, pb.FirstBatch(tensors=[words(1)], summary=own))
     said = batches.compare(1, pb.FirstBatch(tensors=[other], summary=own))
     assert ("read identical batches" in said) if warns else said is None
+
+
+@pytest.mark.parametrize("sources", [0, 1])
+def test_python_code_may_augment_equal_arrays(sources):
+    batches, summary = Batches(), {"calls_python": True}
+    batches.compare(0, pb.FirstBatch(tensors=[images(1), words(2)], summary=summary))
+    other = pb.FirstBatch(tensors=[images(3), words(2)], summary=summary | {"sources": sources})
+    said = batches.compare(1, other)
+    assert ("PYTHONHASHSEED" in said) if sources else said is None

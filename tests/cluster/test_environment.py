@@ -29,3 +29,8 @@ def test_an_installed_copy_that_differs_is_named(tmp_path: Path, change: str) ->
         (copy / "more.py").write_text("")
     _, warning = shared_environment({}, str(copy / "__init__.py"))
     assert str(copy) in warning and str(PACKAGE) in warning
+
+
+def test_every_start_of_a_job_has_the_same_hash_seed() -> None:
+    for base, seed in (({}, "0"), ({"PYTHONHASHSEED": ""}, "0"), ({"PYTHONHASHSEED": "7"}, "7")):
+        assert shared_environment(base, found="")[0]["PYTHONHASHSEED"] == seed

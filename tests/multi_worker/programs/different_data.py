@@ -4,6 +4,7 @@ import sys
 
 import keras
 import numpy as np
+import pytest
 import task
 import tensorflow as tf
 
@@ -46,7 +47,7 @@ off = tf.data.Options()
 off.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
 train(mine.with_options(off))
 # Augmented at random.
-train(common + own, y, batch_size=16)
+train(((common + own, y + 1) for _ in range(8)), steps_per_epoch=2, shuffle=False)
 train(common, y, batch_size=16).train_on_batch(own, y)
 normalized = normalize(OWN.normal(size=(99, 2)) + strategy.worker_index)
 
@@ -55,7 +56,12 @@ ids = words[: 30 + strategy.worker_index]
 numbers = keras.layers.StringLookup(vocabulary=ids[::-1].tolist())(words[:32]).numpy()
 train(numbers[:, None].astype("i4"), y, batch_size=16)
 train(own, own, batch_size=16)
+train(common + own, y, batch_size=16)
 say("the end of that")
+permuted = np.roll(common, strategy.worker_index, axis=1)
+for data in ((permuted, y), (tf.data.Dataset.from_tensor_slices((common, permuted)).batch(16),)):
+    with pytest.raises(tf_syncdist.errors.ModelMismatchError, match="columns .* another order"):
+        train(*data)
 task.write(strategy.worker_index, {"normalized": normalized.tolist()})
 
 lookup = keras.layers.StringLookup(name="learned", output_mode="multi_hot")

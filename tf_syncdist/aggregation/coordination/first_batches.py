@@ -14,10 +14,13 @@ _DIFFERENT_DATA = (
     "`strategy.distribute_datasets_from_function`."
 )
 _SEEDS = "they passed different seeds to `shuffle`. Use the same seed on all workers, or none."
+_SAME_PREPARATION = (
+    "Sort every `set` (or set PYTHONHASHSEED=0 for all workers), sort the results of `glob` and "
+    "`os.listdir`, and give every split and random generator the same seed on all workers."
+)
 _SOURCES = (
-    "their arrays or lists of files differ. Give all workers the same data, sort the results of "
-    "`glob` and `os.listdir`, and split or shuffle with the same seed on all workers. (If only "
-    "the directory of the files differs, training is correct.)"
+    f"their arrays or lists of files differ. Give all workers the same data. {_SAME_PREPARATION} "
+    "(If only the directory of the files differs, training is correct.)"
 )
 _ARGUMENTS = (
     "their pipelines have different arguments, such as a buffer size, a `cycle_length` or a "
@@ -43,7 +46,13 @@ _DIFFERENT_PREPARATION = (
     "prepare the same examples differently: the first batches of their training input agree only "
     "in part. Likely cause: a layer such as TextVectorization was adapted to different data, or "
     "ids were taken from an unsorted `set`, so the same number means different things. Give all "
-    "workers the same vocabulary."
+    f"workers the same vocabulary. {_SAME_PREPARATION}"
+)
+_DIFFERENT_VALUES = (
+    "prepare the same examples differently: floating-point values differ, and the input pipeline "
+    "does not augment them. The model is wrong if columns or classes have another order on each "
+    f"worker. {_SAME_PREPARATION} (If the script only adds noise to its arrays, or the hosts round "
+    "differently, training is correct.)"
 )
 _SAME_DATA = (
     "read identical batches, although the dataset's auto_shard_policy lets each worker read its "
@@ -84,9 +93,13 @@ def _problem(one: pb.FirstBatch, other: pb.FirstBatch, is_later: bool) -> str:
     if one.summary.is_per_worker or other.summary.is_per_worker:
         return _SAME_DATA if has_same_examples and has_same_count and not differing else ""
     if has_same_examples:
-        # Random augmentation in Python changes fractional values.
-        is_augmented = has_same_count and all(tensor.is_float for tensor in differing)
-        return "" if is_augmented or is_later else _DIFFERENT_PREPARATION
+        if is_later or (has_same_count and not differing):
+            return ""
+        if not (has_same_count and all(tensor.is_float for tensor in differing)):
+            return _DIFFERENT_PREPARATION
+        # Fingerprints omit the tensors that TensorFlow augments, but Python code is opaque.
+        may_be_augmented = one.summary.calls_python and one.summary.sources == other.summary.sources
+        return "" if may_be_augmented else _DIFFERENT_VALUES
     # If augmentation changes every tensor, only the pipelines can be compared.
     is_equal = has_same_count and not differing if one.tensors else one.summary == other.summary
     return "" if is_equal else _DIFFERENT_DATA.format(cause=_cause(one.summary, other.summary))

@@ -34,6 +34,9 @@ def shared_environment(
     """
     env = dict(base)
     env["PYTHONUNBUFFERED"] = "1"
+    # The order of a set of strings must be the same on all workers. The seed is a constant, because
+    # a job that resumes from a checkpoint needs that order too.
+    env["PYTHONHASHSEED"] = env.get("PYTHONHASHSEED") or "0"
     env.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
     if found is None:
         found = _find_package()

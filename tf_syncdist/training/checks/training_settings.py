@@ -20,6 +20,7 @@ import keras
 import numpy as np
 
 from tf_syncdist.propagation.variable_names import renumbered
+from tf_syncdist.training.checks import column_order
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.variables import optimizers_of
 
@@ -28,6 +29,7 @@ _MOST_ITEMS = 64
 _MOST_SHOWN = 60
 # A setting is not compared if it has this value on either worker.
 _UNKNOWN = "(unknown)"
+_COLUMNS = "the columns of the training data"
 # Configuration keys that are not compared. Initial weights come from worker 0, and vocabularies are
 # compared by hash. The rest depends on how the process was started, on memory addresses, or on
 # per-worker seeds.
@@ -120,6 +122,11 @@ def of_arrays(arguments: Mapping[str, Any], compares: bool) -> dict[str, str]:
     return found
 
 
+def of_columns(data: Any) -> dict[str, list[str]]:
+    """Returns a setting that differs only between workers whose `data` has permuted columns."""
+    return {_COLUMNS: column_order.fingerprint(data)}
+
+
 def _plain_sum(array: np.ndarray) -> float:
     return float(np.abs(array, dtype=np.float64).sum(where=np.isfinite(array)))
 
@@ -208,7 +215,14 @@ def _unpacked(data: bytes) -> Settings:
 def first_difference(packed_of_chief: bytes, own: Settings, worker: int) -> str:
     """Describes the first setting that differs from worker 0's, or returns an empty string."""
     of_chief = _unpacked(packed_of_chief)
+    if column_order.is_permuted(of_chief.get(_COLUMNS, ()), own.get(_COLUMNS, ())):
+        return (
+            f"{_COLUMNS} have another order on worker {worker} than on worker 0. Sort names that "
+            "come from a `set`, `glob` or `os.listdir`, and set PYTHONHASHSEED=0 for all workers"
+        )
     for name in {**of_chief, **own} if of_chief else ():
+        if name == _COLUMNS:
+            continue
         pair = [settings.get(name, "(nothing)") for settings in (of_chief, own)]
         if pair[0] != pair[1] and _UNKNOWN not in pair:
             if max(len(str(value)) for value in pair) > _MOST_SHOWN:

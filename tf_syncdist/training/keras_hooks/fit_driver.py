@@ -249,6 +249,8 @@ class FitDriver:
         own = training_settings.settings_of(
             call.model, batch_size=call.batch_size, epochs=epochs, steps_per_epoch=steps_per_epoch
         )
+        if not call.inputs().is_per_worker:
+            own |= training_settings.of_columns([call.data, call.arguments.get("y")])
         if hooks.is_elastic:
             # A worker that joins with other data must not disturb the job.
             compares = fit.start.is_late or self._index == fit.leader
