@@ -28,6 +28,7 @@ from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.losses import loss_hooks
 from tf_syncdist.training.metrics import combining
 from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.training.saving.writers import writers
 from tf_syncdist.training.step.common_variables import CommonState, optimizer_variables
 from tf_syncdist.training.step.step_tracing import StepTracer, TracerHost
 from tf_syncdist.training.step.traced_step import TracedStep
@@ -63,6 +64,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         patches.install()
         if self.num_workers > 1:
             method_hooks.multi_worker_strategies.add(self)
+            writers.protect(self._worker)
 
     def _join(
         self,

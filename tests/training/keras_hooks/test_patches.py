@@ -88,6 +88,7 @@ def test_an_ordinary_program_reaches_every_patch(strategy, monkeypatch, tmp_path
         keras.saving.load_model(tmp_path / name, compile=False)
     with pytest.raises(ValueError, match="format"):
         model.export(tmp_path / "exported", format="unknown")
+    model.export(tmp_path / "exported", verbose=False)
     assert [patch.name for patch in unreached] == []
 
 

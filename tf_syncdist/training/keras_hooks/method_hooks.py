@@ -1,7 +1,7 @@
 """The replacements for methods of Keras' models and optimizers; `patches.py` lists them.
 
 Each is given the original function before the original's arguments. It calls the original unchanged
-unless the model or optimizer belongs to a strategy of this package.
+unless the model or optimizer belongs to a strategy of this package; only saving covers all models.
 """
 
 import contextvars
@@ -18,8 +18,8 @@ from tf_syncdist.errors import SyncDistError
 from tf_syncdist.training.keras_hooks import building, keras_call
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks, hooks_of
 from tf_syncdist.training.keras_hooks.keras_call import TRAINING_METHODS, KerasCall
-from tf_syncdist.training.keras_hooks.shared_files import written_whole
 from tf_syncdist.training.results import private_copies
+from tf_syncdist.training.saving.writers import writers
 from tf_syncdist.training.step.update import accumulating
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators
 
@@ -115,23 +115,23 @@ def read_model(hooks: FitHooks, original: Callable, /, *args: Any, **kwargs: Any
     return original(*args, **kwargs)
 
 
-@for_our_models
-def save(hooks: FitHooks, original: Callable, /, *args: Any, **kwargs: Any) -> Any:
-    """Replaces `save` and `save_weights`, so that a file is replaced only by a complete one."""
-    try:
-        bound = _signature(original).bind(*args, **kwargs)
-    except TypeError:
-        return original(*args, **kwargs)  # Keras reports the mistake.
-    hooks.before_reading_model()
-    given = bound.arguments
-    private_copies.drop(given.get("filepath"))
-    writes_folder = given.get("zipped") is False or given.get("max_shard_size") is not None
-    asks_user = not given.get("overwrite", True)
-    if writes_folder or asks_user or "filepath" not in given or not hooks.worker.is_open:
-        return original(*args, **kwargs)
-    with written_whole(given["filepath"], hooks.worker.role.task_index) as path:
-        given["filepath"] = path
-        return original(*bound.args, **bound.kwargs)
+def save(original: Callable, /, model: Any, filepath: Any, *args: Any, **kwargs: Any) -> Any:
+    """Wraps Keras' writers of models and weights, so that only complete files appear."""
+    _before_saving(model)
+    private_copies.drop(filepath)
+    return writers.keras_file(original, model, filepath, *args, **kwargs)
+
+
+def export(original: Callable, model: keras.Model, /, *args: Any, **kwargs: Any) -> Any:
+    """The same for `Model.export`."""
+    _before_saving(model)
+    return writers.export(original, model, *args, **kwargs)
+
+
+def _before_saving(model: Any) -> None:
+    # Keras also saves layers, which have no strategy.
+    if isinstance(model, keras.Model) and (hooks := hooks_of(model.distribute_strategy)):
+        hooks.before_reading_model()
 
 
 def load_model(original: Callable, /, filepath: Any, *args: Any, **kwargs: Any) -> Any:

@@ -1,7 +1,7 @@
 """Every function of Keras and TensorFlow that this package replaces, and why.
 
 Creating a strategy installs `PATCHES`. For models of other strategies, and for none, they call the
-original; only the iterator of `OneDeviceStrategy` is replaced (see `epoch_iterators.py`).
+original; the exceptions are saving, and the iterator of `OneDeviceStrategy` (`epoch_iterators.py`).
 `IMPORT_PATCHES` are installed earlier, when a worker of a multi-worker job imports
 TensorFlow; a single worker gets those of `resources.py` with its strategy.
 
@@ -28,6 +28,7 @@ from tf_syncdist.training.keras_hooks import (
 from tf_syncdist.training.keras_hooks.fit_callbacks import StopTraining
 from tf_syncdist.training.losses import loss_hooks
 from tf_syncdist.training.metrics import means
+from tf_syncdist.training.saving.writers import writers
 from tf_syncdist.training.step import batch_statistics
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators
 from tf_syncdist.training.tf_internals.datasets import eager_seeds, resources
@@ -71,23 +72,27 @@ PATCHES = [
         _compile,
         "XLA can compile a step only without its all-reduce, so `jit_compile` is handled here.",
     ),
-    *(
-        Patch(
-            keras.Model,
-            name,
-            method_hooks.read_model,
-            "The asynchronous strategies fetch the common model before it is read.",
-        )
-        for name in ("get_weights", "export")
+    Patch(
+        keras.Model,
+        "get_weights",
+        method_hooks.read_model,
+        "The asynchronous strategies fetch the common model before it is read.",
     ),
     *(
         Patch(
-            keras.Model,
+            owner,
             name,
-            method_hooks.save,
+            replacement,
             "Several workers may save to one path, and none may read a half-written file.",
         )
-        for name in ("save", "save_weights")
+        for owner, name, replacement in (
+            (adapter.SAVING_LIB, "save_model", method_hooks.save),
+            (adapter.SAVING_LIB, "save_weights_only", method_hooks.save),
+            (adapter.H5_FORMAT, "save_model_to_hdf5", method_hooks.save),
+            (keras.Model, "export", method_hooks.export),
+            (adapter.SAVED_MODEL, "save_and_return_nodes", writers.saved_model),
+            (adapter.TrackableSaver, "save", writers.checkpoint),
+        )
     ),
     *(
         Patch(

@@ -171,9 +171,13 @@ IS_SWAPPED = "_ema_weights_in_model"
 DECIDE_CHECKPOINT = _seam(keras.callbacks.ModelCheckpoint, "_should_save_model")
 _FILE_PATH = _seam(keras.callbacks.ModelCheckpoint, "_get_file_path")
 
-# The modules behind `load_model`, which a script may have imported by name before it is patched.
+# The modules behind loading and saving, whose public functions a script may have imported by name
+# before they are patched.
 SAVING_LIB = _private("keras.src.saving", "saving_lib")
 H5_FORMAT = _private("keras.src.legacy.saving", "legacy_h5_format")
+SAVED_MODEL = _private("tensorflow.python.saved_model", "save")
+# `tf.train.Checkpoint` and its manager have no public writing method in common.
+TrackableSaver = _private("tensorflow.python.checkpoint.checkpoint", "TrackableSaver")
 
 # How SwapEMAWeights swaps under TensorFlow, and with every other backend.
 SWAP = _seam(keras.callbacks.SwapEMAWeights, "_tf_swap_variables")

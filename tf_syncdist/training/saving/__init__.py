@@ -1,0 +1,1 @@
+"""Lets several workers save a model to one path at the same time."""

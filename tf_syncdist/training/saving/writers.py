@@ -1,0 +1,91 @@
+"""Wraps the functions in which all ways to save a model end; `patches.py` lists them.
+
+They apply to every model of a process that has joined a job of several workers.
+"""
+
+import inspect
+import os
+from collections.abc import Callable
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.training.saving.save_log import SaveCounter
+from tf_syncdist.training.saving.staging import staged
+from tf_syncdist.training.tf_internals import adapter
+
+_REMOTE_SAVE = (
+    "a SavedModel or `tf.train.Checkpoint` at a URL is corrupted if several workers write it. "
+    "Unless each worker has its own URL, save only `if strategy.is_chief`, and call "
+    "`strategy.barrier()` before loading"
+)
+
+
+class _Writers:
+    """Each public method but `protect` gets the original function, followed by its arguments."""
+
+    _counter: SaveCounter
+
+    def __init__(self) -> None:
+        self._worker: Worker | None = None
+
+    def protect(self, worker: Worker) -> None:
+        """Stages all later saves, including those after `worker` has left its job."""
+        self._worker = worker
+        self._counter = SaveCounter(
+            worker.role.task_index,
+            lambda: (worker.session.job_seed, worker.fit, worker.controller.run),
+        )
+
+    def keras_file(
+        self, original: Callable, model: Any, filepath: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        if self._worker is None:
+            return original(model, filepath, *args, **kwargs)
+        is_hdf5 = original.__module__ == adapter.H5_FORMAT.__name__
+        with staged(filepath, creates_parents=is_hdf5 or not kwargs.get("zipped", True)) as path:
+            return original(model, path, *args, **kwargs)
+
+    def export(self, original: Callable, /, *args: Any, **kwargs: Any) -> Any:
+        """Covers formats such as ONNX and LiteRT. The default format ends in `saved_model`."""
+        bound = inspect.signature(original).bind(*args, **kwargs)
+        given = bound.arguments
+        if self._worker is None or given.get("format", "tf_saved_model") == "tf_saved_model":
+            return original(*args, **kwargs)
+        filepath, verbose = given["filepath"], given.get("verbose")
+        with staged(filepath, creates_parents=False) as path:
+            # Keras would print the temporary path.
+            given.update(filepath=path, verbose=False)
+            result = original(*bound.args, **bound.kwargs)
+        if verbose or verbose is None:
+            print(f"Saved artifact at '{filepath}'.")
+        return result
+
+    def saved_model(
+        self, original: Callable, /, obj: Any, export_dir: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        if self._worker is None:
+            return original(obj, export_dir, *args, **kwargs)
+        with staged(export_dir, True, self._counter.next_save(export_dir)) as path:
+            return original(obj, path, *args, **kwargs)
+
+    @adapter.own_code
+    def checkpoint(
+        self, original: Callable, saver: Any, /, file_prefix: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Also receives the variables of a SavedModel."""
+        is_known = isinstance(file_prefix, str | os.PathLike) and tf.executing_eagerly()
+        prefix = os.fspath(file_prefix) if is_known else ""
+        if self._worker is None or os.path.basename(prefix) in ("", "."):
+            return original(saver, file_prefix, *args, **kwargs)
+        if "://" in prefix and not prefix.startswith("ram://") and not self._worker.is_chief:
+            self._worker.say_once(_REMOTE_SAVE, is_common=False)
+        with staged(prefix, True, self._counter.next_save(prefix)) as path:
+            written = original(saver, path, *args, **kwargs)
+        # The result is the prefix, possibly followed by a number.
+        suffix = tf.compat.as_str(tf.convert_to_tensor(written).numpy()).removeprefix(path)
+        return tf.constant(prefix + suffix)
+
+
+writers = _Writers()
