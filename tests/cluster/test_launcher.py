@@ -256,3 +256,12 @@ def test_workers_of_an_elastic_job_come_and_go_by_signals(
     job.wait_for("no worker can be ended; 1 of 8 workers")
     (tmp_path / "end").touch()
     assert job.wait() == 0
+
+
+@pytest.mark.parametrize(
+    ("script", "count"), [("import os; os.makedirs('data')", 1), ("import missing_module", 0)]
+)
+def test_a_race_for_a_file_gets_advice(launch: Launch, script: str, count: int) -> None:
+    job = launch(script, "--num_workers=3", "script.py")
+    assert job.wait() == 1
+    assert sum("strategy.chief_first()" in line for line in job.lines) == count

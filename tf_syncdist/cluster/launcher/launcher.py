@@ -20,6 +20,7 @@ from tf_syncdist.cluster.common_seed import SEED_VARIABLE
 from tf_syncdist.cluster.launcher import call_files, verdict
 from tf_syncdist.cluster.launcher.arguments import LaunchError, check_arguments, workers
 from tf_syncdist.cluster.launcher.environment import assign, shared_environment, tf_config
+from tf_syncdist.cluster.launcher.output import file_race_advice
 from tf_syncdist.cluster.launcher.relay import Relay
 from tf_syncdist.cluster.launcher.task import Task, signal_name
 from tf_syncdist.cluster.ports import (
@@ -330,6 +331,9 @@ class LaunchedJob:
             return 128 + self._stopped_by
         if not self._failed:
             return 0
+        errors = "\n".join(self.relay.error_of(task.name) for task in self._failed)
+        if len(self._workers) > 1 and (advice := file_race_advice(errors)):
+            self.relay.say(f"a worker failed on a file: {advice}")
         fatal = self._failed
         if not self.options.stop_on_failure:
             fatal = verdict.fatal_failures(self._failed, self.tasks)

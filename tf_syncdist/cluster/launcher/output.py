@@ -134,3 +134,27 @@ def last_words(errors: bytes) -> list[bytes]:
     if len(lines) > _FIRST_LINES + _LAST_LINES:
         lines[_FIRST_LINES:-_LAST_LINES] = [b"..."]
     return lines
+
+
+# How Python and common libraries report a file that another process is creating or deleting.
+_FILE_ERROR = re.compile(
+    r"FileExistsError|AlreadyExistsError|already exists|Directory not empty"
+    r"|\b(File)?NotFoundError|No such file|File not found|file does not exist"
+    r"|Unable to (synchronously )?(open|create|lock) file|database is locked"
+    r"|BadZipFile|BadGzipFile|ReadError|EOFError|UnpicklingError|DataLossError|EmptyDataError"
+    r"|JSONDecodeError|UnidentifiedImageError|(file|data) (is|was) truncated|corrupted file"
+    r"|Failed to read all data",
+    re.IGNORECASE,
+)
+
+
+def file_race_advice(error: str) -> str:
+    """Returns advice if a worker's error may come from another worker's access to a file."""
+    if not _FILE_ERROR.search(error):
+        return ""
+    return (
+        "every worker runs the whole script, so another one may have been creating or deleting "
+        "this file. If so, prepare files inside `with strategy.chief_first():` and skip those that "
+        "exist (`exist_ok=True`), or write them only `if strategy.is_chief` and call "
+        "`strategy.barrier()` before reading them"
+    )

@@ -153,6 +153,10 @@ class Relay:
             if task in (None, key.data[0]):
                 self._read(key, is_last=True)
 
+    def error_of(self, task: str) -> str:
+        """Returns the message of the error that has ended a task."""
+        return b"\n".join(last_words(self._errors.get(task, b""))).decode(errors="replace")
+
     def say(self, message: str, quoted: str = "") -> None:
         """Prints a launcher message, with the last error output of the task `quoted`."""
         words = last_words(self._errors.get(quoted, b""))
