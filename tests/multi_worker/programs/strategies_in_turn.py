@@ -24,7 +24,9 @@ ChildAggregator.close = slowly(ChildAggregator.close)
 x = np.random.default_rng(0).normal(size=(32, 4)).astype("float32")
 found, former = [], None
 for fold in range(3):
-    strategy = tf_syncdist.SyncReplicasStrategy(**task.patience())
+    # The last strategy has options that the previous aggregator would reject.
+    detection = 60.0 if fold < 2 else 90.0
+    strategy = tf_syncdist.SyncReplicasStrategy(detection_seconds=detection, **task.patience())
     keras.utils.set_random_seed(fold)
     with strategy.scope():
         model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])

@@ -17,7 +17,7 @@ from tf_syncdist.cluster.interrupts import InterruptWatcher, exit_now
 from tf_syncdist.cluster.ports import STATUS_PORT_VARIABLE, STATUS_PROXY_VARIABLE, machine_of
 from tf_syncdist.cluster.roles import ClusterRole, mark_as_worker
 from tf_syncdist.cluster.service_process import ChildAggregator
-from tf_syncdist.errors import AggregatorUnreachableError, SyncDistError
+from tf_syncdist.errors import AggregatorUnreachableError, ServiceError, SyncDistError
 from tf_syncdist.observability.lines import unfailing
 from tf_syncdist.observability.reports import CutoffReport, Report, TimingReport, WorkerReport
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -36,6 +36,8 @@ _STANDBY_SECONDS = 10.0
 
 # How long a worker waits before it asks whether the service of the job before has ended.
 _PAUSE_SECONDS = 0.2
+# How long a rejection may still come from the previous strategy's aggregator.
+_HANDOVER_SECONDS = 30.0
 
 # How long a chief that has raised waits until the other workers know that its script has ended.
 _SCRIPT_END_SECONDS = 2.0
@@ -153,8 +155,16 @@ class Membership:
     def _join(self, config: SessionConfig) -> Session:
         """Connects to the job, and not to the one before at the same addresses."""
         deadline = time.monotonic() + config.connect_timeout_seconds
+        retry_until = min(deadline, time.monotonic() + _HANDOVER_SECONDS)
         while True:
-            session = Session(config, self._tell)
+            try:
+                session = Session(config, self._tell)
+            except ServiceError as error:
+                # The previous strategy's aggregator rejects other options until it has exited.
+                if not (error.is_rejection and self._left) or time.monotonic() > retry_until:
+                    raise
+                time.sleep(_PAUSE_SECONDS)
+                continue
             if not session.services & self._left:
                 return session
             session.close()
