@@ -75,6 +75,7 @@ def _record_calls(monkeypatch, table):
 def test_an_ordinary_program_reaches_every_patch(strategy, monkeypatch, tmp_path):
     unreached = _record_calls(monkeypatch, patches.PATCHES)
     with strategy.scope():
+        keras.backend.clear_session(free_memory=False)
         dense = keras.layers.Dense(2, activity_regularizer="l2")
         model = keras.Sequential([keras.Input((3, 2)), dense, keras.layers.BatchNormalization()])
         model.compile(keras.optimizers.SGD(use_ema=True, clipnorm=1.0), "mse")

@@ -6,6 +6,7 @@ backup workers. With the policies OFF, FILE and HINT, each worker has batches of
 """
 
 import dataclasses
+import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -52,7 +53,14 @@ def in_order(dataset: tf.data.Dataset) -> tf.data.Dataset:
         return dataset
     options = tf.data.Options()
     options.deterministic = True
+    # TensorFlow would log the harmless override again for every copy of the pipeline.
+    logging.getLogger("absl").addFilter(_is_not_order_override)
     return dataset.with_options(options)
+
+
+def _is_not_order_override(record: logging.LogRecord) -> bool:
+    is_override = str(record.msg).startswith("Changing the value of option")
+    return not (is_override and record.args == ("deterministic", False, True))
 
 
 def pieces_of_batches(rules: Rules, request: DivisionRequest, whole_batches: bool) -> Divided:

@@ -13,6 +13,10 @@ from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.transport.session.session import Session
 
 _RATES = Collective("learning rates")
+_RATE_ADOPTED = (
+    "workers have different learning rates after an epoch, so all continue with the same one. To "
+    "be sure of the result of one process, give every worker the callbacks that set the rate"
+)
 
 
 class CommonRates:
@@ -37,10 +41,7 @@ class CommonRates:
         self.begin_epoch(0, [])
 
     def begin_epoch(self, fit: int, rates: list[Any]) -> None:
-        """Starts to watch the learning rate variables for assignments by callbacks.
-
-        Between epochs, callbacks make the same decisions on every worker.
-        """
+        """Starts to watch the learning rate variables for assignments by callbacks."""
         self._fit = fit
         self._rates = rates
         self._assigned = self._count()
@@ -58,6 +59,17 @@ class CommonRates:
         elif self._count() > self._assigned:
             self._assigned = self._count()
             self._session.rates = stable_hash([fingerprint(rate) for rate in self._rates])
+
+    def at_epoch_end(self) -> list[float]:
+        """Returns the rates; none if this worker holds the training state of a later step."""
+        return [] if self._controller.is_ahead else [float(rate) for rate in read(self._rates)]
+
+    def adopt(self, values: list[float]) -> None:
+        """Assigns the lowest worker's `at_epoch_end`, in case a scheduler runs only there."""
+        for variable, own, value in zip(self._rates, self.at_epoch_end(), values, strict=False):
+            if own != value:
+                variable.assign(value)
+                self._controller.say_once(_RATE_ADOPTED, is_common=False)
 
     def _count(self) -> int:
         return sum(rate.assigned for rate in self._rates)

@@ -370,9 +370,13 @@ class FitDriver:
             return
         if self._index == min(self._worker.epochs.present, default=None):
             self._result.callbacks.saves.write_numbered()
-        warnings = self._hooks.warnings
-        if (shown := self._fit.decisions.after_epoch(warnings.shown)) is not None:
+        warnings, rates = self._hooks.warnings, self._worker.rates
+        of_lowest = self._fit.decisions.after_epoch([warnings.shown, rates.at_epoch_end()])
+        if of_lowest is not None:
+            shown, values = of_lowest
             warnings.release(shown)
+            if self._hooks.tracer.all_reduces_gradients:
+                rates.adopt(values)
         self._hooks.end_epoch()
 
     # The end.

@@ -22,6 +22,7 @@ from tf_syncdist.training.results import private_copies
 from tf_syncdist.training.saving.writers import writers
 from tf_syncdist.training.step.update import accumulating
 from tf_syncdist.training.tf_internals import adapter, epoch_iterators
+from tf_syncdist.training.tf_internals.number_variables import MirroredNumber
 
 # For a step that needs a static batch size, if the input does not tell its own.
 _SOME_BATCH_SIZE = 2
@@ -238,11 +239,36 @@ def _begin_update(
     hooks = hooks_of(strategy)
     if hooks is None:
         check_scope(strategy, f"the optimizer {optimizer.name!r}", always=False)
+        _check_variables_are_local(optimizer, variables)
         return gradients
     hooks.check_update(optimizer, variables or ())
     if variables is None and optimizer.built:
         variables = adapter.trained_by(optimizer)
     return hooks.tracer.updates.begin(optimizer, gradients, variables or ())
+
+
+def _check_variables_are_local(
+    optimizer: keras.optimizers.Optimizer, variables: list | None
+) -> None:
+    """Raises a `ValueError` if an optimizer without a strategy gets a distributed variable."""
+    if tf.distribute.has_strategy():
+        return
+    if variables is None and optimizer.built:
+        variables = adapter.trained_by(optimizer)
+    values = (v.value if isinstance(v, keras.Variable) else v for v in variables or ())
+    if any(isinstance(value, MirroredNumber) for value in values):
+        raise ValueError(
+            "A model from the strategy's scope needs an optimizer from that scope. Received: the "
+            f"optimizer {optimizer.name!r} built outside of it. Create the optimizer within "
+            "`with strategy.scope():`, put your training step into a function, and call "
+            "`strategy.run(step, args=(x, y))` for each batch."
+        )
+
+
+def reset_default_graph(original: Callable, graphs: Any) -> None:
+    """Skips the part of `clear_session` that would discard an open scope of our strategies."""
+    if hooks_of(tf.distribute.get_strategy()) is None:
+        original(graphs)
 
 
 @adapter.own_code

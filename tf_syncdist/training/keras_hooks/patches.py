@@ -133,6 +133,12 @@ PATCHES = [
         "Under `OneDeviceStrategy`, it uses an iterator that can crash a worker.",
     ),
     Patch(
+        adapter.DefaultGraphStack,
+        "reset",
+        method_hooks.reset_default_graph,
+        "`clear_session` replaces the default graph, in which TensorFlow keeps the open scopes.",
+    ),
+    Patch(
         keras.callbacks.SwapEMAWeights,
         adapter.SWAP,
         method_hooks.swap_exactly,

@@ -179,6 +179,9 @@ SAVED_MODEL = _private("tensorflow.python.saved_model", "save")
 # `tf.train.Checkpoint` and its manager have no public writing method in common.
 TrackableSaver = _private("tensorflow.python.checkpoint.checkpoint", "TrackableSaver")
 
+# The class behind `reset_default_graph`, a function that several public modules export.
+DefaultGraphStack = _private("tensorflow.python.framework.ops", "_DefaultGraphStack")
+
 # How SwapEMAWeights swaps under TensorFlow, and with every other backend.
 SWAP = _seam(keras.callbacks.SwapEMAWeights, "_tf_swap_variables")
 _SWAP_EXACTLY = _seam(keras.callbacks.SwapEMAWeights, "_backend_swap_variables")
