@@ -39,6 +39,15 @@ from tf_syncdist.verification.plans import RunPlan
 _STATUSES = {verdicts.SAME: 0, verdicts.DIFFERENT: 1, verdicts.NOT_COMPARED: 3}
 _INTERRUPTED_STATUS = 128 + signal.SIGINT
 _MINIMUMS = {"num_workers": 2, "steps": 1, "max_fits": 1, "timeout_seconds": 1}
+_WITH_LANDLOCK = (
+    "The contents of your local files are protected. A child program can still change their "
+    'permissions and times; see "Your files" in docs/verify.md.'
+)
+_WITHOUT_LANDLOCK = (
+    "This kernel has no Landlock, so writes that are not redirected change your files: those of "
+    "child programs, of native libraries such as SQLite and OpenCV, and of some TensorFlow "
+    'operations. Verify such a script in a copy of its folder; see "Your files" in docs/verify.md.'
+)
 
 _say = functools.partial(print, file=sys.stderr, flush=True)
 
@@ -82,11 +91,7 @@ def main(argv: Sequence[str]) -> int:
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     folder = os.path.realpath(tempfile.mkdtemp(prefix="tf_syncdist_verify_"))
     try:
-        if not landlock.confine_writes(folder):
-            _say(
-                "This kernel has no Landlock, so child programs of the script can change files. "
-                'See "Your files" in docs/verify.md.'
-            )
+        _say(_WITH_LANDLOCK if landlock.confine_writes(folder) else _WITHOUT_LANDLOCK)
         plan = RunPlan(folder, steps=options.steps, max_fits=options.max_fits)
         findings = runs.verify(
             options.command, plan, options.num_workers, options.timeout_seconds, _say

@@ -41,14 +41,15 @@ def test_a_script_with_several_fits(project: Path) -> None:
     status, output = _verify(project, script, "--steps=own")
 
     assert status == 1, output
-    _, first, second = output.split(" at several_fits.py:")
+    _, first, second, third = output.split(" at several_fits.py:")
     assert ": same In 2 epochs with batches of 8, 8, 5," in first, output
     assert "rounding alone causes" in first
     assert ": different First difference at step 1 of epoch 1:" in second
     assert "batches of 10, 10, 3," in second
     # Adam's weights hardly show the factor, but its momentum does.
     assert "Likely cause: The update is 2 times that of plain Keras." in second
-    assert "not compared: the script trains in a custom loop" in second
+    assert "not compared: the script trains in a custom loop" in third
+    assert ": different The workers prepare different arrays" in third
     assert {path for path in project.rglob("*") if path.is_file()} == set(files)
     assert [file.read_text() for file in files] == ["the user's"] * 2
 

@@ -154,3 +154,10 @@ def test_a_record_survives_storage(tmp_path: Path) -> None:
     assert not ProcessRecord.load(tmp_path).has_ended
     record.end(tmp_path)
     np.testing.assert_equal(*map(dataclasses.asdict, (ProcessRecord.load(tmp_path), record)))
+
+
+@pytest.mark.parametrize(("labels", "status"), [("y", "same"), ("other y", "not compared")])
+def test_a_generator_may_augment_examples_but_not_replace_them(labels: str, status: str) -> None:
+    one, other = fit(), fit()
+    one.python_batch, other.python_batch = ["x", "y"], ["other x", labels]
+    assert verdicts.judge(fit(), [one, other], []).status == status

@@ -31,6 +31,7 @@ def test_the_reference_run(tmp_path: Path) -> None:
 
     record = ProcessRecord.load(plan.process_folder())
     assert record.error.startswith("KeyError: 'the end'\nRaised at plain_run.py:"), log.read_text()
+    assert "`verify` may have caused this: it shortens `fit`" in record.error
     (fit,) = record.fits
     assert fit.traits.uncontrolled_draws == ["stateless_multinomial"]
     assert fit.start.keys() == fit.variables.keys()

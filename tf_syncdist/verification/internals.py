@@ -86,12 +86,16 @@ LOAD_MODEL = Seam("tensorflow.python.saved_model.load", "load_partial")
 WRITE_FILE = Seam(f"{_OPS}.gen_io_ops", "write_file")
 SUMMARY_WRITER = Seam(f"{_OPS}.gen_summary_ops", "create_summary_file_writer")
 MATCHING_FILES = Seam(f"{_OPS}.gen_io_ops", "matching_files")
+WRITE_RECORDS = Seam(f"{_OPS}.gen_experimental_dataset_ops", "dataset_to_tf_record")
+READ_TABLE = Seam(f"{_OPS}.gen_lookup_ops", "initialize_table_from_text_file_v2")
+START_PROFILER = Seam("tensorflow.python.profiler.profiler_v2", "start")
 # With the name of the argument that has the paths.
 FILE_READERS = (
     (Seam(f"{_OPS}.gen_io_ops", "read_file"), "filename"),
     (Seam(f"{_OPS}.gen_dataset_ops", "tf_record_dataset"), "filenames"),
     (Seam(f"{_OPS}.gen_dataset_ops", "text_line_dataset"), "filenames"),
     (Seam(f"{_OPS}.gen_dataset_ops", "fixed_length_record_dataset_v2"), "filenames"),
+    (Seam(f"{_OPS}.gen_experimental_dataset_ops", "csv_dataset_v2"), "filenames"),
 )
 
 # No public function turns the arguments of `fit` into its batches.
@@ -104,6 +108,14 @@ split_validation = private(f"{_ADAPTERS}.array_slicing", "train_validation_split
 def all_layers(model: keras.Model) -> list[keras.Layer]:
     """Returns all layers, each before its sublayers. `layers` omits those of custom layers."""
     return list(private(model, "_flatten_layers")())
+
+
+def source_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
+    """Returns the arrays and file names that a pipeline starts from; they have no public name."""
+    inputs = private(dataset, "_inputs")()
+    if inputs:
+        return [tensor for source in inputs for tensor in source_tensors(source)]
+    return list(getattr(dataset, "_tensors", ()))
 
 
 def is_zipped(dataset: tf.data.Dataset) -> bool:

@@ -95,11 +95,11 @@ def _environment(plan: RunPlan) -> dict[str, str]:
         if name != roles.JOIN_VARIABLE and not name.startswith("TF_SYNCDIST_TLS_")
     }
     return {
-        # The order of a set of strings, such as a vocabulary, must be the same in all runs.
-        "PYTHONHASHSEED": "0",
         **inherited,
         # A script cannot choose the backend, because Keras is imported before it.
         "KERAS_BACKEND": "tensorflow",
+        # With a window, `plt.show()` would wait for the user in every run.
+        "MPLBACKEND": "Agg",
         "PYTHONDONTWRITEBYTECODE": "1",
         "TMPDIR": str(temporary),
     }

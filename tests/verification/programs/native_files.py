@@ -3,17 +3,21 @@
 usage: native_files.py OVERLAY
 """
 
+import importlib
 import os
 import shutil
 import sys
 import tempfile
+from pathlib import Path
 
 import keras
 import numpy as np
+import pytest
 import tensorflow as tf
 
-from tf_syncdist.verification.files import native_hooks, python_hooks
+from tf_syncdist.verification.files import imports, native_hooks, python_hooks
 from tf_syncdist.verification.files.overlay import FileOverlay
+from tf_syncdist.verification.script import side_effects
 
 gfile = tf.io.gfile
 x = np.ones((2, 1), "float32")
@@ -27,11 +31,11 @@ tf.train.CheckpointManager(checkpoint, "checkpoints", max_to_keep=1).save()
 gfile.GFile("ram://bucket/old", "w").write("old")
 shutil.copytree(".", sys.argv[1] + "_before", symlinks=True)
 
-# AutoGraph imports the modules that it writes, and the import system has no hooks.
 tempfile.tempdir = tempfile.mkdtemp(dir=os.path.dirname(sys.argv[1]))
 overlay = FileOverlay(sys.argv[1], exempt=[tempfile.tempdir])
 python_hooks.install(overlay)
 native_hooks.install(overlay)
+imports.install(overlay)
 
 callbacks = [
     keras.callbacks.ModelCheckpoint(os.path.abspath("model.keras")),
@@ -66,6 +70,35 @@ assert list(files.map(tf.io.read_file).as_numpy_iterator()) == [b"data/sub/c", b
 tf.data.Dataset.range(2).save("saved")
 assert list(tf.data.Dataset.load("saved").cache("cached").as_numpy_iterator()) == [0, 1]
 
+Path("log.csv").write_text("a\n7\n")
+assert next(iter(tf.data.experimental.make_csv_dataset("log.csv", 1)))["a"] == 7
+Path("words.txt").write_text("cat\ndog\n")
+assert keras.layers.StringLookup(vocabulary="words.txt")(["dog"]) == 2
+with pytest.raises(tf.errors.NotFoundError) as unhooked_read:
+    tf.raw_ops.ReadFile(filename="words.txt")
+assert "writes to words.txt" in side_effects.explain(unhooked_read.value, overlay, False)
+assert side_effects.explain(FileNotFoundError("typo.txt"), overlay, False) == ""
+assert tf.lite.TFLiteConverter.from_saved_model("data").convert()
+with tf.profiler.experimental.Profile("profile"):
+    model(x)
+tf.data.experimental.TFRecordWriter("kept").write(tf.data.Dataset.from_tensors("new"))
+
+
+@tf.function
+def write(name):
+    tf.io.write_file(name, "in a graph")
+
+
+write(tf.constant("kept"))
+assert Path("kept").read_text() == "in a graph"
+Path(tempfile.tempdir, "link").symlink_to(os.path.abspath("kept"))
+Path(tempfile.tempdir, "link").write_text("through a link")
+assert Path("kept").read_text() == "through a link"
+os.mkdir("generated")
+Path("generated/settings.py").write_text("VALUE = 3")
+sys.path.append(os.getcwd())
+assert importlib.import_module("generated.settings").VALUE == 3
+
 gfile.copy("data/a", "data/b", overwrite=True)
 gfile.rename("data/b", "model.txt", overwrite=True)
 assert gfile.GFile("model.txt").read() == "data/a" and "b" not in gfile.listdir("data")
@@ -73,6 +106,8 @@ gfile.rmtree("data")
 assert not gfile.exists("data/a") and not os.path.exists("data")
 
 assert gfile.GFile("ram://bucket/old").read() == "old"
+gfile.makedirs("ram://bucket/logs")
+assert sorted(gfile.listdir("ram://bucket")) == ["logs", "old"]
 gfile.remove("ram://bucket/old")
 with gfile.GFile("ram://bucket/new", "w") as file:
     file.write("new")

@@ -36,6 +36,12 @@ _LOSS_TOLERANCE = 1e-5
 
 def likely_cause(reference: FitRecord, workers: Sequence[FitRecord], verdict: FitVerdict) -> str:
     """Returns one or more sentences on a verdict of `DIFFERENT`."""
+    if verdict.reason:
+        return (
+            "An unseeded generator or split, random numbers drawn before `import tf_syncdist` or "
+            "on the chief alone, or the order of a `set` or a directory. Use the same seed on all "
+            "workers, and sort names."
+        )
     if verdict.settings or verdict.first is None:
         return (
             "The script derives these settings from the number of workers. Keep those of one "

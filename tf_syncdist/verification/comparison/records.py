@@ -123,6 +123,8 @@ class FitRecord:
         first_loss: The loss that this process has logged for the first step.
         traits: See `ModelTraits`.
         warnings: What tf_syncdist has logged during the call.
+        data: On a worker, the hashes of the arrays and file names in the script's training input.
+        python_batch: If that is a generator or a `PyDataset`, the hashes of its first batch.
     """
 
     location: str = ""
@@ -137,6 +139,8 @@ class FitRecord:
     first_loss: float | None = None
     traits: ModelTraits = dataclasses.field(default_factory=ModelTraits)
     warnings: list[str] = dataclasses.field(default_factory=list)
+    data: list[str] = dataclasses.field(default_factory=list)
+    python_batch: list[str] = dataclasses.field(default_factory=list)
 
     def save(self, path: Path) -> None:
         """Writes an .npz file atomically."""

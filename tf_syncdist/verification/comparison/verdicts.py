@@ -49,7 +49,7 @@ class FitVerdict:
 
     Attributes:
         status: `SAME`, `DIFFERENT` or `NOT_COMPARED`.
-        reason: Why the call was not compared.
+        reason: Why the call was not compared, or how the workers' data differs.
         settings: The settings that differ, with their values in plain Keras and on a worker.
         first: Where the variables or logs first differ.
         first_logs: Where the logs first differ.
@@ -108,6 +108,8 @@ def judge(
     verdict = _compare(reference, workers, controls)
     if verdict.settings:
         return dataclasses.replace(verdict, status=DIFFERENT)
+    if any(worker.data != workers[0].data for worker in workers):
+        return FitVerdict(DIFFERENT, "the workers prepare different arrays or lists of files")
     if reason := _why_inconclusive(verdict, reference, workers):
         return FitVerdict(
             NOT_COMPARED, reason, distance=verdict.distance, rounding=verdict.rounding
@@ -180,6 +182,12 @@ def _why_inconclusive(
         return (
             "the results differ, but the step draws random numbers that cannot be controlled "
             f"({', '.join(traits.uncontrolled_draws)}), and each worker draws its own"
+        )
+    first_batch = set(workers[0].python_batch)
+    if first_batch and any(first_batch.isdisjoint(worker.python_batch) for worker in workers):
+        return (
+            "the input gives each worker another first batch, which is correct only if it augments "
+            "the same examples. Seed every random generator that splits, shuffles or augments"
         )
     if traits.has_controlled_draws and any(map(uses_local_statistics, workers)):
         return (

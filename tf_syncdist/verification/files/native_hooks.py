@@ -31,6 +31,7 @@ def install(overlay: FileOverlay) -> None:
     paths = _Paths(overlay)
     internals.FILE_IO.replace(lambda native: _FileSystem(native, overlay, paths))
     read_checkpoint = functools.partial(paths.for_reading, marker=".index")
+    convert_to_lite = internals.Seam(tf.lite.TFLiteConverter, "from_saved_model")
     for function, argument, translate in (
         (internals.Seam(tf.io.TFRecordWriter, "__init__"), "path", paths.for_writing),
         (internals.SAVE_MODEL, "export_dir", paths.for_writing),
@@ -39,8 +40,10 @@ def install(overlay: FileOverlay) -> None:
         (internals.Seam(tf.data.Dataset, "load"), "path", paths.for_reading_tree),
         (internals.Seam(tf.data.Dataset, "cache"), "filename", paths.for_writing),
         (internals.Seam(tf.data.Dataset, "snapshot"), "path", paths.for_writing),
-        (internals.Seam(tf.io, "write_file"), "filename", paths.for_writing),
-        (internals.WRITE_FILE, "filename", paths.for_writing),
+        (internals.Seam(tf.profiler.experimental, "start"), "logdir", paths.for_writing),
+        (internals.START_PROFILER, "logdir", paths.for_writing),
+        (convert_to_lite, "saved_model_dir", paths.for_reading_tree),
+        (internals.READ_TABLE, "filename", paths.for_reading),
         (internals.SUMMARY_WRITER, "logdir", paths.for_writing),
         (internals.SAVE_TENSORS, "prefix", paths.for_writing),
         (internals.MERGE_CHECKPOINTS, "checkpoint_prefixes", paths.for_writing),
@@ -50,6 +53,9 @@ def install(overlay: FileOverlay) -> None:
         _translate(function, argument, functools.partial(_known_paths, translate))
     for function, argument in internals.FILE_READERS:
         _translate(function, argument, functools.partial(_any_paths, paths.for_reading))
+    write_file = internals.Seam(tf.io, "write_file")
+    for function in (write_file, internals.WRITE_FILE, internals.WRITE_RECORDS):
+        _translate(function, "filename", functools.partial(_any_paths, paths.for_writing))
     internals.CHECKPOINT_READER.replace(
         lambda init: lambda reader, prefix: init(reader, read_checkpoint(os.fsdecode(prefix)))
     )
@@ -144,7 +150,13 @@ class _FileSystem:
         if self._is_remote(path):
             return self._native.GetChildren(path)
         with _as_tensorflow():
-            return [os.fsencode(name) for name in self._overlay.listdir(_local(path))]
+            names = self._overlay.listdir(_local(path))
+        if _local(path).startswith(_URL_ROOT):
+            # The overlay has only what the script has written below a URL.
+            with contextlib.suppress(tf.errors.NotFoundError):
+                remote = map(os.fsdecode, self._native.GetChildren(path))
+                names += [name for name in remote if name.rstrip("/") not in names]
+        return [os.fsencode(name) for name in names]
 
     def GetMatchingFiles(self, pattern: bytes) -> list[bytes]:
         text = os.fsdecode(pattern)

@@ -146,7 +146,8 @@ class FileOverlay:
         current, links = "/", 0
         while pending:
             candidate = os.path.normpath(os.path.join(current, pending.pop()))
-            if self._is_exempt(candidate) and ".." not in pending:
+            # Links in /proc need not name a path. Those in other exempt folders may lead outside.
+            if candidate in SYSTEM_FOLDERS and ".." not in pending:
                 return os.path.join(candidate, *pending[::-1])
             place = self._place(candidate)
             if not ((follow or pending) and os.path.islink(place)):

@@ -16,11 +16,13 @@ import tensorflow as tf
 from tf_syncdist.verification import internals
 from tf_syncdist.verification.comparison.records import FitRecord, ProcessRecord, summary_of
 from tf_syncdist.verification.plans import RunPlan, ScriptStopped
-from tf_syncdist.verification.script import batches, model_state, stand_ins
+from tf_syncdist.verification.script import batches, data_digests, model_state, seeding, stand_ins
 from tf_syncdist.verification.script.observer import FitObserver, is_distributed
 
 # The second epoch shows what the end of the first one has changed.
 _EPOCHS = 2
+# A script with more epochs relies on a callback to stop, and cannot expect a full history.
+_MAX_HISTORY = 100_000
 
 _SIGNATURE = inspect.signature(keras.Model.fit)
 _DATA_ARGUMENTS = ("x", "y", "sample_weight")
@@ -98,7 +100,8 @@ class FitInterceptor:
         record = self._new_record(model)
         self._is_fitting = True
         try:
-            history = self._train(fit, model, arguments, record)
+            with seeding.around_fit(record.number, _are_arrays(arguments["x"])):
+                history = self._train(fit, model, arguments, record)
         except Exception as error:
             record.problem = f"`fit` raised {summary_of(error)}"
             self._record.add(record, self._folder)
@@ -109,8 +112,8 @@ class FitInterceptor:
         self._record.add(record, self._folder)
         if record.number == self._plan.last_fit:
             raise ScriptStopped
-        # The runs have drawn different amounts, and the script may next split or adapt to its data.
-        keras.utils.set_random_seed(record.number + 1)
+        if isinstance(history, keras.callbacks.History) and not model.stop_training:
+            _extend_history(history, arguments["epochs"], arguments["validation_freq"])
         return history
 
     def _new_record(self, model: keras.Model) -> FitRecord:
@@ -203,6 +206,9 @@ class FitInterceptor:
         known = {"batch size": training.batch_size, "steps per epoch": training.steps}
         record.settings |= {name: str(value) for name, value in known.items() if value}
         if not is_reference:
+            record.data = data_digests.of_sources(data)
+            if not (record.data or isinstance(data[0], tf.data.Dataset)):
+                record.python_batch = data_digests.of_sources(training.batches[:1])
             return
         if not training.batches:
             raise ScriptStopped(f"the input of the `fit` call at {record.location} is empty")
@@ -217,6 +223,23 @@ class FitInterceptor:
                 batch_size=arguments["validation_batch_size"] or arguments["batch_size"],
                 steps_per_epoch=arguments["validation_steps"],
             ).save(folder / "validation")
+
+
+def _are_arrays(x: Any) -> bool:
+    return all(hasattr(leaf, "shape") for leaf in keras.tree.flatten(x))
+
+
+def _extend_history(history: keras.callbacks.History, epochs: int, frequency: Any) -> None:
+    """Repeats the last logs for the skipped epochs, because scripts plot them against `epochs`."""
+    if not history.epoch or epochs > _MAX_HISTORY:
+        return
+    history.epoch += range(history.epoch[-1] + 1, epochs)
+    history.params = {**(history.params or {}), "epochs": epochs}
+    validated = frequency if isinstance(frequency, list) else range(0, epochs + 1, frequency or 1)
+    validations = sum(epoch + 1 in validated for epoch in history.epoch)
+    for name, values in history.history.items():
+        length = validations if name.startswith("val_") else len(history.epoch)
+        values[:] = (values + values[-1:] * length)[:length]
 
 
 def _location() -> str:

@@ -8,36 +8,39 @@ import runpy
 import sys
 import traceback
 from collections.abc import Sequence
-from pathlib import Path
 
 from tf_syncdist.cluster import roles
 from tf_syncdist.cluster.common_seed import common_seed
+from tf_syncdist.cluster.launcher.output import file_race_advice
 from tf_syncdist.verification.comparison.records import ProcessRecord, summary_of
-from tf_syncdist.verification.files import python_hooks
+from tf_syncdist.verification.files import imports, python_hooks
 from tf_syncdist.verification.files.overlay import FileOverlay
 from tf_syncdist.verification.plans import RunPlan, ScriptStopped
+from tf_syncdist.verification.script import side_effects
 
 
 def main(plan: RunPlan, command: Sequence[str]) -> None:
-    folder = plan.process_folder(roles.role_of(os.environ).task_index)
+    worker = roles.role_of(os.environ).task_index
+    folder = plan.process_folder(worker)
     folder.mkdir(parents=True)
     record = ProcessRecord()
+    overlay = FileOverlay(str(plan.run_folder / "files"), exempt=[plan.folder])
     try:
-        _prepare(plan, record, folder)
+        _prepare(plan, record, worker, overlay)
         _run(command)
     except ScriptStopped as stop:
         record.stop_reason = stop.reason
     except BaseException as error:
         if not isinstance(error, SystemExit) or error.code:
-            record.error = summary_of(error) + _line_of(error)
+            advice = _advice(error, plan, record, overlay)
+            record.error = f"{summary_of(error)}{_line_of(error)}\n{advice}".rstrip()
         # The exception must end the process, because that tells the strategy of the failure.
         raise
     finally:
         record.end(folder)
 
 
-def _prepare(plan: RunPlan, record: ProcessRecord, folder: Path) -> None:
-    overlay = FileOverlay(str(plan.run_folder / "files"), exempt=[plan.folder])
+def _prepare(plan: RunPlan, record: ProcessRecord, worker: int, overlay: FileOverlay) -> None:
     python_hooks.install(overlay)
     if plan.num_workers:
         # Importing the package skips this for its own `-m` commands.
@@ -45,14 +48,16 @@ def _prepare(plan: RunPlan, record: ProcessRecord, folder: Path) -> None:
     else:
         del os.environ["TF_CONFIG"]
     # Imported only now: Keras writes its configuration file when it is imported.
-    import keras
+    import tensorflow as tf
 
     from tf_syncdist.verification.files import native_hooks
-    from tf_syncdist.verification.script import stand_ins
+    from tf_syncdist.verification.script import seeding, stand_ins
     from tf_syncdist.verification.script.interception import FitInterceptor
 
     native_hooks.install(overlay)
-    interceptor = FitInterceptor(plan, record, folder)
+    # Its rounding errors on a GPU are about as large as the tolerance.
+    tf.config.experimental.enable_tensor_float_32_execution(False)
+    interceptor = FitInterceptor(plan, record, plan.process_folder(worker))
     if plan.num_workers:
         stand_ins.install_for_worker(plan.num_workers, interceptor.add_strategy)
     else:
@@ -61,8 +66,19 @@ def _prepare(plan: RunPlan, record: ProcessRecord, folder: Path) -> None:
     if plan.is_reference:
         # The other runs stop where this one does.
         interceptor.stop_other_training()
-    # Vocabularies and other constants of a model may depend on an unseeded split of the data.
-    keras.utils.set_random_seed(0)
+    imports.install(overlay)
+    seeding.begin_script(worker)
+
+
+def _advice(
+    error: BaseException, plan: RunPlan, record: ProcessRecord, overlay: FileOverlay
+) -> str:
+    if plan.num_workers:
+        # The reference run has passed this point under the same restrictions.
+        advice = file_race_advice(summary_of(error))
+        return advice and f"In a job, {advice}."
+    has_shortened_fit = bool(record.fits) and not record.fits[-1].problem
+    return side_effects.explain(error, overlay, has_shortened_fit)
 
 
 def _line_of(error: BaseException) -> str:
