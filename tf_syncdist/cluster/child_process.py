@@ -99,9 +99,12 @@ class ChildProcess:
         return self._process.poll()
 
     def send_signal(self, signum: int) -> None:
+        """Signals the process group, except with the signals that ask for a checkpoint."""
+        # A worker needs its data loaders to complete its step. `poll` ends them afterwards.
+        send = os.kill if signum in (signal.SIGTERM, signal.SIGHUP) else os.killpg
         if self._process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.pid, signum)
+                send(self.pid, signum)
 
     def close(self) -> None:
         """Kills the process immediately."""

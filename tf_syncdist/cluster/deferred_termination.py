@@ -13,7 +13,7 @@ _EXIT_SECONDS = 10.0
 class DeferredTermination:
     """While it is open, SIGTERM only sets `is_pending` and starts a deadline.
 
-    It has no effect if the program has a SIGTERM handler of its own.
+    It has no effect if the program has a SIGTERM handler that does not call the previous one.
 
     Args:
         seconds: How long the exit may be postponed.
@@ -21,6 +21,7 @@ class DeferredTermination:
 
     Attributes:
         is_pending: Whether SIGTERM has arrived.
+        misses_sigterm: Whether the program's handler is known to keep SIGTERM from arriving.
     """
 
     def __init__(self, seconds: float, on_timeout: Callable[[], None]) -> None:
@@ -32,6 +33,7 @@ class DeferredTermination:
         self._lock = threading.Lock()
         self._save: Callable[[], None] | None = None
         self._watcher = InterruptWatcher(lambda _: None, defers=self._on_sigterm)
+        self.misses_sigterm = self._watcher.misses_sigterm
 
     def hold(self, save: Callable[[], None] | None) -> None:
         """Makes SIGTERM call `save` and then exit; `save=None` removes the callback."""

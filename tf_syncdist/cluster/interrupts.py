@@ -16,6 +16,7 @@ import atexit
 import contextlib
 import logging
 import math
+import multiprocessing.util
 import os
 import signal
 import socket
@@ -25,6 +26,8 @@ import time
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
+
+from tf_syncdist.cluster.loaders import signal_shield
 
 # An orderly end has this long. With what comes after it, a process ends within 5 s of its signal.
 _GRACE_SECONDS = 3.0
@@ -55,8 +58,8 @@ def exit_status(number: int) -> int:
 class InterruptWatcher:
     """Calls back on another thread as soon as Ctrl-C or SIGTERM arrives.
 
-    Signals for which the program has installed a handler of its own are left to it: the handler
-    may want to end later, and in its own way. Outside of the main thread, and where an event loop
+    Signals for which the program has installed a handler of its own are left to it, unless
+    that handler calls the previous one. Outside of the main thread, and where an event loop
     (a notebook's, say) listens for signals already, nothing is installed.
 
     Args:
@@ -82,6 +85,11 @@ class InterruptWatcher:
         """Whether SIGTERM has already been raised as `SystemExit`."""
         return _Watch.last is not None and _Watch.last.is_ending
 
+    @property
+    def misses_sigterm(self) -> bool:
+        """Whether the program had a SIGTERM handler before this watch, which it cannot call."""
+        return self._watch is not None and signal.SIGTERM not in self._watch._replaced
+
     def terminate(self) -> None:
         """Acts on a deferred SIGTERM. Must not be called on the main thread."""
         if self._watch is not None:
@@ -99,6 +107,8 @@ class _Watch:
 
     _instance: "_Watch | None" = None
     last: "_Watch | None" = None
+    # Unlike the two above, a forked child inherits it.
+    shields_children = False
 
     @classmethod
     def acquire(cls) -> "_Watch | None":
@@ -129,12 +139,14 @@ class _Watch:
             if signal.getsignal(number) is handler:
                 self._replaced[number] = signal.signal(number, self._raise)
         threading.Thread(target=self._run, name="tf_syncdist_signals", daemon=True).start()
+        _Watch.shields_children = signal.SIGTERM in self._replaced
 
     def release(self) -> None:
         # Only the main thread may change handlers. Without watchers, ours do what is usual.
         is_main = threading.current_thread() is threading.main_thread()
         if not self.watchers and not self.is_ending and is_main:
             self.uninstall()
+            _Watch.shields_children = False
             # Ends the thread's recv.
             self._writer.close()
 
@@ -197,6 +209,9 @@ class _Watch:
         raised in there may be lost, printed and forgotten, turned into another error, or crash the
         process. TensorFlow's do so, and everything that is called where an object is destroyed.
         """
+        if number not in self._polite_until and not self._is_handler_of(number):
+            self._continue_chain(number)
+            return
         if number not in self._polite_until or number in self._raised or _is_destructor(frame):
             return
         now, place = time.monotonic(), innermost_of_program(frame)
@@ -212,6 +227,18 @@ class _Watch:
             raise KeyboardInterrupt from None
         self.is_ending = True
         raise SystemExit(exit_status(number)) from None
+
+    def _is_handler_of(self, number: int) -> bool:
+        return _Watch._instance is self and signal.getsignal(number) == self._raise
+
+    def _continue_chain(self, number: int) -> None:
+        """Acts on a signal that the program's handler has passed on to its predecessor."""
+        if number == signal.SIGINT:
+            raise KeyboardInterrupt
+        # The process is ending, and repeated signals must not run the program's handler again.
+        is_watched = _Watch._instance is self
+        signal.signal(number, self._raise if is_watched else signal.SIG_DFL)
+        os.kill(os.getpid(), number)
 
 
 def _is_destructor(frame: FrameType | None) -> bool:
@@ -333,6 +360,13 @@ def _after_fork() -> None:
     _unblock_signals()
 
 
+def _after_multiprocessing_fork(watch: type[_Watch]) -> None:
+    if watch.shields_children:
+        signal_shield.install()
+
+
+# Unlike `os.register_at_fork`, it omits forks that execute another program.
+multiprocessing.util.register_after_fork(_Watch, _after_multiprocessing_fork)
 # It comes after everything that is registered later.
 atexit.register(_finish)
 os.register_at_fork(

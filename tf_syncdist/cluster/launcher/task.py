@@ -83,7 +83,7 @@ class Place(Protocol):
 class Task:
     """A process of a job, together with its descendants.
 
-    A terminal's Ctrl-C reaches it only through the launcher, and signals go to its process group.
+    A terminal's Ctrl-C reaches it only through the launcher.
 
     Attributes:
         returncode: Exit code, or minus the signal that killed it; `None` while it runs.

@@ -342,6 +342,13 @@ class Checkpointer:
         seconds = self._options.grace_seconds
         if self._worker is not None and seconds:
             self._termination = DeferredTermination(seconds, self._warn_of_timeout)
+            if self._termination.misses_sigterm:
+                self._worker.say_once(
+                    "SIGTERM will not save a backup, because the script has its own handler. "
+                    "Remove the handler, or pass `grace_seconds=0` if periodic backups suffice. "
+                    "With several workers, you can also install it after creating the strategy, "
+                    "and end it by calling the previous handler"
+                )
             if self._peer is not None:
                 self._peer.session.ends.announce_grace(seconds)
 

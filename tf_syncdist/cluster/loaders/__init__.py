@@ -1,0 +1,1 @@
+"""Child processes in which a worker loads its input."""
