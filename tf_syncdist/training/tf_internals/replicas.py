@@ -324,7 +324,8 @@ class WorkerExtended(adapter.MirroredExtended):
         )
         # Collectives, the default, fail on CPUs within a loop (steps_per_execution > 1).
         self._uses_collectives = len(devices) > 1 and are_gpus(devices)
-        ops = None if self._uses_collectives else tf.distribute.ReductionToOneDevice()
+        self._to_one_device = tf.distribute.ReductionToOneDevice()
+        ops = None if self._uses_collectives else self._to_one_device
         if self._uses_collectives:
             adapter.number_sums_over_gpus_while_tracing()
         # MirroredStrategy logs its devices.
@@ -402,7 +403,7 @@ class WorkerExtended(adapter.MirroredExtended):
     def _batch_reduce_to(self, reduce_op: Any, value_destination_pairs: Any, options: Any) -> list:
         """Reduces over devices, and within a run over workers, too; every device gets the same."""
         if not self._hooks.leaves_worker():
-            return super()._batch_reduce_to(reduce_op, value_destination_pairs, options)
+            return self._reduce_over_devices(reduce_op, value_destination_pairs, options)
         values = [value for value, _ in value_destination_pairs]
         total = [adapter.select_replica(0, value) for value in values]
         if len(self.worker_devices) == 1:
@@ -414,6 +415,29 @@ class WorkerExtended(adapter.MirroredExtended):
         with tf.device(self.worker_devices[0]):
             results = self._hooks.all_reduce(reduce_op, total)
             return [r if isinstance(r, tf.IndexedSlices) else tf.identity(r) for r in results]
+
+    def _get_cross_device_ops(self, value: Any) -> Any:
+        if self._may_change_shape(value):
+            return self._to_one_device
+        return super()._get_cross_device_ops(value)
+
+    def _may_change_shape(self, value: Any) -> bool:
+        """Returns whether a value must avoid collectives, which accept only their first shape."""
+        if not (self._uses_collectives and self._use_merge_call()):
+            return False
+        first = adapter.select_replica(0, value)
+        return isinstance(first, tf.IndexedSlices) or not first.shape.is_fully_defined()
+
+    def _reduce_over_devices(self, reduce_op: Any, pairs: Sequence[tuple], options: Any) -> list:
+        """Reduces static and changing shapes separately, because they use different operations."""
+        batches: dict[bool, list[int]] = {}
+        for number, (value, _) in enumerate(pairs):
+            batches.setdefault(self._may_change_shape(value), []).append(number)
+        results: dict[int, Any] = {}
+        for numbers in batches.values():
+            reduced = super()._batch_reduce_to(reduce_op, [pairs[n] for n in numbers], options)
+            results |= zip(numbers, reduced, strict=True)
+        return [results[number] for number in range(len(pairs))]
 
     def sums_over_devices(self, values: Sequence[Any]) -> list[Any]:
         """Sums per-replica values. Dense sums are mirrored; sparse ones are on the first device."""
@@ -429,7 +453,7 @@ class WorkerExtended(adapter.MirroredExtended):
             batches.setdefault(key, []).append(number)
         for numbers in batches.values():
             pairs = [(values[number], values[number]) for number in numbers]
-            reduced = super()._batch_reduce_to(tf.distribute.ReduceOp.SUM, pairs, _IN_PACKS)
+            reduced = self._reduce_over_devices(tf.distribute.ReduceOp.SUM, pairs, _IN_PACKS)
             sums |= zip(numbers, reduced, strict=True)
         return [sums[number] for number in range(len(values))]
 
