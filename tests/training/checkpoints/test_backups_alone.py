@@ -14,6 +14,7 @@ import tensorflow as tf
 
 from tf_syncdist.callbacks import BackupAndRestore
 from tf_syncdist.errors import BackupError
+from tf_syncdist.training.checkpoints.storage.gfile import GfileStorage
 
 STEPS, EPOCHS = 5, 4
 X = np.random.RandomState(0).randn(4 * STEPS, 3).astype("float32")
@@ -256,3 +257,12 @@ def test_a_model_without_variables_is_refused(tmp_path: Path) -> None:
     model.compile("sgd", "mse")
     with pytest.raises(ValueError, match="is not built"):
         fit(model, BackupAndRestore(tmp_path))
+
+
+def test_python_holds_no_remote_file_open_during_an_upload(tmp_path: Path) -> None:
+    def contents(file: Any) -> None:
+        file.write(memoryview(b"data"))
+        assert not (tmp_path / "backup").exists()
+
+    GfileStorage(f"file://{tmp_path}").write("backup", contents)
+    assert (tmp_path / "backup").read_bytes() == b"data"

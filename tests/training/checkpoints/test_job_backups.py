@@ -296,7 +296,7 @@ def test_names_that_only_resemble_a_checkpoint_are_ignored():
 def test_an_http_error_of_a_client_library_is_retried_only_if_it_may_pass(
     status, is_retried, monkeypatch
 ):
-    def fail(url):
+    def fail(url, **options):
         cause = Exception()
         cause.status_code = status
         raise RuntimeError("Failed to upload block") from cause
@@ -335,3 +335,25 @@ def test_a_retry_raises_if_the_first_attempt_has_completed_its_backup(tmp_path):
     history.closed.add(found.name.training)
     with pytest.raises(BackupError, match="would repeat the training"):
         call(2, history).start(team)
+
+
+def test_a_dropped_connection_is_replaced_and_its_password_is_not_shown():
+    fsspec = pytest.importorskip("fsspec")
+    url, connections, messages = "dropping://me:se@cret@host/backups", [], []
+
+    class Dropping(fsspec.AbstractFileSystem):
+        def ls(self, path, detail):
+            connections.append(self)
+            if self is connections[0]:
+                raise ConnectionError(f"{url} is closed")
+            return ["file"]
+
+    fsspec.register_implementation("dropping", Dropping, clobber=True)
+    directory = BackupDirectory(url, 1, messages.append, StorageLimits(pauses=(0.0,)))
+    assert directory.files() == directory.files() == ["file"]
+    assert connections[1] is connections[2]
+    (message,) = messages
+    assert message.count("//me:***@host") == 2 and "cret" not in message
+    with pytest.raises(OSError) as unsupported:
+        FsspecStorage(url).delete("file")
+    assert not is_transient(unsupported.value)

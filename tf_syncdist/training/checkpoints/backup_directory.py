@@ -23,6 +23,7 @@ from tf_syncdist.training.checkpoints.backup_names import (
 from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.training.checkpoints.storage import locations
 from tf_syncdist.training.checkpoints.storage.patience import Patience, StorageLimits
+from tf_syncdist.training.checkpoints.storage.redaction import without_password
 
 # How mounts report that they cannot rename files.
 _NO_RENAME = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM, errno.EXDEV, errno.EINVAL)
@@ -44,7 +45,8 @@ class BackupDirectory:
         limits: The deadlines and retries of storage calls.
 
     Attributes:
-        path: The path or URL, for messages.
+        given_path: The path or URL.
+        path: The same without a password, for messages.
         location: The absolute path, or the URL.
         latest: The newest checkpoint that the job has restored or named. The directory deletes
             only this checkpoint and earlier ones of the same training.
@@ -57,8 +59,9 @@ class BackupDirectory:
         warn: Callable[[str], None] = lambda _: None,
         limits: StorageLimits = _LIMITS,
     ) -> None:
-        self.path = locations.normalized(path)
-        self.location = self.path if locations.is_url(self.path) else os.path.abspath(self.path)
+        self.given_path = given = locations.normalized(path)
+        self.path = without_password(given)
+        self.location = given if locations.is_url(given) else os.path.abspath(given)
         self.latest: BackupName | None = None
         self._storage = locations.storage_at(path)
         self._can_rename = self._storage.can_rename

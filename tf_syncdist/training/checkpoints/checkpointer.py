@@ -215,7 +215,7 @@ class Checkpointer:
         if found is not None:
             self.restored, self._path = found.checkpoint, found.place
         for name in self._backups.stale_results:
-            self._delete_at_end(self._directory.path, name)
+            self._delete_at_end(self._directory.given_path, name)
         self._inherit([] if found is None else found.checkpoint.earlier)
 
     def _inherit(self, results: list[tuple[str, Any]]) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tf_syncdist.training.checkpoints.storage.interface import Contents
+from tf_syncdist.training.checkpoints.storage.redaction import without_password
 
 # The HTTP statuses for which a retry is useless.
 _ERRNOS = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT}
@@ -27,15 +28,22 @@ def why_unavailable(scheme: str) -> str:
 def _as_os_error() -> Iterator[None]:
     try:
         yield
-    except OSError:
-        raise
+    except OSError as error:
+        if without_password(str(error)) == str(error):
+            raise
+        number = errno.ENOENT if isinstance(error, FileNotFoundError) else error.errno
+        raise OSError(number, without_password(str(error))) from None
     except Exception as error:
         # Each client library has exceptions of its own.
-        raise OSError(_errno_of(error), f"{type(error).__name__}: {error}") from error
+        text = f"{type(error).__name__}: {error}"
+        shown = without_password(text)
+        raise OSError(_errno_of(error), shown) from (error if shown == text else None)
 
 
 def _errno_of(error: Exception) -> int:
     """Classifies an error by its HTTP status. adlfs wraps Azure's errors in a `RuntimeError`."""
+    if isinstance(error, NotImplementedError):
+        return errno.ENOSYS
     statuses = (getattr(each, "status_code", None) for each in (error, error.__cause__))
     return next((_ERRNOS[status] for status in statuses if status in _ERRNOS), errno.EIO)
 
@@ -48,6 +56,7 @@ class FsspecStorage:
 
     def __init__(self, url: str) -> None:
         self._url = url
+        self._idle_connection: tuple[Any, str] | None = None
 
     def names(self) -> list[str]:
         with self._connected() as (system, path):
@@ -86,11 +95,14 @@ class FsspecStorage:
 
     @contextlib.contextmanager
     def _connected(self) -> Iterator[tuple[Any, str]]:
-        """Yields the file system, which fsspec creates once, and the directory's path on it."""
+        """Yields the file system and the directory's path on it."""
         import fsspec
 
+        # Some clients never reconnect, so a connection is reused only after a successful call.
+        connection, self._idle_connection = self._idle_connection, None
         with _as_os_error():
-            system, path = fsspec.core.url_to_fs(self._url)
+            system, path = connection or fsspec.core.url_to_fs(self._url, skip_instance_cache=True)
             # Other workers change the directory too.
             system.invalidate_cache()
             yield system, path.rstrip("/")
+        self._idle_connection = system, path

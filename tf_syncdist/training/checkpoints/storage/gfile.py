@@ -2,14 +2,13 @@
 
 import contextlib
 import errno
+import tempfile
 from collections.abc import Iterator
-from typing import IO, Any, cast
 
 import tensorflow as tf
 
 from tf_syncdist.training.checkpoints.storage.interface import Contents
 
-_CHUNK_BYTES = 2**24
 _ERRNOS = {
     tf.errors.NotFoundError: errno.ENOENT,
     tf.errors.PermissionDeniedError: errno.EACCES,
@@ -31,17 +30,15 @@ def _as_os_error() -> Iterator[None]:
         raise OSError(_ERRNOS.get(type(error), errno.EIO), error.message) from error
 
 
-class _BufferWriter:
-    """Lets a `GFile`, which accepts only `bytes`, write any buffer without copying all of it."""
-
-    def __init__(self, file: tf.io.gfile.GFile) -> None:
-        self._file = file
-
-    def write(self, data: Any) -> int:
-        view = memoryview(data)
-        for start in range(0, len(view), _CHUNK_BYTES):
-            self._file.write(bytes(view[start : start + _CHUNK_BYTES]))
-        return len(view)
+def _upload(path: str, url: str) -> None:
+    if url.startswith("ram://"):
+        # There, `copy` takes a name for a directory if another file's name starts with it.
+        with open(path, "rb") as source, tf.io.gfile.GFile(url, "wb") as target:
+            target.write(source.read())
+        return
+    # After a failed upload, the destructor of a `GFile` retries for minutes while it holds the
+    # GIL. `copy` releases the GIL.
+    tf.io.gfile.copy(path, url, overwrite=True)
 
 
 class GfileStorage:
@@ -58,7 +55,10 @@ class GfileStorage:
         # `isdir` and `listdir` report every error as a missing directory, but `stat` does not.
         try:
             with _as_os_error():
-                tf.io.gfile.stat(self._url)
+                if self._url.rpartition("/")[0] == "gs:/":
+                    self._check_bucket()
+                else:
+                    tf.io.gfile.stat(self._url)
         except FileNotFoundError:
             return []
         try:
@@ -81,10 +81,10 @@ class GfileStorage:
                 self._check_bucket()
             else:
                 tf.io.gfile.makedirs(self._url)
-            with tf.io.gfile.GFile(f"{self._url}/{name}", "wb") as file:
-                # A `GFile` creates its file at the first write.
-                file.write(b"")
-                contents(cast(IO[bytes], _BufferWriter(file)))
+            with tempfile.NamedTemporaryFile(prefix="tf_syncdist-") as file:
+                contents(file)
+                file.flush()
+                _upload(file.name, f"{self._url}/{name}")
 
     def rename(self, name: str, new_name: str) -> None:
         raise OSError(errno.ENOSYS, "not supported")

@@ -6,6 +6,7 @@ import re
 from tf_syncdist.training.checkpoints.storage import fsspec_urls
 from tf_syncdist.training.checkpoints.storage.interface import Storage
 from tf_syncdist.training.checkpoints.storage.local import LocalStorage
+from tf_syncdist.training.checkpoints.storage.redaction import without_password
 
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*):/")
 # fsspec's syntax for a file system on top of another one, as in "simplecache::s3://bucket".
@@ -27,10 +28,11 @@ def storage_at(directory: str | os.PathLike[str]) -> Storage:
         ValueError: If a URL is malformed, or no installed package supports it.
     """
     path = normalized(directory)
+    shown = without_password(path)
     if _CHAINED_URL.match(path):
         raise ValueError(
             "The backup directory must not be a chained URL, because backups must reach the "
-            f"storage directly. Received: {path!r}. Pass only the part after the last '::'."
+            f"storage directly. Received: {shown!r}. Pass only the part after the last '::'."
         )
     match = _SCHEME.match(path)
     if match is None:
@@ -45,13 +47,13 @@ def storage_at(directory: str | os.PathLike[str]) -> Storage:
             return LocalStorage(path)
         raise ValueError(
             f'A remote backup directory must have the form "{scheme}://folder". Received: '
-            f"{path!r}, which is missing a slash (pathlib.Path removes it). Pass the path as a "
+            f"{shown!r}, which is missing a slash (pathlib.Path removes it). Pass the path as a "
             "string."
         )
     if why_not:
         raise ValueError(
             "The backup directory must be local, on a file system that TensorFlow supports "
-            f"({', '.join(gfile.schemes())}), or on one that fsspec supports. Received: {path!r}, "
+            f"({', '.join(gfile.schemes())}), or on one that fsspec supports. Received: {shown!r}, "
             f"which fsspec cannot open ({why_not}). Install fsspec and the package for this URL, "
             "such as s3fs for s3:// or adlfs for az://."
         )
