@@ -6,6 +6,7 @@ import tensorflow as tf
 
 import tf_syncdist
 from tf_syncdist.training.compression import power_sgd
+from tf_syncdist.training.compression.power_sgd import for_exact_product, orthonormalize
 from tf_syncdist.training.compression.settings import matrix_shape
 
 SHAPE = (24, 20)
@@ -84,3 +85,10 @@ def test_an_invalid_rank_is_rejected(rank):
 def test_unsupported_options_are_rejected_even_without_a_cluster(option):
     with pytest.raises(ValueError, match=f"cannot use low-rank .* Remove `{next(iter(option))}"):
         tf_syncdist.SyncReplicasStrategy(compression="low_rank", **option)
+
+
+def test_the_basis_of_a_high_rank_does_not_depend_on_the_qr_kernel():
+    sketch = np.random.default_rng(0).normal(size=(1024, 128)).astype("float32")
+    of_numpy = tf.constant(np.linalg.qr(sketch.astype("float64"))[0], tf.float32)
+    found = orthonormalize(tf.constant(sketch))
+    np.testing.assert_array_equal(for_exact_product(found), for_exact_product(of_numpy))

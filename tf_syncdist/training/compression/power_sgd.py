@@ -32,6 +32,17 @@ _FLOAT32_DIGITS, _FLOAT32_EXPONENT_MASK = 24, 0x7F800000
 _MAX_FACTOR_BITS = 10
 # The product of two such units is not yet subnormal, which some devices would flush to zero.
 _MIN_UNIT = 2.0**-62
+# Above this rank, Eigen's QR works in blocks whose size depends on the CPU's cache.
+_MAX_UNBLOCKED_RANK = 48
+
+
+def orthonormalize(sketch: tf.Tensor) -> tf.Tensor:
+    """Returns an orthonormal float32 basis of a matrix's columns."""
+    # In float64, the differences between CPUs vanish when the factor is rounded.
+    dtype = tf.float64 if sketch.shape[1] > _MAX_UNBLOCKED_RANK else tf.float32
+    # The sketch arrives in host memory, where the GPU kernel of QR would compute anyway.
+    with tf.device("/CPU:0"):
+        return tf.cast(tf.linalg.qr(tf.cast(sketch, dtype)).q, tf.float32)
 
 
 def for_exact_product(factor: tf.Tensor) -> tf.Tensor:
@@ -143,7 +154,7 @@ def approximate_sums(
     sketches = all_reduce([state.sketch(matrices[index]) for index, state in states.items()])
     lefts, sent = {}, list(gradients)
     for index, sketch in zip(states, sketches, strict=True):
-        lefts[index] = for_exact_product(tf.linalg.qr(tf.cast(sketch, tf.float32)).q)
+        lefts[index] = for_exact_product(orthonormalize(sketch))
         # Without oneDNN, a product that transposes the large matrix is several times slower.
         own_right = tf.transpose(tf.matmul(lefts[index], matrices[index], transpose_a=True))
         sent[index] = tf.cast(own_right, FACTOR_DTYPE)
