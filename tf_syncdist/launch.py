@@ -65,7 +65,7 @@ flags.DEFINE_string(
     "setup",
     "",
     "Command that the login shell of each other host runs before Python starts, such as "
-    "'module load cuda'.",
+    "'. /etc/profile && module load cuda'.",
 )
 flags.DEFINE_list(
     "network_interface",

@@ -88,3 +88,13 @@ def test_an_error_in_a_file_names_its_line(tmp_path: Path) -> None:
     (tmp_path / "inventory").write_text("a\n[db]\n")
     with pytest.raises(LaunchError, match=r"inventory, line 2: '\[db\]'"):
         parse_hostfile(str(tmp_path / "inventory"))
+
+
+@pytest.mark.parametrize("text", ["gpu-1,4", "a,4\nb,4", "a,rack1\nb,rack2", "Hostname\na\nb"])
+def test_a_table_is_not_read_as_a_list_of_hosts(tmp_path: Path, text: str) -> None:
+    path = tmp_path / "hosts.csv"
+    path.write_text(text)
+    with pytest.raises(LaunchError, match=r"gpu-\d:4"):
+        parse_hosts(str(path))
+    path.write_text("a:4\nn[1,2]\n")
+    assert dict(parse_hosts(str(path)).hosts) == {"a": 4, "n1": 1, "n2": 1}

@@ -81,7 +81,10 @@ def login_failed(host: HostSpec, login: Login, options: LoginOptions) -> FailedC
         fix = "name the host's interpreter with --python=PATH, or install one at this path"
     elif login.stage < LoginStage.INTERPRETER_STARTED:
         problem = f"the start of {options.python} {outcome}"
-        fix = "load what it needs with --setup='module load ...', or choose another with --python"
+        fix = (
+            "load what it needs with --setup='. /etc/profile && module load ...', or choose "
+            "another with --python"
+        )
     elif login.python_version < MIN_PYTHON:
         problem = f"{options.python} is Python {'.'.join(map(str, login.python_version))}"
         fix = f"choose Python {'.'.join(map(str, MIN_PYTHON))} or newer with --python=PATH"

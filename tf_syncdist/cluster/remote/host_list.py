@@ -33,6 +33,7 @@ _IPV6_FORMS = (
     re.compile(rf"(?P<user>{_USER})?(?P<name>{_IPV6})(?P<count>)"),
 )
 _OPTION = re.compile(r"(slots|max[_-]slots)=(\d{1,9})", re.IGNORECASE)
+_HEADER = re.compile(r"(host|node|machine|server|ip)?[_-]?(name|address)?s?", re.IGNORECASE)
 
 # UTF-32 comes first, because its little-endian mark starts with that of UTF-16.
 _BYTE_ORDER_MARKS = (
@@ -88,8 +89,21 @@ def parse_hostfile(path: str) -> HostList:
         LaunchError: If the file is invalid or cannot be read.
     """
     lines = re.split(r"\r\n|\r|\n", _read_text(path))
+    if path.lower().endswith(".csv"):
+        _check_single_column(lines, path)
     numbered = enumerate(lines, start=1)
     return _parse([(f"{path}, line {n}", line.partition("#")[0]) for n, line in numbered], path)
+
+
+def _check_single_column(lines: list[str], path: str) -> None:
+    """Rejects a table whose header or further columns would be read as hosts."""
+    cells = (list(_split_entries(line.partition("#")[0])) for line in lines)
+    rows = [row for row in cells if row]
+    if len(rows) > 1 and (max(map(len, rows)) > 1 or _HEADER.fullmatch(rows[0][0])):
+        raise LaunchError(
+            f"A CSV file of hosts must have one column and no header. Received: {path}, which "
+            f"starts with {','.join(rows[0])[:200]!r}. Write one host per line, such as gpu-1:4."
+        )
 
 
 def _read_text(path: str) -> str:
@@ -175,6 +189,9 @@ def _parse_target(target: str, entry: str, location: str) -> tuple[list[str], st
     if match := _URI_FORM.fullmatch(target):
         return [match["uri"]], match["count"]
     if match := _NAME_FORM.fullmatch(target):
+        if match["name"].isdecimal():
+            # In "gpu-1,4", the number is meant as a count, but ssh would take it for an address.
+            raise _invalid_entry(entry, location)
         names = _expand_ranges(match["name"], entry, location)
         return [(match["user"] or "") + name for name in names], match["count"]
     for form in _IPV6_FORMS:

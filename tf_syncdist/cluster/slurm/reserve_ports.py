@@ -50,8 +50,11 @@ def _reserve_on_all_nodes(first_port: int) -> bool:
     nodes = os.environ["SLURM_JOB_NUM_NODES"]
     step = ["srun", f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1"]
     command = [*step, sys.executable, "-m", __spec__.name, str(first_port)]
+    # `srun` rejects this inherited option together with --ntasks-per-node.
+    conflicting = ("SLURM_NTASKS_PER_GPU", "SLURM_NTASKS_PER_TRES")
     done = subprocess.run(
         command,
+        env={name: value for name, value in os.environ.items() if name not in conflicting},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         text=True,
