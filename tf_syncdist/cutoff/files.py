@@ -1,6 +1,7 @@
 """Arrays in versioned .npz files, written in one go and checked before they are used."""
 
 import os
+import zipfile
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
@@ -43,9 +44,12 @@ def load(
             f"Expected the file of a {kind}. Received: {str(path)!r}, which does not exist."
         ) from e
     except Exception as e:  # noqa: BLE001 - NumPy and zipfile raise anything about damaged files
+        # For an unknown format, NumPy's message advises loading the file unsafely.
+        is_other_format = isinstance(e, ValueError) and not zipfile.is_zipfile(path)
+        cause = "not an .npz file" if is_other_format else f"{type(e).__name__}: {e}"
         raise error(
             f"Expected the file of a {kind}, as tf_syncdist writes it. Received: {str(path)!r}, "
-            f"which cannot be read ({type(e).__name__}: {e}). The file has another format, or is "
+            f"which cannot be read ({cause}). The file has another format, or is "
             "truncated or damaged; write it again."
         ) from e
     found = str(arrays.pop("kind", "something else"))
