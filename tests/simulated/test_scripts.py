@@ -12,6 +12,7 @@ import pytest
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.checkpoints.backup_matching import BackupOwner, CallIdentity, match
+from tf_syncdist.training.checkpoints.checkpoint_team import RESTORING
 from tf_syncdist.training.job.fit_lifecycle import StartKind
 from tf_syncdist.training.job.result_file import BUDGET_VARIABLE
 
@@ -198,6 +199,29 @@ def test_a_fit_does_not_begin_with_fewer_than_min_workers(worker):
         faults = {(worker, 2, "returned"): FitHost.kill_worker, (worker, 3, "begun"): record_start}
         NeedsBoth(seed, JOBS["one host"], faults).check()
     assert starts == 10 * [StartKind.FRESH]
+
+
+@pytest.mark.parametrize("worker", [0, 1])
+def test_the_search_for_checkpoints_awaits_a_worker_that_rejoined_after_the_last_step(worker):
+    class Searching(ScriptHost):
+        def _reach(self, transition):
+            fit = self.program.lifecycle.current
+            if transition == "trained" and self.index != worker:
+                self._world.sleep(10)
+            if transition == "begun" and fit.number == 3:
+                self._world.sleep(float(self.index == worker))
+                search = RESTORING.at(self.program.controller.run, fit.number)
+                searchers.append(set(self.session.collectives.barrier(search)))
+            super()._reach(transition)
+
+    class SearchingJob(ScriptJob):
+        host_type = Searching
+
+    searchers = []
+    for seed in range(5):
+        faults = {(worker, 2, f"step {STEPS}"): FitHost.kill_worker}
+        SearchingJob(seed, JOBS["one host"], faults).check()
+    assert searchers == 10 * [{0, 1}]
 
 
 def test_a_worker_raises_if_a_result_is_gone(monkeypatch):
