@@ -18,6 +18,7 @@ from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.training.checkpoints.job_backups import JobBackups, TeamOfOne
 from tf_syncdist.training.checkpoints.storage.fsspec_urls import FsspecStorage
 from tf_syncdist.training.checkpoints.storage.patience import Patience, StorageLimits, is_transient
+from tf_syncdist.training.checkpoints.storage.redaction import with_password_from
 
 
 class Member:
@@ -335,6 +336,13 @@ def test_a_retry_raises_if_the_first_attempt_has_completed_its_backup(tmp_path):
     history.closed.add(found.name.training)
     with pytest.raises(BackupError, match="would repeat the training"):
         call(2, history).start(team)
+
+
+def test_a_stored_url_regains_only_the_password_of_its_own_host():
+    known = "ftp://me:secret@host/a"
+    assert with_password_from(known, "ftp://me:***@host/b") == "ftp://me:secret@host/b"
+    for other in ("ftp://me:***@host2/b", "ftp://you:***@host/b", "local/b"):
+        assert with_password_from(known, other) == other
 
 
 def test_a_dropped_connection_is_replaced_and_its_password_is_not_shown():

@@ -34,6 +34,7 @@ from tf_syncdist.training.checkpoints.script_backups import (
     script_backups,
 )
 from tf_syncdist.training.checkpoints.storage import locations
+from tf_syncdist.training.checkpoints.storage.redaction import with_password_from
 from tf_syncdist.training.checkpoints.worker_state import Snapshot, WorkerState
 from tf_syncdist.training.data.order.input_order import InputOrder, StoredOrder
 from tf_syncdist.training.job.decisions import LocalDecisions
@@ -221,7 +222,8 @@ class Checkpointer:
     def _inherit(self, results: list[tuple[str, Any]]) -> None:
         """Takes over the deletion of results whose calls this process may have skipped."""
         for path, name in results:
-            self._delete_at_end(path, BackupName(*name))
+            where = with_password_from(self._directory.given_path, path)
+            self._delete_at_end(where, BackupName(*name))
 
     def stored_result(self, epochs: int) -> FitResult | None:
         """Returns the result in the loaded checkpoint, if a call with `epochs` has completed."""

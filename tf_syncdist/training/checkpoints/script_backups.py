@@ -61,7 +61,7 @@ class ScriptBackups:
     @property
     def kept(self) -> list[tuple[str, BackupName]]:
         """Checkpoints list these, because a resumed script may never name their directories."""
-        return [(one.directory.given_path, one.name) for one in self._kept.values()]
+        return [(one.directory.path, one.name) for one in self._kept.values()]
 
     def delete_at_end(self, worker: Worker, result: KeptResult) -> None:
         if self._pid != os.getpid():
