@@ -147,7 +147,8 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         if communicates and not hooks.is_elastic and compiled_steps.compiles(call.model):
             why_not = why_not or "the step needs values from all workers before its update"
         if why_not:
-            compiled_steps.give_up(call.model, why_not if self._worker.is_chief else "")
+            worker = self._worker
+            compiled_steps.give_up(call.model, worker, why_not if worker.is_chief else "")
         return self._divided(converted, call.model if compiled_steps.compiles(call.model) else None)
 
     def _divided(self, step: Callable, compiled_model: Any) -> Callable:

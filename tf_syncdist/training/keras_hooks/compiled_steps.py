@@ -17,7 +17,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.training.graph_analysis import graph_effects
-from tf_syncdist.training.job.membership import say
+from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.losses.counts_ahead import CountsAhead
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.datasets import composite_inputs
@@ -52,11 +52,15 @@ def _is_replicated(strategy: Any) -> bool:
     return strategy.num_workers > 1 or has_devices
 
 
-def give_up(model: keras.Model, why: str = "") -> None:
+def give_up(model: keras.Model, worker: Worker, why: str) -> None:
     """Disables XLA for a model, and logs the reason `why` unless it is empty."""
     _asked.pop(model, None)
     if why:
-        say(f"the steps are not compiled by XLA, because {why}")
+        worker.say_once(
+            f"the steps are not compiled by XLA, because {why}. That affects only the speed; "
+            "`jit_compile=False` avoids this message",
+            is_common=False,
+        )
 
 
 def _compiles_by_default(model: keras.Model, strategy: Any) -> bool:

@@ -287,7 +287,7 @@ class FitDriver:
             self.validation.has_batch_callbacks = bool(needs_batches)
         training_settings.normalize_by(model, statistics)
         if top:
-            compiled_steps.give_up(model, why_not if top == rank else "")
+            compiled_steps.give_up(model, worker, why_not if top == rank else "")
         if not tracer.all_reduces_gradients and (doubt := own_logs.doubt_without_graph(model)):
             worker.say_once(doubt)
         if tracer.all_reduces_gradients and (warning := batch_logs.warning_for(self._given)):
