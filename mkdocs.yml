@@ -80,7 +80,5 @@ nav:
       - Training semantics: semantics.md
       - Fault tolerance: guarantees.md
       - Benchmarks: performance.md
-      - Simulated large jobs: simulations.md
-      - Public Keras programs: public_programs.md
       - Papers: papers.md
       - Architecture: architecture.md

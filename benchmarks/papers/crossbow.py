@@ -138,7 +138,7 @@ def _noise() -> tuple[str, bool]:
     "f5",
     "With momentum on the central model, training needs fewer epochs than with elastic averaging†",
     Verdict.TREND,
-    note="On a quadratic. A CNN on MNIST needed the most epochs with 0.9",
+    note="On a quadratic",
 )
 def _central_momentum() -> tuple[str, bool]:
     found = [_steps_and_floor(Rule(1 / 8, momentum)) for momentum in (0.0, 0.5, 0.9)]

@@ -94,7 +94,7 @@ def _slices_alone() -> tuple[str, bool]:
     "f4",
     "Throughput is highest with slices of 50,000 parameters",
     Verdict.REPRODUCED,
-    note="Simulated, for three sizes; a real job agrees for six",
+    note="Simulated, for three sizes",
 )
 def _slice_size() -> tuple[str, bool]:
     sizes = (5_000, 50_000, 5_000_000)

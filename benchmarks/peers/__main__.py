@@ -1,7 +1,7 @@
 """Measures the step time of the same Keras models in each system that can distribute `fit`.
 
     python -m benchmarks.peers --json_out=peers.json
-    python -m benchmarks.fill --rows=peers.json --peers_plot=docs/peers.png docs/performance.md
+    python -m benchmarks.fill --rows=peers.json --peers_plot=peers.png docs/performance.md
 
 Systems, with two workers and one core per worker:
 

@@ -3,7 +3,7 @@
     python -m benchmarks.public_programs --keras_core=PATH --keras_io=PATH --output=DIR
 
 The exit status is 1 if a program crashes, differs silently or has no reference. See
-docs/public_programs.md for the checkouts, the method and the results.
+README.md in this folder for the checkouts, the method and the results.
 """
 
 from __future__ import annotations

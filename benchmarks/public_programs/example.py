@@ -111,7 +111,7 @@ class Example:
     def _other_revision(self, text: str) -> LookupError:
         return LookupError(
             f"{self._path} does not contain {text!r}. Check out the commit that "
-            "docs/public_programs.md names, or update the recipe."
+            "benchmarks/public_programs/README.md names, or update the recipe."
         )
 
 

@@ -10,10 +10,11 @@ from benchmarks.papers.__main__ import EXPERIMENTS, PAPERS  # isort: skip
 from benchmarks.papers.claims import Experiment, Verdict  # isort: skip
 
 PAGE = Path(__file__).parents[2] / "docs" / "papers.md"
+CHECKS_PAGE = Path(__file__).parents[2] / "benchmarks" / "papers" / "README.md"
 
 
-def _table(name: str) -> dict[str, list[str]]:
-    table = PAGE.read_text().split(f"<!-- table: {name} -->\n")[1].split("<!--")[0]
+def _table(name: str, page: Path = PAGE) -> dict[str, list[str]]:
+    table = page.read_text().split(f"<!-- table: {name} -->\n")[1].split("<!--")[0]
     rows = [line[2:-2].split(" | ") for line in table.splitlines()[2:]]
     return {row[0]: row[1:] for row in rows}
 
@@ -45,7 +46,7 @@ def test_the_verdict_follows_the_measurement(
 
 
 def test_the_page_lists_claims_and_checks_separately() -> None:
-    claims, checks = _table("papers"), _table("paper_checks")
+    claims, checks = _table("papers"), _table("paper_checks", CHECKS_PAGE)
     for experiment in EXPERIMENTS:
         text, figure, verdict, *note = (checks if experiment.is_check else claims)[experiment.name]
         assert figure and (text, verdict) == (experiment.text, experiment.expected.value)

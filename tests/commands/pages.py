@@ -37,6 +37,7 @@ def read(root: Path) -> dict[str, str]:
     pages = [
         root / "README.md",
         root / "benchmarks" / "README.md",
+        *sorted((root / "benchmarks").glob("*/README.md")),
         *sorted((root / "docs").glob("*.md")),
     ]
     return {page.relative_to(root).as_posix(): page.read_text() for page in pages}
