@@ -56,8 +56,7 @@ nav:
       - Scaling: scaling.md
       - Stragglers: cutoffs.md
       - Elastic training: elastic.md
-      - Gradient compression: compression.md
-      - Slow networks: propagation.md
+      - Slow networks: networks.md
       - Model averaging: mixing.md
       - GPUs and XLA: gpus.md
       - Hyperparameter search: search.md

@@ -40,7 +40,7 @@ def test_docstrings_and_comments_do_not_count_as_messages():
     assert _literals('"""A docstring."""\nlog("a message")  # A comment.') == {"a message"}
 
 
-@pytest.mark.parametrize("name", ["troubleshooting.md", "differences.md"])
+@pytest.mark.parametrize("name", ["troubleshooting.md", "differences.md", "scaling.md"])
 def test_every_quoted_message_occurs_in_the_source(messages, name):
     tables = re.findall(r"^\| message \|.*\n(?:\|.*\n)+", _page(name), re.MULTILINE)
     first_cells = re.findall(r"^\|([^|]*)\|", "".join(tables), re.MULTILINE)

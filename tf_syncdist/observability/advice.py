@@ -75,7 +75,7 @@ def _remedies(timing: TimingReport, setup: JobSetup) -> list[str]:
                 lines.append(
                     f'compression="{name}" would send {size / 1e6:.3g} instead of '
                     f"{setup.sent_bytes / 1e6:.3g} MB, for about {_duration(best)} per update plus "
-                    "the time to compress. It is lossy; see docs/compression.md"
+                    "the time to compress. It is lossy; see docs/networks.md"
                 )
     return lines or [
         "communicate less often, with a larger batch, the "

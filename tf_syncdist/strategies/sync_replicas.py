@@ -152,12 +152,12 @@ class SyncReplicasStrategy(KerasStrategy):
         propagation: The order in which gradients are sent (communication scheduling). On a slow
             network, `tf_syncdist.propagation.PriorityPropagation()` prioritizes the gradients that
             the next forward pass needs first, and "auto" measures whether that helps. See
-            docs/propagation.md. Default: `FifoPropagation()`.
+            docs/networks.md. Default: `FifoPropagation()`.
         compression: "float16" or "bfloat16" halves the network traffic by rounding gradients to 11
             or 8 significant bits; they are still summed in float32. "low_rank" or
             `tf_syncdist.LowRankCompression(rank)` sends far less, but changes the updates more. Use
             compression on a slow network; within one machine, it costs more time than it saves. See
-            docs/compression.md. Default: `None`.
+            docs/networks.md. Default: `None`.
         bucket_bytes: Message size for gradients: smaller tensors are fused and larger ones are
             split. Default: 1/12 of the total gradient size, from 4 to 16 MiB, and less with more
             workers. On several machines without `ps` tasks, the default gives all machines equal

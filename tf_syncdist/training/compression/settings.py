@@ -21,7 +21,7 @@ class LowRankCompression:
 
     An n x m gradient takes `rank * (n + m)` 16-bit values. Each worker adds the part that was left
     out to its next gradient (error feedback). The compression is lossy, so the result differs from
-    that of one process. See docs/compression.md.
+    that of one process. See docs/networks.md.
 
     Args:
         rank: The number of columns of the two factors, from 1 to 256. Increase it if the model
