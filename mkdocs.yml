@@ -62,10 +62,7 @@ nav:
       - Hyperparameter search: search.md
   - "How-to: deploy":
       - Launching jobs: cluster.md
-      - Notebooks: notebooks.md
-      - Kubernetes: kubernetes.md
-      - Slurm: slurm.md
-      - Ray: ray.md
+      - Kubernetes, Slurm and Ray: platforms.md
       - Security: security.md
       - Monitoring: monitoring.md
       - Troubleshooting: troubleshooting.md
@@ -74,7 +71,6 @@ nav:
       - Configuration: configuration.md
       - Keras features: keras.md
       - Differences from one process: differences.md
-      - Exceptions: errors.md
   - "Explanation":
       - Training semantics: semantics.md
       - Fault tolerance: guarantees.md

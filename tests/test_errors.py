@@ -8,8 +8,9 @@ import pytest
 
 from tf_syncdist import errors
 
-_PAGE = (Path(__file__).parents[1] / "docs" / "errors.md").read_text()
-_SECTIONS = dict(re.findall(r"^## (\w+)\n(.*?)(?=^## |\Z)", _PAGE, re.DOTALL | re.MULTILINE))
+_PAGE = (Path(__file__).parents[1] / "docs" / "troubleshooting.md").read_text()
+_EXCEPTIONS = _PAGE.split("\n## Exceptions\n")[1]
+_SECTIONS = dict(re.findall(r"^### (\w+)\n(.*?)(?=^##|\Z)", _EXCEPTIONS, re.DOTALL | re.MULTILINE))
 _CLASSES = [
     name
     for name, value in vars(errors).items()
@@ -21,7 +22,7 @@ _CLASSES = [
 def test_a_class_has_a_section_and_points_to_it(name: str) -> None:
     assert _SECTIONS[name].strip()
     last = inspect.getdoc(getattr(errors, name)).splitlines()[-1]
-    assert last == f"See docs/errors.md#{name.lower()}."
+    assert last == f"See docs/troubleshooting.md#{name.lower()}."
 
 
 def test_the_page_explains_nothing_else() -> None:

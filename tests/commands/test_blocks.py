@@ -23,7 +23,7 @@ pytestmark = pytest.mark.timeout(280)
 ELSEWHERE = {
     "README.md": "test_commands.py",
     "docs/pretrained.md": "examples/test_finetuning.py, with a model",
-    "docs/ray.md": "examples/test_ray.py",
+    "docs/platforms.md": "examples/test_ray.py",
     "docs/search.md": "examples/test_search.py",
     "docs/tutorial.md": "cluster/test_tutorial.py",
 }

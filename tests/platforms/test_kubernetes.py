@@ -1,4 +1,4 @@
-"""docs/kubernetes.md: the manifests fit their schemas, and do what the page says.
+"""docs/platforms.md: the manifests fit their schemas, and do what the page says.
 
 Each pod is a host with the names, variables, secrets and process numbers that its manifest leads
 to. Nobody but these tests plays the kubelet: they start containers, probe and signal them.
@@ -124,7 +124,7 @@ class Cluster:
 
 def make_secret(directory: Path) -> Path:
     """Types the page's command for a certificate, and returns where the secret's files are."""
-    page = (ROOT / "docs" / "kubernetes.md").read_text()
+    page = (ROOT / "docs" / "platforms.md").read_text()
     (command,) = re.findall(r"^openssl (?:.*\\\n)*.*$", page, re.MULTILINE)
     created = "kubectl create secret tls digits --cert=tls.crt --key=tls.key"
     assert created in page

@@ -1,4 +1,4 @@
-"""docs/slurm.md on a real Slurm, with TLS between its nodes."""
+"""docs/platforms.md on a real Slurm, with TLS between its nodes."""
 
 import os
 import re
@@ -18,7 +18,7 @@ from . import progress, slurm_cluster
 pytestmark = pytest.mark.timeout(560)
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-PAGE = EXAMPLES.parent / "docs" / "slurm.md"
+PAGE = EXAMPLES.parent / "docs" / "platforms.md"
 TRAIN = "sbatch examples/slurm/train.sbatch"
 UNFINISHED = ("PENDING", "CONFIGURING", "RUNNING", "COMPLETING")
 

@@ -30,7 +30,7 @@ _MINUTE = 60.0
 # where workers computed on the same cores.
 _DEFAULTS = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1", "OPENBLAS_NUM_THREADS": "1"}
 
-_SLURM_ADVICE = ' Under Slurm, reserve free ports for each step; see "Ports" in docs/slurm.md.'
+_SLURM_ADVICE = ' Under Slurm, reserve free ports for each step; see "Ports" in docs/platforms.md.'
 
 UNFINISHED_STATUS = 75
 """Exit status of a `ps` task whose workers have all gone before any of them was done.
