@@ -40,26 +40,27 @@ plugins:
 nav:
   - Overview: index.md
   - "Get started":
-      - Installation: versions.md
+      - Installation and upgrades: versions.md
       - Concepts: concepts.md
       - Migration: migration.md
   - "Tutorials":
       - From one process to three hosts: tutorial.md
       - Fine-tuning: pretrained.md
   - "How-to: train":
+      - Writing a script: scripts.md
       - Verifying a script: verify.md
       - Input pipelines: input.md
       - Checkpoints: checkpoints.md
       - Evaluation and prediction: evaluation.md
-      - Sending values: collectives.md
-      - Embeddings: embeddings.md
-      - Scaling: scaling.md
-      - Stragglers: cutoffs.md
       - Elastic training: elastic.md
+      - Hyperparameter search: search.md
+  - "How-to: speed up":
+      - From symptom to option: scaling.md
+      - Stragglers: cutoffs.md
       - Slow networks: networks.md
       - Model averaging: mixing.md
+      - Embeddings: embeddings.md
       - GPUs and XLA: gpus.md
-      - Hyperparameter search: search.md
   - "How-to: deploy":
       - Launching jobs: cluster.md
       - Kubernetes, Slurm and Ray: platforms.md
@@ -75,5 +76,6 @@ nav:
       - Training semantics: semantics.md
       - Fault tolerance: guarantees.md
       - Benchmarks: performance.md
-      - Papers: papers.md
+      - Papers and simulations: papers.md
+  - "For contributors":
       - Architecture: architecture.md

@@ -18,7 +18,7 @@ class CollectiveMethods:
     """Methods of all strategies that every worker must call, in the same order.
 
     They wait for all workers that are in the job, including backup workers. A restarted worker gets
-    the results of the calls that it repeats. See docs/collectives.md.
+    the results of the calls that it repeats. See docs/scripts.md.
     """
 
     _worker: Worker
