@@ -71,5 +71,7 @@ def test_the_job_goes_on_from_its_backup_when_a_worker_is_killed(tmp_path: Path)
 
 
 def test_the_page_shows_a_part_of_the_example() -> None:
-    (block,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "platforms.md").read_text(), re.S)
+    (block,) = re.findall(
+        r"```python\n(.*?)```", (ROOT / "docs" / "platforms.md").read_text(), re.S
+    )
     assert block in EXAMPLE.read_text()
