@@ -49,8 +49,17 @@ SCRIPT = """
 """
 
 
-def test_all_go_on_when_the_worker_with_the_service_was_killed(tmp_path: Path) -> None:
-    (tmp_path / "script.py").write_text(textwrap.dedent(SCRIPT))
+# The script prepares its data for longer than `connect_timeout_seconds`.
+SLOW_START = "import time; time.sleep(30)" + textwrap.dedent(SCRIPT).replace("100.0", "25.0")
+
+
+@pytest.mark.parametrize(
+    "script",
+    [SCRIPT, pytest.param(SLOW_START, marks=pytest.mark.slow)],
+    ids=["quick", "slow start"],
+)
+def test_all_go_on_when_the_worker_with_the_service_was_killed(script, tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text(textwrap.dedent(script))
     root = Path(tf_syncdist.__file__).parents[1]
     job = subprocess.run(
         [sys.executable, "-m", "tf_syncdist.launch", *FLAGS, "script.py"],

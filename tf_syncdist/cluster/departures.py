@@ -8,11 +8,16 @@ import contextlib
 import dataclasses
 import json
 import os
+import time
 from collections.abc import Mapping
 
 from tf_syncdist.cluster import unnamed_files
 
 _VARIABLE = "TF_SYNCDIST_DEPARTURE_FILE"
+# The index of `starttime` among the fields that follow the command name; see proc(5).
+_START_TIME_FIELD = 19
+# A restarted worker may take this many times as long to start as this process did.
+_RESTART_MARGIN = 2
 
 RESTARTS_LEFT_VARIABLE = "TF_SYNCDIST_RESTARTS_LEFT"
 """Environment variable with the number of times that a failed task will still be restarted."""
@@ -31,6 +36,16 @@ def job_has_restarts() -> bool | None:
     if RESTARTS_LEFT_VARIABLE not in os.environ:
         return None
     return will_restart() or os.environ.get(RESTARTS_VARIABLE, "0") != "0"
+
+
+def restart_seconds() -> float:
+    """Returns how long a restarted peer may need to reach this line; 0 without restarts."""
+    if not job_has_restarts():
+        return 0.0
+    with open("/proc/self/stat", "rb") as file:
+        start_ticks = int(file.read().rpartition(b")")[2].split()[_START_TIME_FIELD])
+    age = time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
+    return _RESTART_MARGIN * max(age, 0.0)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -109,6 +109,9 @@ class Membership:
         self._departure = departures.Departure(0, [])
         self._record_trace = record_trace
         self._status_port = status_port
+        if not role.aggregators:
+            seconds = min(departures.restart_seconds(), config.timeout_seconds)
+            config = config._replace(restart_seconds=seconds)
         self._config = config
         # The exception with which the latest training call has ended, if it has failed.
         self.failure: ExitCause | None = None

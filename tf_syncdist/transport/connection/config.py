@@ -25,6 +25,7 @@ class SessionConfig(NamedTuple):
         limit_gbps: Bandwidth limit per direction in Gbit/s; 0 for none.
         cluster: The addresses of the workers that the cluster names, and of its `ps` tasks.
         standbys: The services to which a shard can fail over, starting with those at `addresses`.
+        restart_seconds: Extends the wait for an aggregator that restarts with worker 0's script.
     """
 
     addresses: tuple[str, ...]
@@ -54,6 +55,7 @@ class SessionConfig(NamedTuple):
     elastic: bool = False
     cluster: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
     standbys: tuple[Standby, ...] = ()
+    restart_seconds: float = 0.0
 
     @property
     def can_move(self) -> bool:
