@@ -6,19 +6,20 @@ connected to the launcher's local job, whichever cluster the script names.
 
 import contextlib
 import functools
+import numbers
 import os
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 
 import keras
+import numpy as np
 import tensorflow as tf
 
 import tf_syncdist
 from tf_syncdist.cluster import roles
 from tf_syncdist.cutoff import waits_for_all
 from tf_syncdist.observability.reports import LocalReport, Report
-from tf_syncdist.training.balancing.share_option import ShareOption
 from tf_syncdist.verification.plans import ScriptStopped
 
 CUSTOM_LOOP = "the script trains in a custom loop, and only `fit` can be compared"
@@ -135,14 +136,12 @@ def install_for_worker(
     strategy_class.__init__ = init
 
 
-def _shares_for(given: Any, num_workers: int) -> list[int] | None:
+def _shares_for(given: Any, num_workers: int) -> Any:
     """Returns shares for the local job that are as unequal as those of the real one may be."""
-    option = ShareOption.checked(given)
-    if not option:
-        return None
-    shares = option.shares or (2, 1)
-    if len(shares) == num_workers:
-        return list(shares)
+    shares = [2, 1] if isinstance(given, str) and given == "auto" else given
+    is_list = np.iterable(shares) and all(isinstance(share, numbers.Real) for share in shares)
+    if not is_list or len(shares) in (0, num_workers):
+        return shares  # The strategy rejects an invalid value.
     return [max(shares), *[min(shares)] * (num_workers - 1)]
 
 
