@@ -79,6 +79,11 @@ def test_a_worker_whose_counts_were_lost_is_not_said_to_have_been_absent_all_the
     ]
 
 
+def test_the_absence_of_a_restarted_chief_is_marked_as_uncertain():
+    workers = (WorkerReport(0, 10, 0, 0, 0, 0, 0.0), WorkerReport(1, 90, 0, 0, 0, 0, 0.0))
+    assert "from 80 (50 may only be uncounted" in str(Report(90, workers, inherited_rounds=50))
+
+
 def test_a_newcomer_was_not_late_and_empty_places_have_one_line() -> None:
     counts = [(200, 0, 0, 0, 0, 0.1), (20, 0, 0, 180, 178, 0.1), *[(0, 0, 0, 0, 0, 0.0)] * 3]
     workers = tuple(WorkerReport(worker, *own) for worker, own in enumerate(counts))

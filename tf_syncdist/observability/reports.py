@@ -154,6 +154,9 @@ class Report(NamedTuple):
             absent = self.rounds - w.contributed - late
             if absent > 0:
                 line += f", was absent from {absent}"
+                if self.inherited_rounds:
+                    unknown = min(absent, self.inherited_rounds)
+                    line += f" ({unknown} may only be uncounted, because the aggregator changed)"
             if w.nonfinite:
                 line += f", withheld gradients with NaN or Inf in {w.nonfinite}"
             than = "slower than" if behind > 0 else "faster than"

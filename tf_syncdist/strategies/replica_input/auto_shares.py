@@ -50,6 +50,15 @@ class AutoShares:
             chosen = shares.rebalanced(chosen, [*earlier, seconds.tolist()], self._min_fraction)
             self._earlier = [seconds.tolist()] if is_of_epoch else []
         if chosen != current and worker.is_chief:
+            if why_fixed and current:
+                # Fixed costs distort the time of a small share, so `chosen` is only a step towards
+                # the best list, and no advice.
+                worker.say_once(
+                    f"worker_shares={list(current)} no longer suits the workers' speeds, but "
+                    f"cannot change, because {why_fixed}. That affects only the speed; "
+                    "`elastic=True` follows changing speeds"
+                )
+                return current
             self._log(
                 f"step {step + 1} of epoch {epoch + 1}",
                 list(chosen) or [1] * len(seconds),

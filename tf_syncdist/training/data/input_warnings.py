@@ -29,7 +29,7 @@ def partial_epochs(pieces: int) -> str:
 
 def shorter_passes(pieces: int, workers: int) -> str:
     return (
-        f"with backup workers, each step reads {workers}/{pieces} batches. The length of the input "
+        f"with backup workers, a step reads more than one batch. The length of the input "
         f"is unknown, so it cannot be repeated, and a pass has only {pieces}/{workers} as many "
         "steps as batches. That is harmless if the input is endless. Otherwise, state its length "
         "with `tf.data.experimental.assert_cardinality`, or `repeat()` it and set `steps_per_epoch`"
