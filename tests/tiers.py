@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 MAX_GATE_CPU_SECONDS, MAX_SHARD_CPU_SECONDS = 1600, 700
 # .ci/run reads this line, and .github/workflows/ci.yml lists the shards.
-SHARD_COUNT = 18
+SHARD_COUNT = 20
 GATE = "gate"
 SHARDS = [str(number) for number in range(1, SHARD_COUNT + 1)]
 
