@@ -50,6 +50,19 @@ def test_a_worker_that_has_recovered_takes_part_again():
     assert job("recovering", LearnedCutoff()).contributions[70:].min() == 4
 
 
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("is_slow_first", "count"), [(False, 3), (True, 4)])
+def test_the_learned_cutoff_forgets_a_long_past_when_the_cluster_changes(
+    is_slow_first, count, seed
+):
+    # Step times with rare hiccups favor the predictor that pools up to 200 rounds.
+    rounds, random = np.arange(250)[:, None], np.random.default_rng(seed)
+    noise = 1 + random.exponential(0.01, (250, 4)) + 0.1 * (random.random((250, 4)) < 0.03)
+    is_slow = ((rounds < 150) == is_slow_first) & (WORKER == rounds // 20 % 4)
+    simulated = simulate(noise * (1 + 2 * is_slow), LearnedCutoff(), late_workers_stay_busy=True)
+    assert set(simulated.contributions[162:]) == {count}
+
+
 @pytest.mark.parametrize(("gap", "min_gain", "count"), [(0, 0.1, 3), (3, 0.1, 4), (3, None, 3)])
 def test_the_time_between_rounds_counts(gap, min_gain, count):
     planner = OrderStatistics(min_gain=min_gain).planner(4)

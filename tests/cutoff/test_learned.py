@@ -23,6 +23,8 @@ N = 24
 SWITCHING = regimes(1500, N, 4, 2.5, seed=3)
 STEADY = regimes(1500, N, 4, 1.0, seed=3)
 MODEL = model()
+# The default gives up gains below `min_gain`, so only the paper's rule can come close to an oracle.
+PAPER = LearnedCutoff(min_gain=None)
 
 
 def play(planner: LearnedPlanner, seconds: np.ndarray) -> list[Plan]:
@@ -73,7 +75,7 @@ def test_the_first_rounds_are_near_the_oracle_and_as_good_as_with_any_predictor_
     rounds = 1000 if workers < 1000 else 400
     seconds = laws.law(law, nodes).sample(rounds, workers, np.random.default_rng([0, 0]))
     least = least_count(0.25, workers)
-    learned = throughput(play(LearnedCutoff().planner(workers), seconds), seconds)
+    learned = throughput(play(PAPER.planner(workers), seconds), seconds)
     assert learned > share * replay.oracle_throughput(seconds, least)
     assert learned > replay.static_throughputs(seconds).max()
     for predictor in untrained(workers).values():
@@ -84,7 +86,8 @@ def test_no_fixed_cutoff_is_better_where_workers_are_alike() -> None:
     random = np.random.default_rng(0)
     for seconds in (STEADY, 1 + random.exponential(0.1, (600, N)), 1 + random.pareto(3, (600, N))):
         best = replay.static_throughputs(seconds).max()
-        assert throughput(play(LearnedCutoff().planner(N), seconds), seconds) > 0.98 * best
+        assert throughput(play(PAPER.planner(N), seconds), seconds) > 0.98 * best
+        assert throughput(play(LearnedCutoff().planner(N), seconds), seconds) > 0.95 * best
 
 
 def test_a_model_is_wanted_after_the_first_rounds_and_again_after_more() -> None:

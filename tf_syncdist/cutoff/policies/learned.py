@@ -141,7 +141,7 @@ class LearnedPlanner:
         self._least = least_count(policy.min_fraction, num_workers)
         self._choice = CountChoice(policy.min_gain, _PATIENCE if num_workers < _SMALL_JOB else 1)
         self._recorder = Recorder(num_workers, max(_MOST_ROUNDS, policy.warmup_rounds))
-        self._experts = Experts(untrained(num_workers, policy.seed))
+        self._experts = Experts(untrained(num_workers, policy.seed, policy.min_gain is not None))
         self._present = np.ones(num_workers, bool)
         self._note = ""
         self._rounds = 0

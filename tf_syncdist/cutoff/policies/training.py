@@ -12,6 +12,7 @@ from tf_syncdist.cutoff.predictors.markov import Chains, Markov
 from tf_syncdist.cutoff.predictors.models import Evaluation, RunTimeModel
 from tf_syncdist.cutoff.predictors.network import Network, Weights
 from tf_syncdist.cutoff.predictors.predictor import Experts, Predictor
+from tf_syncdist.cutoff.predictors.since_change import RoundsSinceChange
 from tf_syncdist.cutoff.predictors.smoothing import Smoother
 from tf_syncdist.cutoff.traces import Trace
 from tf_syncdist.errors import TraceError
@@ -33,10 +34,16 @@ _MANY = 0.1
 _MOST_NAMED = 10
 
 
-def untrained(num_workers: int, seed: int = 0) -> dict[str, Predictor]:
-    """Returns the step time predictors that need no training, by name."""
+def untrained(
+    num_workers: int, seed: int = 0, sees_late_workers: bool = False
+) -> dict[str, Predictor]:
+    """Returns the step time predictors that need no training, by name.
+
+    With `sees_late_workers`, the observed rounds contain estimates of late workers' times.
+    """
     # With few workers, estimating the tail of the distribution takes a longer window.
-    last = LastRounds(min(200, max(10, _KNOWN_TIMES // num_workers)))
+    window = min(200, max(10, _KNOWN_TIMES // num_workers))
+    last = RoundsSinceChange(window) if sees_late_workers else LastRounds(window)
     return {"the last rounds": last, "the smoother": Smoother(num_workers, seed)}
 
 

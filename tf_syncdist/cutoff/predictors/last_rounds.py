@@ -30,6 +30,10 @@ class LastRounds:
     def __len__(self) -> int:
         return len(self._rows)
 
+    def clear(self) -> None:
+        self._rows.clear()
+        self._logs.clear()
+
     def observe(self, times: RoundTimes) -> None:
         known = np.sort(times.seconds[times.present & ~np.isnan(times.seconds)])
         late = int(times.present.sum()) - len(known)
@@ -64,9 +68,11 @@ class LastRounds:
         They estimate the times of late workers, assuming one distribution for all workers.
         Quantiles, unlike random samples, keep the plan deterministic.
         """
+        if not count:
+            return np.empty(0)
         longer = [row[row.searchsorted(seconds, side="right") :] for row in self._rows]
         tail = np.concatenate(longer) if longer else np.empty(0)
-        if not count or not len(tail):
+        if not len(tail):
             return np.full(count, seconds)
         # Equivalent to `np.quantile`, but several times faster.
         at = (np.arange(count) + 0.5) / count * (len(tail) - 1)
