@@ -165,6 +165,11 @@ beside_plain.main(
         "py_dataset": lambda: fit(Batches(), steps_per_epoch=5),
         "generator": lambda: fit((Batches()[n] for n in range(12)), steps_per_epoch=5),
         "executions": lambda: fit(prepared(72), model=compiled(steps_per_execution=2)),
+        "empty_piece": lambda: fit(
+            examples(25).batch(12).repeat(),
+            model=compiled(steps_per_execution=4),
+            steps_per_epoch=4,
+        ),
         "xla": lambda: fit(prepared(), model=compiled(layers.Identity, jit_compile=True)),
         "normalized": lambda: fit(prepared(), model=compiled(last=SYNCHRONIZED)),
         "mean": lambda: fit(prepared(), model=compiled(last=Centered)),

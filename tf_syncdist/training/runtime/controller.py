@@ -144,16 +144,18 @@ class RunController:
             if not self._is_past_end:
                 self.input.leave_ended(self.run)
             mode = self._decide(site)
-            if mode is not Mode.COMPUTE and self._pending is not None:
+            # A worker without examples has nothing to compute, and gives zeros in a replay.
+            has_nothing = not sum(shares or [1]) and site.may_give_zeros
+            # Only a computed step applies the deferred update itself.
+            if (mode is not Mode.COMPUTE or has_nothing) and self._pending is not None:
                 self.settle()
                 mode = self._decide(site)
             if self._auto is not None and site.deferral is not None and not self._is_past_end:
                 self._auto.begin(self.run, sum(site.deferral.plan.num_slices))
             self._begun_at = self._clock()
             self._exchanges.gives = mode is Mode.COMPUTE
-            # A worker without examples has nothing to compute, and gives zeros.
             self.share = float(sum(shares or [1])) if mode is Mode.COMPUTE else 0.0
-            self._is_idle = mode is Mode.COMPUTE and not self.share and site.may_give_zeros
+            self._is_idle = mode is Mode.COMPUTE and has_nothing
             if self._is_idle:
                 mode = Mode.REPLAY
             elif mode is Mode.COMPUTE:
