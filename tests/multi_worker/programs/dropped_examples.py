@@ -62,6 +62,7 @@ results = {
     "calls": examples_of_updates(rows.batch(10), calls=3),
     "repeated": examples_of_updates(rows.repeat().batch(10), steps_per_epoch=30),
     "unknown": examples_of_updates(rows.filter(lambda *_: True).batch(6), epochs=3),
+    "one_batch": examples_of_updates(X, Y, batch_size=COUNT),
     "own": examples_of_updates(rows.batch(6).repeat().with_options(own), steps_per_epoch=40),
 }
 task.write(strategy.worker_index, results)

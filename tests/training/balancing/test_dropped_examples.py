@@ -21,6 +21,12 @@ def test_an_update_holds_no_example_twice_if_the_length_is_unknown(jobs):
     assert "a pass has only 2/3 as many steps" in result["messages"]
 
 
+def test_backup_workers_warn_if_a_step_reads_the_only_batch_twice(jobs):
+    results = jobs["backup"].results[0]
+    warned = [case for case in results if "more batches than" in results[case]["messages"]]
+    assert warned == ["one_batch"]
+
+
 @pytest.mark.parametrize("name", JOBS)
 def test_a_straggler_with_its_own_data_warns(jobs, name):
     warnings = [text.count("may never be trained") for text in jobs[name].each("own", "messages")]

@@ -22,7 +22,7 @@ CHOSEN = [*INPUTS, "long_arrays", "long_prepared"]
 CASES = {
     "listed": ["inference", "arrays", "prepared", "xla", "normalized", "mean", "on_batch"],
     "auto": [*CHOSEN, "generator"],
-    "prioritized": ["long_prepared"],
+    "prioritized": ["long_prepared", "empty_piece"],
     "measured": ["inference"],
 }
 
@@ -39,7 +39,7 @@ JOBS = {
     "measured": job_of(CASES["measured"], None, slow=0),
     "lost": job_of(["lost_worker"], [1, 3], options={"min_workers": 1})
     | {"statuses": {"worker 1": -9}},
-    "plain": job_of(sorted({*CASES["listed"], *CASES["auto"], "lost_worker", "resumed"}), None, 0),
+    "plain": job_of(sorted({"lost_worker", "resumed"}.union(*CASES.values())), None, 0),
 }
 
 
@@ -79,7 +79,9 @@ def test_input_and_loops_that_need_equal_parts_are_refused(jobs):
 
 def test_the_gradient_keeps_its_scale_without_the_largest_share(jobs, plain):
     comparison.assert_same_state(jobs["lost"], "lost_worker", plain["lost_worker"])
-    assert "leaves out 75 % of the examples" in jobs["lost"].common("lost_worker", "messages")
+    messages = jobs["lost"].common("lost_worker", "messages")
+    assert "leaves out 75 % of the examples" in messages
+    assert "`elastic=True` instead of `worker_shares`" in messages
 
 
 def test_a_job_resumes_with_other_shares(plain, tmp_path):

@@ -27,6 +27,7 @@ class MissingShares:
         fraction = sum(shares[absent] for absent in self._absent) / sum(shares)
         # A share of more than half covers the middle of the batch in every rotation.
         rotates = self._can_rotate and (fraction <= 0.5 or not worker.session.worker_shares)
+        instead = " instead of `worker_shares`" if worker.session.worker_shares else ""
         say(
             f"{len(self._absent)} of {count} workers are missing (worker "
             f"{', '.join(map(str, self._absent))}), so each epoch leaves out "
@@ -36,7 +37,7 @@ class MissingShares:
                 if self._varies or rotates
                 else "They may always be the same examples. "
             )
-            + "With `elastic=True`, the remaining workers train on all examples"
+            + f"With `elastic=True`{instead}, the remaining workers train on all examples"
         )
 
     def shift(self, epoch: int) -> int:

@@ -36,6 +36,10 @@ def shorter_passes(pieces: int, workers: int) -> str:
     )
 
 
+TOO_FEW_BATCHES = (
+    "with backup workers, a step reads more batches than the input has, so an update may hold some "
+    "examples twice and lack others. Use a smaller batch size, or no backup workers"
+)
 SHARED_PIECES = (
     "with backup workers, `train_on_batch` gives some workers the same part of the batch, so an "
     "update may hold that part twice and lack another. Use `fit` or a distributed dataset"

@@ -229,6 +229,8 @@ class ReplicaInput:
             controller.say_once(
                 input_warnings.shorter_passes(layout.pieces, assignment.num_workers)
             )
+        if is_sliced and 0 < plan.batches * layout.pieces < assignment.num_workers:
+            controller.say_once(input_warnings.TOO_FEW_BATCHES)
         self._divided = self._divide(assignment)
         self.prepares_all = self._divided.prepares_all and not (is_arrays or _is_in_memory(dataset))
 
