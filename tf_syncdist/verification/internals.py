@@ -105,6 +105,12 @@ ArrayAdapter = private(_ADAPTERS, "ArrayDataAdapter")
 split_validation = private(f"{_ADAPTERS}.array_slicing", "train_validation_split")
 
 
+def set_numpy_opener(opener: Callable[..., Any]) -> None:
+    """Replaces the `open` of `loadtxt`, `genfromtxt` and `savetxt`, which NumPy keeps in a dict."""
+    by_suffix = private(private("numpy.lib._datasource", "_file_openers"), "_file_openers")
+    by_suffix[None] = opener
+
+
 def all_layers(model: keras.Model) -> list[keras.Layer]:
     """Returns all layers, each before its sublayers. `layers` omits those of custom layers."""
     return list(private(model, "_flatten_layers")())

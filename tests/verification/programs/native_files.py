@@ -52,6 +52,9 @@ exported = tf.saved_model.load("data")
 np.testing.assert_allclose(exported.serve(x), model(x))
 np.save("array.npy", x)
 np.testing.assert_equal(np.load("array.npy"), x)
+for name in ("new.txt", "new.txt.gz", "kept"):
+    np.savetxt(name, [3, 4])
+    assert np.loadtxt(name).tolist() == np.genfromtxt(name).tolist() == [3, 4]
 
 manager = tf.train.CheckpointManager(checkpoint, "checkpoints", max_to_keep=1)
 checkpoint.restore(manager.latest_checkpoint)

@@ -46,12 +46,14 @@ callbacks = [
     keras.callbacks.BackupAndRestore("backups"),
     tf_syncdist.callbacks.BackupAndRestore(os.path.abspath("backups")),
     keras.callbacks.ModelCheckpoint("model.weights.h5", save_weights_only=True),
+    keras.callbacks.CSVLogger("log.csv"),
 ]
 history = correct.fit(
     x, y, epochs=1000, validation_data=(x, y), validation_freq=10, callbacks=callbacks
 )
 assert history.epoch == list(range(1000))
 assert [len(history.history[name]) for name in ("loss", "val_loss")] == [1000, 100]
+assert np.loadtxt("log.csv", delimiter=",", skiprows=1, usecols=0).tolist() == history.epoch
 correct.load_weights("model.weights.h5")
 if strategy.is_chief:
     shutil.rmtree("backups")

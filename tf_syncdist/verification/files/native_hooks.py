@@ -27,7 +27,7 @@ _URL_ROOT = "/tf_syncdist_urls/"
 
 
 def install(overlay: FileOverlay) -> None:
-    """Hooks `tf.io.gfile`, checkpoints, SavedModels, summaries, tf.data's files and HDF5."""
+    """Hooks `tf.io.gfile`, checkpoints, SavedModels, summaries, tf.data, HDF5 and NumPy's text."""
     paths = _Paths(overlay)
     internals.FILE_IO.replace(lambda native: _FileSystem(native, overlay, paths))
     read_checkpoint = functools.partial(paths.for_reading, marker=".index")
@@ -61,6 +61,8 @@ def install(overlay: FileOverlay) -> None:
     )
     internals.MATCHING_FILES.replace(_matching_files)
     _hook_hdf5(overlay)
+    # By now, `python_hooks` has replaced the built-in function.
+    internals.set_numpy_opener(open)
 
 
 class _Paths:

@@ -18,11 +18,10 @@ from tf_syncdist.verification.comparison.records import FitRecord, ProcessRecord
 from tf_syncdist.verification.plans import RunPlan, ScriptStopped
 from tf_syncdist.verification.script import batches, data_digests, model_state, seeding, stand_ins
 from tf_syncdist.verification.script.observer import FitObserver, is_distributed
+from tf_syncdist.verification.script.skipped_epochs import CsvExtender, extend_history
 
 # The second epoch shows what the end of the first one has changed.
 _EPOCHS = 2
-# A script with more epochs relies on a callback to stop, and cannot expect a full history.
-_MAX_HISTORY = 100_000
 
 _SIGNATURE = inspect.signature(keras.Model.fit)
 _DATA_ARGUMENTS = ("x", "y", "sample_weight")
@@ -113,7 +112,7 @@ class FitInterceptor:
         if record.number == self._plan.last_fit:
             raise ScriptStopped
         if isinstance(history, keras.callbacks.History) and not model.stop_training:
-            _extend_history(history, arguments["epochs"], arguments["validation_freq"])
+            extend_history(history, arguments["epochs"], arguments["validation_freq"])
         return history
 
     def _new_record(self, model: keras.Model) -> FitRecord:
@@ -174,7 +173,8 @@ class FitInterceptor:
             self._plan.nudge,
             model.distribute_strategy in self._synchronizing,
         )
-        with observer.observing(model, _without_backups(arguments["callbacks"])) as callbacks:
+        given = _without_backups(arguments["callbacks"])
+        with observer.observing(model, [*given, CsvExtender(given, epochs)]) as callbacks:
             return fit(
                 x=data,
                 validation_data=validation,
@@ -227,19 +227,6 @@ class FitInterceptor:
 
 def _are_arrays(x: Any) -> bool:
     return all(hasattr(leaf, "shape") for leaf in keras.tree.flatten(x))
-
-
-def _extend_history(history: keras.callbacks.History, epochs: int, frequency: Any) -> None:
-    """Repeats the last logs for the skipped epochs, because scripts plot them against `epochs`."""
-    if not history.epoch or epochs > _MAX_HISTORY:
-        return
-    history.epoch += range(history.epoch[-1] + 1, epochs)
-    history.params = {**(history.params or {}), "epochs": epochs}
-    validated = frequency if isinstance(frequency, list) else range(0, epochs + 1, frequency or 1)
-    validations = sum(epoch + 1 in validated for epoch in history.epoch)
-    for name, values in history.history.items():
-        length = validations if name.startswith("val_") else len(history.epoch)
-        values[:] = (values + values[-1:] * length)[:length]
 
 
 def _location() -> str:
