@@ -349,8 +349,9 @@ class LaunchedJob:
             )
         elif verdict.lacks_chief(self.tasks):
             self.relay.say(
-                "no chief has run the script to its end, so files may be missing. Run the same "
-                "command again; with `BackupAndRestore`, completed `fit` calls are not repeated"
+                "no chief has run the script to its end, so files may be missing. If the script "
+                "has raised an error, fix that first. Run the same command again; with "
+                "`BackupAndRestore`, completed `fit` calls are not repeated"
             )
         self.relay.say(f"job failed: {first.describe_end()}", quoted=first.name)
         code = first.returncode or 0

@@ -18,8 +18,8 @@ from tf_syncdist.training.tf_internals import adapter, versions
 REPEATED_IDS = (
     "the optimizer gets one summed gradient per embedding row. If an id occurs several times in a "
     "batch, single-process Keras squares or clips each occurrence separately, so its result can "
-    "differ. See "
-    '"Repeated ids" in docs/embeddings.md'
+    "differ. No action is needed: this is the update of a dense gradient. For a comparison with "
+    'one process, see "Repeated ids" in docs/embeddings.md'
 )
 
 # These optimizers only add multiples of a gradient to other values, so they sum repeated rows.
