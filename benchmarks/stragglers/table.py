@@ -2,25 +2,28 @@
 
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from benchmarks.stragglers.scenarios import LABELS, SCENARIOS
 from benchmarks.time_to_accuracy import scores
 from benchmarks.time_to_accuracy.results import Row, select
 
+_HEAD = ["scenario", "system", "s to target", "speed-up (range)", "ms per step", "steady speed-up"]
+
 
 def table(rows: Sequence[Row]) -> str:
-    head = ["scenario", "system", "s to target", "speed-up (range)", "ms per step"]
-    lines = [head, ["---"] * len(head)]
+    lines = [_HEAD, ["---"] * len(_HEAD)]
     for name, scenario in SCENARIOS.items():
         measured, label = select(rows, benchmark="stragglers", scenario=name), scenario.label
         for system in scenario.systems:
             if runs := select(measured, system=system):
                 seconds = statistics.median(map(_seconds, runs))
-                step = statistics.median(t / (n - 1) for n, t, _ in (r["curve"][-1] for r in runs))
                 shown = f"{seconds:.1f}" if math.isfinite(seconds) else "not reached"
-                gain = "" if system == "default" else _speed_up(runs, measured)
-                lines.append([label, LABELS[system], shown, gain, f"{1000 * step:.0f}"])
+                step = f"{1000 * statistics.median(map(_step_seconds, runs)):.0f}"
+                defaults = [] if system == "default" else select(measured, system="default")
+                gain = _speed_up(runs, defaults, _seconds)
+                steady_gain = _speed_up(runs, defaults, _steady_seconds)
+                lines.append([label, LABELS[system], shown, gain, step, steady_gain])
                 label = ""
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)
 
@@ -29,11 +32,25 @@ def _seconds(run: Row) -> float:
     return scores.seconds_to("cnn", SCENARIOS[run["scenario"]].target, run["curve"])
 
 
-def _speed_up(runs: Sequence[Row], measured: Sequence[Row]) -> str:
+def _step_seconds(run: Row) -> float:
+    """Returns the time per step, with validation, after the first epoch if there are several."""
+    curve = run["curve"]
+    (first, began, _), (last, ended, _) = curve[1 if len(curve) > 2 else 0], curve[-1]
+    return (ended - began) / (last - first)
+
+
+def _steady_seconds(run: Row) -> float:
+    """Returns the time to the target at the pace of the later epochs, which rarely retrace."""
+    step_seconds = _step_seconds(run)
+    curve = [(step, step * step_seconds, accuracy) for step, _, accuracy in run["curve"]]
+    return _seconds({**run, "curve": curve})
+
+
+def _speed_up(runs: Sequence[Row], defaults: Sequence[Row], seconds: Callable[[Row], float]) -> str:
     ratios = [
-        _seconds(default) / _seconds(run)
+        seconds(default) / seconds(run)
         for run in runs
-        for default in select(measured, system="default", seed=run["seed"])
+        for default in select(defaults, seed=run["seed"])
     ]
     if not ratios:
         return ""
