@@ -18,7 +18,7 @@ _CORE_ONLY = Path(__file__).parents[1] / "core_only"
 
 FLAGS = ("--num_workers=2", "--max_restarts=2")
 SCRIPT = """
-    import os, signal, sys
+    import os, signal, sys, time
     import keras, numpy as np
     import tf_syncdist
 
@@ -34,6 +34,13 @@ SCRIPT = """
         epochs.append(epoch)
         if (epoch, strategy.is_chief, os.environ["TF_SYNCDIST_RESTARTS"]) == (3, True, "0"):
             os.kill(os.getpid(), signal.SIGKILL)
+        if os.environ["TF_SYNCDIST_RESTARTS"] != "0":
+            open("rejoined", "w").close()
+        # On a slow machine, worker 1 would complete the call before worker 0 has reached it again.
+        deadline = time.monotonic() + 150
+        while epoch == 4 and not os.path.exists("rejoined"):
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
 
     x = np.random.RandomState(0).randn(32, 3).astype("float32")
     model.fit(

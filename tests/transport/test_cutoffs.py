@@ -119,7 +119,7 @@ def test_all_shards_close_as_the_first_one_plans(
     for shard in range(shards):
         assert in_time(service, shard, 15) == [15, 15, 1]
     report = workers[0].session.report().cutoff
-    assert report.policy == "OrderStatistics(window=5, min_fraction=0.25)"
+    assert report.policy == "OrderStatistics(window=5, min_fraction=0.25, min_gain=0.1)"
     assert (report.least, report.most, report.rounds) == (2, 3, 15)
     # It is a median of 14 rounds.
     assert 0 < report.closed_seconds <= took / 7

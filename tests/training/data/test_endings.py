@@ -47,8 +47,10 @@ def test_all_workers_end_alike(jobs: Jobs, backup_workers: int, case: str) -> No
 def test_an_epoch_of_unknown_length_is_one_pass(jobs: Jobs, backup_workers: int) -> None:
     job = jobs[f"backup_{backup_workers}"]
     rounds = job.common("unknown", "rounds")
+    # Each worker takes another piece, so a step with a backup worker reads more than one batch.
+    steps = UNKNOWN * N // (N + backup_workers)
     # A worker that was behind may be in a round already when the others find the end.
-    assert 3 * UNKNOWN <= rounds <= 3 * (UNKNOWN + backup_workers)
+    assert 3 * steps <= rounds <= 3 * (steps + backup_workers)
     assert sum(job.common("unknown", "seen")) == rounds
 
 

@@ -69,12 +69,10 @@ def test_an_endless_dataset_stays_endless(pieces: int, workers: int) -> None:
     assert len(list(share.take(50))) == 50
 
 
-def test_every_worker_gets_a_piece_of_every_batch_of_a_dataset_of_unknown_length() -> None:
+def test_backup_workers_get_each_piece_of_a_dataset_of_unknown_length_once() -> None:
     dataset = _batches(5, 4).filter(lambda batch: True)
-    shares = _shares(dataset, 2, 3)
-    assert [len(share) for share in shares] == [5, 5, 5]
-    for pieces, batch in zip(zip(*shares, strict=True), dataset, strict=True):
-        assert set(sum(pieces, [])) == set(batch["a"].numpy().tolist())
+    pieces = [[2 * piece, 2 * piece + 1] for piece in range(10)]
+    assert _shares(dataset, 2, 3) == [pieces[worker::3] for worker in range(3)]
 
 
 def test_sparse_and_ragged_batches_are_cut_like_dense_ones() -> None:
