@@ -23,9 +23,9 @@ DEFERRED = {
     "graph_loop": 2,
 }
 NOT_DEFERRED = {
-    "adversaries": "the step has several all-reduces",
-    "accumulation": "the update is in a condition, a loop or a nested tf.function",
-    "average": "the step uses the variable 'adam_",
+    "adversaries": "the step has several updates",
+    "accumulation": "an all-reduce is in a condition, a loop or a nested tf.function",
+    "average": "`use_ema` reads the variables after the update",
 }
 ALL = [*DEFERRED, *NOT_DEFERRED]
 

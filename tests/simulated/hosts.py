@@ -12,6 +12,7 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection import slot_request
 from tf_syncdist.transport.session.session import Session
 
+from .layered import LayeredProgram
 from .network import Network
 from .program import Program, SharingProgram
 from .server import Server
@@ -215,6 +216,7 @@ class Host:
         session = job.open_session(self, say)
         self.session = session
         kind = SharingProgram if session.config.elastic else Program
+        kind = LayeredProgram if job.settings.layered else kind
         program = kind(
             session,
             unfailing(say),
@@ -223,6 +225,7 @@ class Host:
             job.has_common_input,
         )
         program.weights += 0 if job.settings.alike else self.index
+        program.on_update = lambda view: job.ran(self, view)
         controller = program.controller
         started = session.wait_started()
         if started.in_progress:
@@ -232,13 +235,17 @@ class Host:
                 program.read_batch(job.input_length, job.later)
             program.do_run(job.compute)
             self.run = controller.run
-            job.ran(self, program)
+            if not job.settings.layered:
+                job.ran(self, program)
+            if 0 in (controller.run % job.checkpoint_runs, controller.run % _EPOCH_RUNS):
+                controller.settle()
             is_due = controller.run % job.checkpoint_runs == 0 and not controller.is_ahead
             if is_due and session.chief == self.number and session.commits.wait_committed(True):
                 job.saved(self, program)
             if controller.run % _EPOCH_RUNS == 0 and not controller.is_ahead:
                 if members := program.validate(job.compute):
                     job.validated(self, members)
+        controller.settle()
         program.finish()
         job.ended(self, program)
         session.goodbye(pb.FINISHED, controller.run)

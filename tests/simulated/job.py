@@ -10,6 +10,7 @@ from tf_syncdist import cutoff
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.job_state import newest
 from tf_syncdist.control.quorum import may_take_over
+from tf_syncdist.propagation.policies import MAX_CREDIT_BYTES
 from tf_syncdist.transport.session.session import Session, SessionConfig
 
 from .checks import Checks
@@ -57,6 +58,7 @@ class Settings(NamedTuple):
         alike: Whether all workers begin with the same values, so that none have to be sent.
         latest: Within how many seconds the last worker is started; the others are within one.
         can_move: Whether other services stand by, unlike where all tasks are on one machine.
+        layered: Whether workers use the default propagation between hosts; see layered.py.
     """
 
     faults: tuple[str, ...]
@@ -74,6 +76,7 @@ class Settings(NamedTuple):
     harsh: bool = False
     latest: float = 1.0
     can_move: bool = True
+    layered: bool = False
 
     def mixed(self, seed: int) -> "Settings":
         """Returns settings with the same faults, and the rest as chance has it."""
@@ -250,6 +253,7 @@ class Job:
             *(Standby(task.address, (), is_ps=True) for task in self.tasks),
             *(Standby(host.address, (host.index,)) for host in self._named),
         )
+        defers = self.settings.layered and not self.settings.b
         return SessionConfig(
             addresses=tuple(host.address for host in self.tasks or self._named[:1]),
             worker=host.number,
@@ -257,7 +261,8 @@ class Job:
             transport="tcp",
             standbys=standbys if self.settings.can_move else (),
             address=host.address,
-            steps_ahead=self.settings.period - 1,
+            steps_ahead=self.settings.period - 1 + defers,
+            credit_bytes=MAX_CREDIT_BYTES if defers else 0,
             cluster=(tuple(host.address for host in self._named), ()),
             elastic=bool(self.settings.first),
             min_workers=self.settings.first or 1,

@@ -7,6 +7,8 @@ from typing import Any, NamedTuple, Protocol
 import grpc
 
 from tf_syncdist.errors import AggregatorUnreachableError, ServiceError
+from tf_syncdist.propagation.policies import MAX_CREDIT_BYTES
+from tf_syncdist.propagation.queue import Acknowledging, CreditQueue
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Outgoing, data_of, service_error
 from tf_syncdist.transport.wire import messages
@@ -302,6 +304,8 @@ class Connection:
         self._is_closed = self._has_ended = False
         self._postponed: list[bytes] = []
         self._background: list[Outgoing] = []
+        self._slices = CreditQueue(MAX_CREDIT_BYTES)
+        self.acknowledging = Acknowledging(MAX_CREDIT_BYTES)
         here, there = self.process.host, host.index
         down = Pipe(network, (there, here), self.process, self._receive)
         self._up = host.server.open(here, down)
@@ -329,6 +333,11 @@ class Connection:
     def send_state(self, message: Outgoing) -> None:
         self._background.append(message)
         self._world.at(0.0005, self._send_next, self.process)
+
+    def send_slice(self, message) -> None:
+        """Queues a slice for a moment, so that other messages and urgent slices overtake it."""
+        self._slices.put(message.urgency, 0, message)
+        self._world.at(0.0005, lambda: self._post(self._slices.take()[0]), self.process)
 
     def acknowledge(self, nbytes: int, state_bytes: int = 0) -> None:
         pass

@@ -184,6 +184,9 @@ class Socket:
             self._call.down.send(message)
         return True
 
+    def limit_unsent(self) -> None:
+        pass
+
     def share_link(self, connections: int) -> None:
         pass
 

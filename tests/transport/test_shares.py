@@ -30,6 +30,17 @@ def speeds(now: float, paces: dict[int, list[float]]) -> LinkSpeeds:
     return found
 
 
+@pytest.mark.parametrize(("factor", "slow"), [(1, NONE), (10, {2})])
+def test_small_slices_that_were_already_buffered_do_not_make_other_links_slow(factor, slow):
+    found = LinkSpeeds(0.0)
+    for now in (1.0, 2.5):
+        for shard, seconds in {0: [0] * 4, 1: [0.1, 0.1, 0, 0], 2: [0.05 * factor] * 4}.items():
+            for one in seconds:
+                found.add_slice(shard, 200_000, one)
+        verdict = found.slow(now, NONE)
+    assert verdict == slow
+
+
 @pytest.mark.parametrize(
     ("paces", "slow"),
     [

@@ -201,7 +201,7 @@ class AllReduce(JobPart):
                 delivery.settle(slot, worker)
                 if self._in_order:
                     self._turned.notify_all()
-        if outbox.by_urgency and is_new:
+        if outbox.has_credit and is_new:
             with self._lock:
                 outbox.arrived(spec.elements * ITEM_BYTES[spec.dtype])
 

@@ -270,15 +270,18 @@ class Leadership(JobPart):
 
     # Placement.
 
-    def rebalance(self, step: int) -> None:
-        """Reassigns gradient aggregation away from slow links, before a step's results are sent.
+    def first_changeable_step(self, step: int) -> int:
+        """Returns the first step whose slices may still change, before `step`'s results are sent.
 
         The job state then precedes those results in every outbox, so all workers learn of the
-        change before they can start the next step.
+        change before they can start that step.
         """
         # A worker that was cut off during the failover may have started the next step already.
-        last_started = step + (step == self.lifecycle.recovered_at) + self._rounds.steps_ahead
-        if history := self.placement.rebalance(last_started + 1, self._rounds.kept_from):
+        return step + (step == self.lifecycle.recovered_at) + self._rounds.steps_ahead + 1
+
+    def rebalance(self, first_step: int) -> None:
+        """Reassigns gradient aggregation away from slow links, from a changeable step on."""
+        if history := self.placement.rebalance(first_step, self._rounds.kept_from):
             idle = history[-1]
             self._log(
                 f"shards excluded from gradient aggregation starting at round {idle.step}: "

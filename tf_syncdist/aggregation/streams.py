@@ -216,6 +216,8 @@ class TrainStream:
             lost()
         if self._is_on_sockets:
             self._sockets[1].share_link(header.hello.num_workers - 1)
+            if header.hello.credit_bytes:
+                self._sockets[1].limit_unsent()
             outbox.send_now = self._send_now
         self._admitted.put(outbox)
         return worker

@@ -145,6 +145,11 @@ class JobState:
         decided = self.message.idle_shards
         return next((one for one in reversed(decided) if step is None or one.step <= step), None)
 
+    def is_layered(self, step: int) -> bool:
+        """Returns whether the default propagation sends the gradients of `step` by layers."""
+        changes = reversed(self.message.schedule)
+        return next((change.is_layered for change in changes if change.step <= step), False)
+
 
 class PendingAcks:
     """Acknowledgements of job states that an aggregator does not have yet.

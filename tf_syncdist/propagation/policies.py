@@ -5,17 +5,25 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from tf_syncdist.propagation.layer_groups import MAX_UNDIVIDED_BYTES
 from tf_syncdist.propagation.queue import IN_ORDER
 from tf_syncdist.propagation.slices import (
+    MAX_SLICE_BYTES,
     ExchangePlan,
     TensorSpec,
+    fitting_bucket_bytes,
+    min_even_slice_bytes,
     plan,
+    plan_by_layers,
     plan_by_priority,
     plan_evenly,
+    with_priorities,
 )
 
 MAX_SLICE_ELEMENTS = 16 * 2**20
 MAX_CREDIT_BYTES = 2**30
+# An urgent slice waits for those that are in flight, so slices with priorities are smaller.
+_MIN_PRIORITIZED_SLICE_BYTES = 96 * 2**10
 
 
 def _check(name: str, value: object, most: int, advice: str) -> None:
@@ -30,8 +38,8 @@ class FifoPropagation:
     """Sends gradients in the order in which backpropagation computes them. Suits fast networks.
 
     Args:
-        overlap: Whether to overlap communication with backpropagation. `False` is only useful for
-            benchmarks. Default: `True`.
+        overlap: Whether to overlap communication with backpropagation. With `False`, XLA compiles
+            the forward and backward pass as one function instead of in segments. Default: `True`.
         slice_elements: Number of elements per slice, as in `PriorityPropagation`. Only useful for
             benchmarks. Default: `None`, for messages of a few megabytes.
 
@@ -97,7 +105,30 @@ class AutoPropagation(PriorityPropagation):
     """
 
 
-Propagation = FifoPropagation | PriorityPropagation
+@dataclasses.dataclass(frozen=True)
+class NetworkPropagation:
+    """The default of a job whose gradients cross a network. Users do not create it.
+
+    It has two schedules with the same results: large buckets, as in `FifoPropagation`, and a bucket
+    for each group of layers. The coordinator chooses; see `schedule_choice.py`.
+
+    Attributes:
+        defers: Whether the layered schedule uses priorities, and defers the update if it can.
+    """
+
+    defers: bool
+
+    @property
+    def credit_bytes(self) -> int:
+        """No credit suits every link, so only the socket's buffer limits what is in flight."""
+        return MAX_CREDIT_BYTES if self.defers else 0
+
+    def get_config(self) -> dict[str, Any]:
+        """Returns the arguments that recreate the policy."""
+        return dataclasses.asdict(self)
+
+
+Propagation = FifoPropagation | PriorityPropagation | NetworkPropagation
 
 
 def cutter(
@@ -107,30 +138,50 @@ def cutter(
     num_workers: int,
     is_even: bool = False,
     is_compressed: bool = False,
-) -> Callable[[Sequence[TensorSpec], Sequence[int] | None], ExchangePlan]:
+) -> Callable[..., ExchangePlan]:
     """Returns the function that cuts the tensors of an exchange.
 
     It is given when the forward pass uses each first, if that is known; their own order stands for
     it otherwise. `shards` returns over how many the slices are spread, once that is known. It
     `is_even` if every worker's machine has a shard; see `plan_evenly`, also for `is_compressed`.
+    The function's argument `layered` selects one of the schedules of `NetworkPropagation`.
     """
-    slice_elements = propagation.slice_elements
-    is_auto = isinstance(propagation, AutoPropagation)
+    # Only a connection with a credit sorts slices by their priorities.
+    in_order = IN_ORDER if getattr(propagation, "credit_bytes", 0) else 0
 
-    def cut(specs: Sequence[TensorSpec], priorities: Sequence[int] | None = None) -> ExchangePlan:
-        num_shards = shards()
-        if slice_elements is None or (is_auto and priorities is None):
-            priority = 0 if slice_elements is None else IN_ORDER
-            if is_even and bucket_bytes is None:
-                return plan_evenly(
-                    specs, num_shards, priority=priority, is_compressed=is_compressed
-                )
-            return plan(specs, bucket_bytes, num_shards, num_workers, priority)
+    def in_large_buckets(specs: Sequence[TensorSpec]) -> ExchangePlan:
+        if is_even and bucket_bytes is None:
+            return plan_evenly(specs, shards(), priority=in_order, is_compressed=is_compressed)
+        return plan(specs, bucket_bytes, shards(), num_workers, in_order)
+
+    def by_layers(specs: Sequence[TensorSpec], priorities: Sequence[int] | None) -> ExchangePlan:
+        min_bytes = min_even_slice_bytes(shards())
+        if in_order == IN_ORDER:
+            min_bytes = min(min_bytes, _MIN_PRIORITIZED_SLICE_BYTES)
+        max_bytes = MAX_SLICE_BYTES if is_even else fitting_bucket_bytes(specs, num_workers)
+        layered = plan_by_layers(specs, shards(), (min_bytes, max_bytes))
+        return with_priorities(layered, priorities or [in_order] * len(specs))
+
+    def cut(
+        specs: Sequence[TensorSpec], priorities: Sequence[int] | None = None, layered: bool = True
+    ) -> ExchangePlan:
+        if isinstance(propagation, NetworkPropagation):
+            if layered and is_divided(specs):
+                return by_layers(specs, priorities)
+            return in_large_buckets(specs)
+        is_measuring = isinstance(propagation, AutoPropagation) and priorities is None
+        if propagation.slice_elements is None or is_measuring:
+            return in_large_buckets(specs)
         if priorities is None:
             priorities = range(len(specs))
-        return plan_by_priority(specs, priorities, slice_elements, num_shards)
+        return plan_by_priority(specs, priorities, propagation.slice_elements, shards())
 
     return cut
+
+
+def is_divided(specs: Sequence[TensorSpec]) -> bool:
+    """Returns whether `NetworkPropagation` sends an all-reduce in several groups of layers."""
+    return sum(spec.nbytes for spec in specs if not spec.by_rows) > MAX_UNDIVIDED_BYTES
 
 
 def serialize(propagation: Propagation) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from tf_syncdist.hashing import stable_hash
+from tf_syncdist.propagation.layer_groups import NUM_GROUPS, group_bytes, layer_groups
 
 
 class TensorSpec(NamedTuple):
@@ -73,6 +74,7 @@ class ExchangePlan(NamedTuple):
         layout: Fingerprint of the tensors; equal on workers that may be summed.
         is_even: Whether every bucket has equally much on each shard.
         is_compressed: Whether the job has low-rank compression; see `plan_evenly`.
+        slice_bytes: The limits that `plan_by_layers` was given; `None` in other plans.
     """
 
     buckets: tuple[Bucket, ...]
@@ -82,6 +84,7 @@ class ExchangePlan(NamedTuple):
     specs: tuple[TensorSpec, ...]
     is_even: bool = False
     is_compressed: bool = False
+    slice_bytes: tuple[int, int] | None = None
 
     @property
     def slices(self) -> tuple[Slice, ...]:
@@ -108,13 +111,15 @@ _LEAST_WHOLE_BYTES = 2**16
 _BUCKETS_BY_WORKERS_SQUARED = 3
 _LEAST_BYTES_ON_THEIR_WAY = 12 * 2**20
 _LEAST_BUCKET_BYTES, _MOST_LEAST_BYTES = 2**20, 4 * 2**20
-_MOST_BUCKET_BYTES = 16 * 2**20
+MAX_SLICE_BYTES = 16 * 2**20
 
 # Where every machine has a shard, buckets are a part of the whole, but not small, and slices as
 # large as possible: between two of them a link has nothing to do.
 _EVEN_BUCKETS, _LEAST_EVEN_BYTES = 4, 16 * 2**20
 _LEAST_EVEN_SLICE_BYTES = 2**18
 _MIN_COMPRESSED_SLICE_BYTES = 2**13
+# With many shards, `plan_by_layers` makes fewer buckets, to stay near this number of slices.
+_LAYERED_SLICES = 64
 # A bucket of this size is spread over all shards, however many there are.
 _FULLY_SPREAD_BYTES = 2**22
 
@@ -139,7 +144,7 @@ def fitting_bucket_bytes(specs: Sequence[TensorSpec], num_workers: int) -> int:
     least = max(_LEAST_BYTES_ON_THEIR_WAY // num_workers, _LEAST_BUCKET_BYTES)
     least = min(least, _MOST_LEAST_BYTES)
     fitting = max(total // (_BUCKETS_BY_WORKERS_SQUARED * num_workers**2), least)
-    return min(fitting, _MOST_BUCKET_BYTES)
+    return min(fitting, MAX_SLICE_BYTES)
 
 
 def plan(
@@ -187,11 +192,55 @@ def plan_evenly(
     buckets = []
     for tensors in _fused(specs, max(total // _EVEN_BUCKETS, _LEAST_EVEN_BYTES)):
         nbytes = sum(specs[t].nbytes for t in tensors)
-        count = busy * max(1, -(-nbytes // (busy * _MOST_BUCKET_BYTES)))
+        count = busy * max(1, -(-nbytes // (busy * MAX_SLICE_BYTES)))
         count = max(1, min(count, nbytes // min_bytes))
         each = -(-nbytes // (count * _ALIGNMENT)) * _ALIGNMENT
         buckets.append(spread.cut(tensors, each, priority))
     return spread.plan(buckets)._replace(is_even=True, is_compressed=is_compressed)
+
+
+def plan_by_layers(
+    specs: Sequence[TensorSpec],
+    num_shards: int,
+    slice_bytes: tuple[int, int],
+    idle: Collection[int] = (),
+) -> ExchangePlan:
+    """Makes a bucket of each group of layers, so that transfer overlaps with computation.
+
+    A bucket that is large enough is spread over all shards. A large layer is cut into slices, so
+    that the results of the first ones return while the others are sent. `slice_bytes` has the size
+    below which a bucket is not cut, and the maximum size of a slice.
+    """
+    sizes = [0 if spec.by_rows else spec.nbytes for spec in specs]
+    num_groups = max(_EVEN_BUCKETS, min(NUM_GROUPS, _LAYERED_SLICES // num_shards))
+    busy = max(1, num_shards - len(idle))
+    min_bytes, max_bytes = slice_bytes
+    # A group may exceed its size by a half without needing more slices.
+    max_bytes = min(max_bytes, 3 * group_bytes(sum(sizes), num_groups) // (2 * busy))
+    spread = _Spread(specs, num_shards, idle)
+    buckets = []
+    for group in reversed(layer_groups(sizes, num_groups)):
+        for tensors in _fused(specs, math.inf, group):
+            nbytes = sum(specs[t].nbytes for t in tensors)
+            count = busy * max(1, -(-nbytes // (busy * max_bytes)))
+            count = max(1, min(count, nbytes // min_bytes))
+            each = -(-nbytes // (count * _ALIGNMENT)) * _ALIGNMENT
+            buckets.append(spread.cut(tensors, each, priority=0))
+    return spread.plan(buckets)._replace(is_even=True, slice_bytes=slice_bytes)
+
+
+def with_priorities(plan: ExchangePlan, priorities: Sequence[int]) -> ExchangePlan:
+    """Gives each bucket the priority of its most urgent tensor, and sorts that bucket last.
+
+    The slices stay the same, so workers need not agree on the priorities.
+    """
+    buckets = []
+    for bucket in plan.buckets:
+        priority = min(priorities[t] for t in bucket.tensors)
+        slices = tuple(part._replace(priority=priority) for part in bucket.slices)
+        buckets.append((priority, bucket._replace(slices=slices)))
+    buckets.sort(key=lambda pair: -pair[0])
+    return plan._replace(buckets=tuple(bucket for _, bucket in buckets))
 
 
 def plan_by_priority(
@@ -230,6 +279,12 @@ def without(plan: ExchangePlan, idle: Collection[int]) -> ExchangePlan:
 
     Buckets have the same tensors, and slices too, unless each bucket is spread evenly.
     """
+    if plan.slice_bytes:
+        moved = plan_by_layers(plan.specs, len(plan.num_slices), plan.slice_bytes, idle)
+        priorities = {t: s.priority for b in plan.buckets for s in b.slices for t in b.tensors}
+        moved = with_priorities(moved, [priorities.get(t, 0) for t in range(len(plan.specs))])
+        by_tensors = {bucket.tensors: bucket for bucket in moved.buckets}
+        return moved._replace(buckets=tuple(by_tensors[b.tensors] for b in plan.buckets))
     if plan.is_even:
         # All slices have the same one.
         priority = max((part.priority for part in plan.slices), default=0)
@@ -317,7 +372,9 @@ class _Spread:
         return ExchangePlan(tuple(buckets), tuple(self._counts), tuple(self._ends), layout, specs)
 
 
-def _fused(specs: Sequence[TensorSpec], bucket_bytes: int) -> list[list[int]]:
+def _fused(
+    specs: Sequence[TensorSpec], bucket_bytes: float, among: range | None = None
+) -> list[list[int]]:
     """Returns the tensors of each bucket, those first that backpropagation yields first.
 
     Within a bucket those are first that are worth being read where they are, and of these the ones
@@ -332,7 +389,7 @@ def _fused(specs: Sequence[TensorSpec], bucket_bytes: int) -> list[list[int]]:
     # By dtype, with their size.
     open_: dict[str, list[int]] = {}
     sizes: collections.Counter[str] = collections.Counter()
-    for number in reversed(range(len(specs))):
+    for number in reversed(range(len(specs)) if among is None else among):
         dtype, _, by_rows = specs[number]
         if by_rows:
             done.append([number])

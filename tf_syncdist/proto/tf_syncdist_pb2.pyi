@@ -310,7 +310,7 @@ class Hello(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., steps_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ..., has_found_job: bool = ...) -> None: ...
 
 class JobState(_message.Message):
-    __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "pinned_results", "entered_pass", "offered", "processes", "processes_before", "began_at", "fit_labels")
+    __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "pinned_results", "entered_pass", "offered", "processes", "processes_before", "began_at", "fit_labels", "schedule")
     TERM_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -330,6 +330,7 @@ class JobState(_message.Message):
     PROCESSES_BEFORE_FIELD_NUMBER: _ClassVar[int]
     BEGAN_AT_FIELD_NUMBER: _ClassVar[int]
     FIT_LABELS_FIELD_NUMBER: _ClassVar[int]
+    SCHEDULE_FIELD_NUMBER: _ClassVar[int]
     term: int
     number: int
     members: _containers.RepeatedScalarFieldContainer[int]
@@ -349,7 +350,16 @@ class JobState(_message.Message):
     processes_before: _containers.RepeatedScalarFieldContainer[int]
     began_at: float
     fit_labels: _containers.RepeatedCompositeFieldContainer[FitLabel]
-    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[StepDecision, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., pinned_results: _Optional[_Iterable[_Union[PinnedResult, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ..., fit_labels: _Optional[_Iterable[_Union[FitLabel, _Mapping]]] = ...) -> None: ...
+    schedule: _containers.RepeatedCompositeFieldContainer[Schedule]
+    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[StepDecision, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., pinned_results: _Optional[_Iterable[_Union[PinnedResult, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ..., fit_labels: _Optional[_Iterable[_Union[FitLabel, _Mapping]]] = ..., schedule: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ...) -> None: ...
+
+class Schedule(_message.Message):
+    __slots__ = ("step", "is_layered")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    IS_LAYERED_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    is_layered: bool
+    def __init__(self, step: _Optional[int] = ..., is_layered: bool = ...) -> None: ...
 
 class PinnedResult(_message.Message):
     __slots__ = ("header", "payload")
@@ -754,7 +764,7 @@ class RoundChoice(_message.Message):
     def __init__(self, step: _Optional[int] = ..., workers: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StepFinished(_message.Message):
-    __slots__ = ("step", "all_reduces", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage", "wait_seconds", "elapsed_seconds", "is_first")
+    __slots__ = ("step", "all_reduces", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage", "wait_seconds", "elapsed_seconds", "is_first", "extra_slices")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCES_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
@@ -768,6 +778,7 @@ class StepFinished(_message.Message):
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_SECONDS_FIELD_NUMBER: _ClassVar[int]
     IS_FIRST_FIELD_NUMBER: _ClassVar[int]
+    EXTRA_SLICES_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduces: int
     outcome: Outcome
@@ -781,7 +792,8 @@ class StepFinished(_message.Message):
     wait_seconds: float
     elapsed_seconds: float
     is_first: bool
-    def __init__(self, step: _Optional[int] = ..., all_reduces: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ..., wait_seconds: _Optional[float] = ..., elapsed_seconds: _Optional[float] = ..., is_first: bool = ...) -> None: ...
+    extra_slices: int
+    def __init__(self, step: _Optional[int] = ..., all_reduces: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ..., wait_seconds: _Optional[float] = ..., elapsed_seconds: _Optional[float] = ..., is_first: bool = ..., extra_slices: _Optional[int] = ...) -> None: ...
 
 class CollectiveKey(_message.Message):
     __slots__ = ("name", "index")

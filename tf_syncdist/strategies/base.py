@@ -160,7 +160,10 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         """
         if compiled_model is None:
             return step
-        return compiled_steps.compiled(compiled_model, step, self._tracer.replica_weighting)
+        tracer = self._tracer
+        # Several devices sum their gradients only after all of them are complete.
+        overlaps = tracer.capabilities.overlaps and len(self.extended.worker_devices) == 1
+        return compiled_steps.compiled(compiled_model, step, tracer.replica_weighting, overlaps)
 
     # Values.
 

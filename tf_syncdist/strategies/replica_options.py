@@ -4,8 +4,9 @@ import dataclasses
 
 from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.cutoff import CutoffPolicy, FullSync, is_fixed, serialize, waits_for_all
-from tf_syncdist.propagation import PriorityPropagation, Propagation
+from tf_syncdist.propagation import FifoPropagation, PriorityPropagation, Propagation
 from tf_syncdist.propagation import serialize as serialize_propagation
+from tf_syncdist.propagation.policies import NetworkPropagation
 from tf_syncdist.training.balancing.share_option import ShareOption
 from tf_syncdist.training.capabilities.step_capabilities import (
     StepCapabilities,
@@ -17,6 +18,14 @@ from tf_syncdist.training.job import options
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.runtime.step_exchanges import POLICIES
 from tf_syncdist.transport.session.session import SessionConfig
+
+
+def spans_hosts(role: ClusterRole) -> bool:
+    """Returns whether gradients cross a network.
+
+    All workers must agree on that, so `limit_gbps`, which may differ among them, does not count.
+    """
+    return role.num_workers > 1 and bool(role.standbys)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -31,7 +40,7 @@ class ReplicaOptions:
     whole_batches: bool
     synchronize_batch_norm: bool
     bucket_bytes: int | None
-    propagation: Propagation
+    given_propagation: Propagation | None
     compression: LowRankCompression | str | None
     deterministic: bool
     nonfinite: str
@@ -40,6 +49,8 @@ class ReplicaOptions:
     min_workers: int
     timeline: str | None
     connection: ConnectionOptions
+    default_propagation: Propagation = FifoPropagation()
+    uses_network: bool = False
 
     def __post_init__(self) -> None:
         if self.bucket_bytes is not None:
@@ -65,8 +76,21 @@ class ReplicaOptions:
         return capabilities_of(requested)
 
     @property
+    def propagation(self) -> Propagation:
+        return self.given_propagation or self.default_propagation
+
+    @property
     def is_prioritized(self) -> bool:
         return isinstance(self.propagation, PriorityPropagation)
+
+    @property
+    def _defers_by_default(self) -> bool:
+        return self.propagation == NetworkPropagation(defers=True)
+
+    @property
+    def _sends_at_once(self) -> bool:
+        """Whether a worker accumulates, factorizes or checks all gradients before it sends any."""
+        return bool(self.partial or self.elastic or self.low_rank() or self.nonfinite != "pass")
 
     @property
     def deals_batches(self) -> bool:
@@ -90,7 +114,19 @@ class ReplicaOptions:
         if self.synchronize_batch_norm:
             options.check_batch_norm(cutoff, self.partial)
         shares = self.worker_shares.in_cluster(role.num_workers)
-        return dataclasses.replace(self, cutoff=cutoff, pieces=pieces, worker_shares=shares)
+        chosen = dataclasses.replace(
+            self, cutoff=cutoff, pieces=pieces, worker_shares=shares, uses_network=spans_hosts(role)
+        )
+        return dataclasses.replace(chosen, default_propagation=chosen._default_propagation(role))
+
+    def _default_propagation(self, role: ClusterRole) -> Propagation:
+        if not self.uses_network or self._sends_at_once or self.bucket_bytes is not None:
+            return FifoPropagation()
+        # A deferred update would distort the step times that a cutoff or the shares depend on.
+        measures_steps = not waits_for_all(self.cutoff) or self.worker_shares.is_auto
+        # Host-local sums save more time than priorities, and need slices in a fixed order.
+        shares_host = any(len(standby.workers) > 1 for standby in role.standbys)
+        return NetworkPropagation(defers=not (measures_steps or shares_host))
 
     def parts_of_batch(self, num_workers: int) -> int:
         return self.pieces or self.cutoff.replicas_to_aggregate(num_workers)
@@ -104,8 +140,16 @@ class ReplicaOptions:
             prioritized=self.is_prioritized and num_workers > 1,
             whole_batches=self.deals_batches and num_workers > 1,
             has_shares=bool(self.worker_shares),
+            defers_by_default=self._defers_by_default,
+            overlaps=self._overlaps(num_workers),
         )
         return capabilities_of(step_options)
+
+    def _overlaps(self, num_workers: int) -> bool:
+        """Returns whether it pays to send gradients while the backward pass still runs."""
+        is_requested = self.is_prioritized and num_workers > 1
+        is_allowed = getattr(self.propagation, "overlap", True) and not self._sends_at_once
+        return is_allowed and (self.uses_network or is_requested)
 
     def session_config(self, role: ClusterRole, strategy: str) -> SessionConfig:
         # Workers compare this text when they join.
@@ -121,7 +165,7 @@ class ReplicaOptions:
             min_workers=self.min_workers,
             propagation=serialize_propagation(self.propagation),
             credit_bytes=getattr(self.propagation, "credit_bytes", 0),
-            steps_ahead=int(self.is_prioritized),
+            steps_ahead=int(self.is_prioritized or self._defers_by_default),
             timeline=options.timeline(self.timeline, role),
             strategy=strategy,
             elastic=self.elastic,

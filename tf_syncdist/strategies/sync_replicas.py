@@ -13,6 +13,7 @@ from tf_syncdist.cluster.ports import machine_of
 from tf_syncdist.cutoff import CutoffPolicy, waits_for_all
 from tf_syncdist.observability import advice
 from tf_syncdist.propagation import AutoPropagation, Propagation
+from tf_syncdist.propagation.policies import NetworkPropagation
 from tf_syncdist.strategies.base import KerasStrategy
 from tf_syncdist.strategies.replica_fit_hooks import ReplicaFitHooks
 from tf_syncdist.strategies.replica_input.division import InputDivision
@@ -55,7 +56,11 @@ from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.step.stock_optimizers import sums_gradients_first
 from tf_syncdist.training.step.traced_step import TracedStep
 from tf_syncdist.training.tf_internals import adapter
-from tf_syncdist.training.tf_internals.devices import are_gpus, local_devices
+from tf_syncdist.training.tf_internals.devices import (
+    allow_concurrent_operations,
+    are_gpus,
+    local_devices,
+)
 from tf_syncdist.training.tf_internals.variables import is_batch_statistic, optimizers_of
 
 # Batch normalization learns badly from the statistics of fewer examples.
@@ -149,10 +154,11 @@ class SyncReplicasStrategy(KerasStrategy):
             that port, it logs a message and falls back to the slower gRPC on the port in
             `TF_CONFIG`. With several workers on a machine, "auto" also sums their gradients
             locally, so that the network carries one sum per machine. Default: "auto".
-        propagation: The order in which gradients are sent (communication scheduling). On a slow
-            network, `tf_syncdist.propagation.PriorityPropagation()` prioritizes the gradients that
-            the next forward pass needs first, and "auto" measures whether that helps. See
-            docs/networks.md. Default: `FifoPropagation()`.
+        propagation: The order in which gradients are sent (communication scheduling): "auto", or
+            a policy from `tf_syncdist.propagation`. By default, a job on several hosts overlaps
+            the transfer with the backward pass and the next forward pass whenever that is faster,
+            with the same result. On one host, the default is `FifoPropagation()`. See
+            docs/networks.md.
         compression: "float16" or "bfloat16" halves the network traffic by rounding gradients to 11
             or 8 significant bits; they are still summed in float32. "low_rank" or
             `tf_syncdist.LowRankCompression(rank)` sends far less, but changes the updates more. Use
@@ -161,7 +167,7 @@ class SyncReplicasStrategy(KerasStrategy):
         bucket_bytes: Message size for gradients: smaller tensors are fused and larger ones are
             split. Default: 1/12 of the total gradient size, from 4 to 16 MiB, and less with more
             workers. On several machines without `ps` tasks, the default gives all machines equal
-            parts of up to 16 MiB.
+            parts of up to 16 MiB. With a value, `propagation` defaults to `FifoPropagation()`.
         deterministic: Whether to sum gradients in worker order instead of arrival order, so that
             repeating a job gives bit-identical results. Requires the gradients of all workers, so
             it cannot be combined with `backup_workers`. Default: `False`.
@@ -256,7 +262,7 @@ class SyncReplicasStrategy(KerasStrategy):
     ) -> None:
         given = ReplicaOptions(
             cutoff=options.policy(backup_workers, cutoff),
-            propagation=options.propagation(propagation),
+            given_propagation=options.propagation(propagation),
             worker_shares=ShareOption.checked(worker_shares),
             partial=partial,
             elastic=elastic,
@@ -294,6 +300,8 @@ class SyncReplicasStrategy(KerasStrategy):
         self._is_input_for_fit = self._optimizer_sums_gradients = False
         config = functools.partial(chosen.session_config, role, type(self).__name__)
         trace = options.record_trace(record_trace, role)
+        if chosen.capabilities(role.num_workers).overlaps:
+            allow_concurrent_operations()
         self._join(cluster_resolver, role, chosen.connection, config, trace)
         devices = local_devices()
         tracer = self._make_tracer(chosen, devices)
@@ -341,6 +349,8 @@ class SyncReplicasStrategy(KerasStrategy):
             nonfinite=chosen.nonfinite,
             overlaps=getattr(chosen.propagation, "overlap", True),
             chooses=isinstance(chosen.propagation, AutoPropagation),
+            must_defer=tracer.capabilities.must_defer,
+            has_schedules=isinstance(chosen.propagation, NetworkPropagation),
         )
         self._member.attach(self._controller, self._final_report)
         self._loop_checks = LoopChecks(lambda: tracer.replicas_in_update, tracer.say)

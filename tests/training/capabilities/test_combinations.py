@@ -24,7 +24,7 @@ QUICK = {
     for name, feature in FEATURES.items()
     for column in OPTIONS
     if combinations.effect_of(feature, column) is not Effect.SAME
-} | {("stateful_rnn", "`propagation`")}
+} | {(name, "`propagation`") for name in ("stateful_rnn", "synchronized_normalization")}
 
 
 def job(column, is_quick):

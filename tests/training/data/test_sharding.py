@@ -136,7 +136,7 @@ def test_input_without_labels_stays_a_tuple_of_one() -> None:
         ((one, other),) = next(iter(made))
         assert len(one.values) == len(other.values) == 2
     assert int(sharding.group(given, 3).cardinality()) == 1
-    passes = types.SimpleNamespace(may_end=False, begin_pass=lambda run: run)
+    passes = types.SimpleNamespace(begin_pass=lambda run: run)
     controller = types.SimpleNamespace(run=0, replays=lambda run: False, input=passes)
     watched = SkippingInput(None, controller, ends=False, alike=True, skips=True).watch(given)
     assert watched.element_spec == given.element_spec
@@ -159,7 +159,7 @@ def test_what_is_left_out_stays_out() -> None:
 
 def test_a_worker_that_is_behind_repeats_batches_with_parts_that_are_left_out() -> None:
     """Every second run is replayed."""
-    passes = types.SimpleNamespace(may_end=False, begin_pass=lambda run: run)
+    passes = types.SimpleNamespace(begin_pass=lambda run: run)
     controller = types.SimpleNamespace(run=0, replays=lambda run: run % 2, input=passes)
     given = tf.data.Dataset.range(3).map(lambda number: {"a": number, "b": None})
     watched = SkippingInput(None, controller, ends=False, alike=True, skips=True).watch(given)

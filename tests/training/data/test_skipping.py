@@ -31,10 +31,9 @@ class Job:
         self.has_said = threading.Event()
         self.end = 2**62
         self.run = 0
-        passes = types.SimpleNamespace(
-            may_end=False, begin_pass=lambda run: run, has_read=lambda *_: None
-        )
+        passes = types.SimpleNamespace(begin_pass=lambda run: run, has_read=lambda *_: None)
         controller = types.SimpleNamespace(input=passes, replays=lambda run: run < runs_over)
+        controller.settle = controller.end_input = lambda: None
         self.controller = controller
         self.has_found_end = threading.Event()
         source = Watched(self, controller, ends=True, alike=True, skips=True)

@@ -54,9 +54,11 @@ def test_all_stop_after_the_same_run_with_its_update_made(job: JobResult) -> Non
 
 
 def test_input_of_unknown_length_ends_for_all_alike(job: JobResult) -> None:
-    """Where it ends is found from what workers have finished, so no update waits."""
+    """Updates are deferred until a worker, which reads ahead, has found the end of its input."""
     assert job.common("unknown_length") == [[LAST, False]]
-    assert job.common("unknown_waits") == [False] * 2 * STEPS
+    for result in job.results.values():
+        waits = result["unknown_waits"]
+        assert len(waits) == 2 * STEPS and waits[0] and waits[STEPS]
 
 
 def test_where_a_function_reads_a_variable_updates_wait_no_longer(job: JobResult) -> None:
@@ -73,6 +75,5 @@ def test_that_is_said_once(job: JobResult) -> None:
         assert len(said) == (worker == 0), said
         # It comes with the last case, and not with any that looks from outside.
         if said:
-            assert "at the end of each step instead of overlapping" in said[0]
-            assert "with the next one: a tf.function uses" in said[0]
+            assert "at the end of each step: a tf.function outside of strategy.run uses" in said[0]
             assert lines.index("begins: in_function") < lines.index(said[0])

@@ -12,7 +12,7 @@ from tf_syncdist.aggregation.reduce.slice_sums import DenseSlice, SparseSlice, S
 from tf_syncdist.aggregation.rounds.round_events import Closed, Progress, RoundError, SliceKey
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.control.lineage import prevailing_lineage
-from tf_syncdist.propagation.queue import Urgency
+from tf_syncdist.propagation.queue import IN_ORDER, Urgency
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.message_socket import SMALL_BYTES
@@ -137,7 +137,8 @@ class Delivery(JobPart):
                 self._readers.setdefault(worker, frozenset())
             if self._is_near(worker, run) and worker not in served:
                 yields = outbox.is_own and self._waits_for_all and not self._in_order
-                if yields and not outbox.by_urgency and slot.nbytes > SMALL_BYTES:
+                by_priority = outbox.has_credit and slot.urgency.priority < IN_ORDER
+                if yields and not by_priority and slot.nbytes > SMALL_BYTES:
                     # Who is only being given a state does not hold anybody up.
                     awaited = self._streams.keys() & self._roster.awaited
                     others = [self._streams[w] for w in awaited]

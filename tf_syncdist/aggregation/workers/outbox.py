@@ -70,7 +70,9 @@ class Outbox:
             their way to the worker.
 
     Attributes:
+        has_credit: Whether the worker limits its unacknowledged contributions.
         by_urgency: Whether results leave by their urgency, so that other messages overtake them.
+            That starts with the first result that has a priority.
         is_closed: Whether nothing more can be put into it.
         refusal: With what the stream ends, if not in order.
         opened: The service's segments that the worker can read; `None` if it shares none.
@@ -97,7 +99,7 @@ class Outbox:
         # Messages, and what is to be done between them; each with what it counts for. `None` says
         # that nothing more comes.
         self._messages: queue.SimpleQueue[tuple[Any, int]] = queue.SimpleQueue()
-        self.by_urgency = credit_bytes > 0
+        self.has_credit, self.by_urgency = credit_bytes > 0, False
         self.refusal: Refused | None = None
         self._lock = threading.Lock()
         self._urgent: CreditQueue[Sent] | None = CreditQueue(credit_bytes) if credit_bytes else None
@@ -105,7 +107,8 @@ class Outbox:
 
     def put_result(self, message: Sent, urgency: Urgency, nbytes: int) -> None:
         """Appends a result with so many bytes of values, or what has to stand behind results."""
-        if self._urgent is None or urgency.priority == IN_ORDER:
+        self.by_urgency |= self.has_credit and urgency.priority < IN_ORDER
+        if self._urgent is None or not self.by_urgency or urgency.priority == IN_ORDER:
             self.put(message, is_result=True)
         elif not self.is_closed:
             with self._lock:
@@ -160,7 +163,7 @@ class Outbox:
             and len(message) <= SMALL_BYTES
             # Nothing is queued or being sent, so that this comes after all that was put before.
             and self._put_bytes == self._taken_bytes
-            and self._urgent is None
+            and not self.by_urgency
         ):
             if self.send_now(*earlier, message):
                 return

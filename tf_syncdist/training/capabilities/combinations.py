@@ -62,9 +62,7 @@ def _communicating(
     description: str, otherwise: Effect, compiled: Effect = Effect.SLOWER
 ) -> Feature:
     """Returns a feature that all-reduces in the forward pass."""
-    return Feature(
-        description, lambda step: step.all_reduces_in_loss, otherwise, Effect.SLOWER, compiled
-    )
+    return Feature(description, lambda step: step.all_reduces_in_loss, otherwise, compiled=compiled)
 
 
 FEATURES = {
@@ -78,6 +76,7 @@ FEATURES = {
     "whole_batch_metric": Feature(
         "a metric that needs the whole batch",
         lambda step: step.gathers_for_metrics,
+        deferred=Effect.SLOWER,
         compiled=Effect.SLOWER,
     ),
     "stateful_rnn": Feature("a stateful RNN", lambda step: step.keeps_rows, Effect.RAISES),

@@ -40,6 +40,8 @@ class StepOptions:
         whole_batches: Whether each worker slices batches of its own.
         has_learners: Whether the strategy averages models instead of gradients.
         has_shares: Whether workers may get unequal parts of a batch.
+        defers_by_default: Like `prioritized`, but chosen by the strategy, so it forbids nothing.
+        overlaps: Whether gradients cross a network, and are sent as soon as they are computed.
     """
 
     has_cutoff: bool = False
@@ -50,6 +52,8 @@ class StepOptions:
     whole_batches: bool = False
     has_learners: bool = False
     has_shares: bool = False
+    defers_by_default: bool = False
+    overlaps: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
@@ -62,6 +66,8 @@ class StepCapabilities:
         all_reduces_in_loss: Whether the forward pass may all-reduce values.
         reduces_gradients_early: Whether gradients may be all-reduced before the optimizer's call.
         updates_at_once: Whether the weights are up to date when a step returns.
+        must_defer: Whether the user has asked for deferred updates, and is told if they fail.
+        overlaps: Whether a step is rearranged so that gradients are ready early, at a small cost.
         gathers_for_metrics: Whether a metric may be given the global batch.
         keeps_rows: Whether a worker gets the same rows of every batch, as a stateful RNN requires.
         runs_eagerly: Whether `run_eagerly=True` executes the step without a graph.
@@ -77,6 +83,8 @@ class StepCapabilities:
     all_reduces_in_loss: Capability
     reduces_gradients_early: Capability
     updates_at_once: Capability
+    must_defer: bool
+    overlaps: bool
     gathers_for_metrics: Capability
     keeps_rows: Capability
     runs_eagerly: Capability
@@ -108,6 +116,10 @@ _PRIORITIZED = Capability(
     "with `propagation`, a step ends before the other workers' values have arrived",
     "Remove `propagation`",
 )
+_DEFERS = Capability(
+    "on several hosts, a step may end before the other workers' values have arrived",
+    "Pass `propagation=FifoPropagation()`",
+)
 _WHOLE_BATCHES = Capability(
     "`whole_batches` splits each worker's batches over consecutive updates",
     "Remove `whole_batches`",
@@ -133,8 +145,10 @@ def capabilities_of(options: StepOptions) -> StepCapabilities:
         waits_for_all=_unless(cutoff),
         all_reduces_in_loss=_unless(cutoff, partial),
         reduces_gradients_early=_unless(partial),
-        updates_at_once=_unless(prioritized),
-        gathers_for_metrics=_unless(elastic, cutoff, partial, prioritized),
+        updates_at_once=_unless(prioritized, (options.defers_by_default, _DEFERS)),
+        must_defer=options.prioritized,
+        overlaps=options.overlaps,
+        gathers_for_metrics=_unless(elastic, cutoff, partial),
         keeps_rows=_unless(
             elastic,
             (options.has_backup_workers, _BACKUP_WORKERS),

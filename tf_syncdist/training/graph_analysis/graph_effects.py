@@ -56,6 +56,13 @@ def has_exchange(function: Any) -> bool:
     return any(EXCHANGE_NAME in node.name for nodes in bodies for node in nodes)
 
 
+def has_nested_exchange(graph: tf.Graph) -> bool:
+    """Returns whether a function that the graph calls, directly or not, has an all-reduce."""
+    callers = (op for op in graph.get_operations() if op.type in op_types.CALLS)
+    called = (inner for op in callers for inner in subgraphs.called_by(op))
+    return any(EXCHANGE_NAME in op.name for one in called for op in subgraphs.operations_in(one))
+
+
 def nesting(root: Any) -> tuple[str, ...]:
     """Returns the kinds of graphs from the current one outwards to `root`, without it."""
     kinds = []

@@ -57,9 +57,9 @@ def check_range(name: str, value: float, least: float, most: float = math.inf) -
         raise ValueError(f"`{name}` must be {allowed}. Received: {name}={value}.")
 
 
-def propagation(given: Propagation | str | None) -> Propagation:
+def propagation(given: Propagation | str | None) -> Propagation | None:
     if given is None:
-        return FifoPropagation()
+        return None
     if given == "auto":
         return AutoPropagation()
     if not isinstance(given, FifoPropagation | PriorityPropagation):

@@ -16,9 +16,11 @@ from typing import Any
 import keras
 import tensorflow as tf
 
+from tf_syncdist.propagation.layer_groups import MAX_UNDIVIDED_BYTES
 from tf_syncdist.training.graph_analysis import graph_effects
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.losses.counts_ahead import CountsAhead
+from tf_syncdist.training.overlap.segmented_call import call_in_segments
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.datasets import composite_inputs
 from tf_syncdist.training.tf_internals.devices import are_gpus
@@ -95,8 +97,11 @@ def _take_over(model: keras.Model) -> None:
     _asked[model] = False
 
 
-def compiled(model: keras.Model, train_step: Callable, scale: Any) -> Callable:
-    """Returns a replica's step in which XLA compiles all but the all-reduces and the update."""
+def compiled(model: keras.Model, train_step: Callable, scale: Any, overlaps: bool) -> Callable:
+    """Returns a replica's step in which XLA compiles all but the all-reduces and the update.
+
+    If it `overlaps` with communication, a step with large gradients is compiled in segments.
+    """
 
     @adapter.own_code
     def step(data: Any) -> Any:
@@ -111,7 +116,12 @@ def compiled(model: keras.Model, train_step: Callable, scale: Any) -> Callable:
         traced = function.get_concrete_function(data, tf.TensorSpec([None], tf.float64))
         counts, scale.counts = scale.counts, None
         assert counts is not None
-        logs, gradients = traced(data, counts.emit(data, scale.sum_of_counts))
+        arguments = (data, counts.emit(data, scale.sum_of_counts))
+        if overlaps and divided.gradient_bytes > MAX_UNDIVIDED_BYTES:
+            tensors = filter(tf.is_tensor, tf.nest.flatten(arguments))
+            logs, gradients = call_in_segments(traced, list(tensors), divided.gradients)
+        else:
+            logs, gradients = traced(*arguments)
         divided.update(gradients)
         return logs
 
@@ -127,13 +137,21 @@ class DividedStep:
 
     Attributes:
         tables: The dense shape of each sparse (`IndexedSlices`) gradient; `None` for the others.
+        gradients: Each variable that has a gradient, with the tensors that hold the gradient.
     """
 
     tables: list[tf.TensorShape | None]
+    gradients: list[tuple[tf.Variable, list[tf.Tensor]]]
 
     def __init__(self, model: keras.Model, train_step: Callable) -> None:
         self._train_step = train_step
         self._optimizers = list(optimizers_of(model).values())
+
+    @property
+    def gradient_bytes(self) -> int:
+        """The size of the dense gradients."""
+        dense = (variable for variable, parts in self.gradients if len(parts) == 1)
+        return sum(variable.shape.num_elements() * variable.dtype.size for variable in dense)
 
     def update(self, gradients: Sequence) -> None:
         """Emits the weight update. A gradient that was sparse in `backward` may now be dense."""
@@ -167,10 +185,22 @@ class DividedStep:
             g.shape if isinstance(g, tf.IndexedSlices) and g.shape.is_fully_defined() else None
             for g in gradients
         ]
-        return logs, [
+        gradients = [
             g if table is None else (g.values, g.indices)
             for g, table in zip(gradients, self.tables, strict=True)
         ]
+        variables = self._variables or adapter.trained_by(self._optimizer)
+        self.gradients = [
+            (v.value if isinstance(v, keras.Variable) else v, _tensors_of(g))
+            for v, g in zip(variables, gradients, strict=False)
+            if g is not None
+        ]
+        return logs, gradients
+
+
+def _tensors_of(gradient: Any) -> list[tf.Tensor]:
+    leaves = tf.nest.flatten(gradient, expand_composites=True)
+    return [tf.convert_to_tensor(leaf) for leaf in leaves if leaf is not None]
 
 
 @contextlib.contextmanager

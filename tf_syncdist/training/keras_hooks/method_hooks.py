@@ -18,6 +18,7 @@ from tf_syncdist.errors import SyncDistError
 from tf_syncdist.training.keras_hooks import building, keras_call
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks, hooks_of
 from tf_syncdist.training.keras_hooks.keras_call import TRAINING_METHODS, KerasCall
+from tf_syncdist.training.overlap import scaled_updates
 from tf_syncdist.training.results import private_copies
 from tf_syncdist.training.saving.writers import writers
 from tf_syncdist.training.step.update import accumulating
@@ -229,6 +230,23 @@ def apply(
     gradients = _begin_update(optimizer, list(grads), variables)
     with accumulating(optimizer):
         return original(optimizer, gradients, variables, **kwargs)
+
+
+@adapter.own_code
+def apply_scaled(
+    original: Callable,
+    optimizer: keras.optimizers.LossScaleOptimizer,
+    /,
+    grads: Any,
+    trainable_variables: Any = None,
+) -> Any:
+    """Patches `LossScaleOptimizer.apply`, so that the all-reduce can precede its overflow check."""
+    hooks = hooks_of(adapter.strategy_of(optimizer))
+    if hooks is None:
+        return original(optimizer, grads, trainable_variables)
+    variables = None if trainable_variables is None else list(trainable_variables)
+    with scaled_updates.reducing_first(hooks.tracer, optimizer, list(grads), variables) as given:
+        return original(optimizer, given, variables)
 
 
 @adapter.own_code

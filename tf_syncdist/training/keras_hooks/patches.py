@@ -151,6 +151,12 @@ PATCHES = [
         "Gradients count by their examples, and an update outside of a step must be refused.",
     ),
     Patch(
+        keras.optimizers.LossScaleOptimizer,
+        "apply",
+        method_hooks.apply_scaled,
+        "Keras checks all gradients for overflow first, so none could be sent before the last.",
+    ),
+    Patch(
         _Optimizer,
         adapter.CLIP,
         method_hooks.clip,

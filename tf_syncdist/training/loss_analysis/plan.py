@@ -94,6 +94,7 @@ class LossPlan:
         all_reduces_in_step: Whether something must be exchanged that cannot be computed from the
             batch ahead of the step. XLA cannot compile such a step.
         has_one_update: Whether the step differentiates one loss, and calls an optimizer once.
+        has_several_updates: Whether it calls optimizers more than once.
         has_custom_gradient: Whether it uses `tf.custom_gradient`, which need not be linear.
     """
 
@@ -109,6 +110,7 @@ class LossPlan:
     gathers: bool = False
     all_reduces_in_step: bool = False
     has_one_update: bool = False
+    has_several_updates: bool = False
     has_custom_gradient: bool = False
 
     @property

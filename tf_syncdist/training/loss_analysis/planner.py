@@ -190,6 +190,7 @@ def _collect(
         all_reduces_in_step=bool(reduced or update_factors)
         or not _can_all_reduce_ahead(trace, edits),
         has_one_update=len(trace.targets) == len(trace.updates) == 1,
+        has_several_updates=len(trace.updates) > 1,
         has_custom_gradient=any(
             op.type == "IdentityN" and id(op) in trace.positions
             for op in subgraphs.operations_in(trace.graph)

@@ -328,7 +328,7 @@ class LearnerTracer(StepTracer):
         return step
 
     def _as_sent(self, value: tf.Tensor) -> tf.Tensor:
-        if self._compression is not _BLOCKS or value.dtype != tf.float32:
+        if self.compression is not _BLOCKS or value.dtype != tf.float32:
             return super()._as_sent(value)
         flat = tf.reshape(value, [-1])
         spec = tf.TensorSpec([-(-value.shape.num_elements() // int8_blocks.VALUES)], _BLOCKS)

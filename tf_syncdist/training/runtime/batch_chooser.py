@@ -58,7 +58,9 @@ class BatchChooser:
     def begin_pass(self) -> int:
         """Starts a new pass over the input; returns its ID, which is its first step."""
         passes = self.controller.input
-        passes.may_end = passes.may_end or self.ends
+        if self.ends:
+            # The job may wait for this worker's last step before it starts the pass.
+            self.controller.settle()
         self._was_read, self._is_read, self._is_behind = self._is_read, False, False
         self._first_step = self.controller.run if self._first_step is None else 0
         self._has_padded = False
@@ -76,6 +78,7 @@ class BatchChooser:
         step = max(max(begin, self._first_step or 0) + index, self.controller.run)
         self._place, self._is_in_step = (begin, step), step == begin + index
         if self.ends and not self.session.enter_step(begin, step):
+            self.controller.end_input()
             return Choice.END
         patience = _MOST_BEHIND if self.ends and not self._is_behind else 0
         self._is_behind = self.skips and has_read and self.controller.replays(step + patience)
@@ -106,6 +109,7 @@ class BatchChooser:
         if is_short and has_read:
             self.take()
             return True
+        self.controller.end_input()
         input_pass, step = self._place
         self.session.enter_pass(input_pass, end=step, is_common=self.alike and not is_short)
         if self.session.wait_without_input(input_pass, step):

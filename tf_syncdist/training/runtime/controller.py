@@ -10,13 +10,16 @@ from typing import Any
 
 import numpy as np
 
+from tf_syncdist.errors import WaitTimeoutError
 from tf_syncdist.observability.reports import LocalReport
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.balancing.speed_meter import SpeedMeter
 from tf_syncdist.training.runtime.common_notices import CommonNotices
+from tf_syncdist.training.runtime.hidden_waits import HiddenWaits
 from tf_syncdist.training.runtime.input_passes import InputPasses
 from tf_syncdist.training.runtime.interfaces import StepRecord, VariableStore
+from tf_syncdist.training.runtime.outside_reads import OutsideReads
 from tf_syncdist.training.runtime.propagation_chooser import PropagationChooser
 from tf_syncdist.training.runtime.state_sync import StateSync
 from tf_syncdist.training.runtime.step_exchanges import RunExchanges, RunTimeline, zeros
@@ -59,6 +62,8 @@ class RunController:
 
     Attributes:
         offers_early: Whether parts of an exchange may be offered before all of it is there.
+        has_schedules: Whether the job chooses between large buckets and the layered schedule.
+        is_layered: Whether the current step uses the latter; always true without that choice.
         share: How much of its last run's batch this worker has computed.
         state: Restores and serves the training state.
         notices: Logs messages once; `say_once` is its method.
@@ -70,13 +75,15 @@ class RunController:
         self,
         session: Session,
         store: VariableStore,
-        cut: Callable[[Sequence[TensorSpec], Sequence[int] | None], ExchangePlan],
+        cut: Callable[..., ExchangePlan],
         on_begin: Callable[[], None],
         on_notice: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
         nonfinite: str = "pass",
         overlaps: bool = True,
         chooses: bool = False,
+        must_defer: bool = True,
+        has_schedules: bool = False,
     ) -> None:
         self.run, self.share = 0, 0.0
         self.error: BaseException | None = None
@@ -90,7 +97,9 @@ class RunController:
         self.speed = SpeedMeter()
         self.after_round: Callable[[int], None] = lambda outcome: None
         self._executed: weakref.WeakSet[StepRecord] = weakref.WeakSet()
-        self._updates_at_once = False
+        self._must_defer = must_defer
+        self.has_schedules, self.is_layered = has_schedules, True
+        self._outside_reads, self._hidden_waits = OutsideReads(), HiddenWaits()
         # The functions of which it was said that they are executed whole.
         self._explained: weakref.WeakSet[StepRecord] = weakref.WeakSet()
         self.offers_early = overlaps and not self._exchanges.looks
@@ -100,14 +109,15 @@ class RunController:
         self._clock = clock
         session.on_state_request = self.answer_state_requests
         self._plans: dict[tuple, ExchangePlan] = {}
+        self._large_buckets: dict[tuple, ExchangePlan | None] = {}
         self._mode = Mode.COMPUTE
         self._timeline = RunTimeline(session.config.timeline)
         self._auto = PropagationChooser(session, self.say_once) if chooses else None
-        self._begun_at = self._sent_at = self._received_at = 0.0
+        self._begun_at = self._applied_at = self._sent_at = self._received_at = 0.0
         # The run whose update waits for the next one.
         self._pending: RunExchanges | None = None
         # Whoever reads a variable, and makes the pending update first, may be on any thread.
-        self._lock = threading.RLock()
+        self._lock = threading.Condition()
         self._settles = False
         self._is_past_end = self._is_idle = False
         self._computed = 0
@@ -120,6 +130,16 @@ class RunController:
         if key not in self._plans:
             self._plans[key] = self._cut(*key)
         return self._plans[key]
+
+    def large_buckets(self, specs: Sequence[TensorSpec]) -> ExchangePlan | None:
+        """Returns the plan for steps that are not layered; `None` if it is the same as `plan`'s."""
+        if not self.has_schedules:
+            return None
+        key = tuple(specs)
+        if key not in self._large_buckets:
+            large = self._cut(key, None, layered=False)
+            self._large_buckets[key] = None if large == self.plan(key) else large
+        return self._large_buckets[key]
 
     # Called by the graph, in this order.
 
@@ -138,7 +158,8 @@ class RunController:
                 self._session.is_first_step = True
             self._exchanges.begin(self.run, site)
             self.answer_state_requests()
-            if self._pending is not None and self._pending.site is not site:
+            # Another thread may apply the update at any time.
+            if (pending := self._pending) is not None and pending.site is not site:
                 self.settle()
             self._is_past_end = self.input.is_past(self.run)
             if not self._is_past_end:
@@ -152,6 +173,7 @@ class RunController:
                 mode = self._decide(site)
             if self._auto is not None and site.deferral is not None and not self._is_past_end:
                 self._auto.begin(self.run, sum(site.deferral.plan.num_slices))
+            self.is_layered = not self.has_schedules or self._session.job_state.is_layered(self.run)
             self._begun_at = self._clock()
             self._exchanges.gives = mode is Mode.COMPUTE
             self.share = float(sum(shares or [1])) if mode is Mode.COMPUTE else 0.0
@@ -221,6 +243,8 @@ class RunController:
             # TensorFlow may use the memory of the settings again.
             self._exchanges.leave(used, [np.array(s) for s in settings])
             self._sent_at = self._clock()
+            since = max(self._begun_at, self._applied_at)
+            self._hidden_waits.add_step(self._sent_at - since, since == self._begun_at)
             self._timeline.computed(self.run, self._begun_at)
 
     # Called by the graph of a run that continues the one before, in this order. What they are given
@@ -233,14 +257,21 @@ class RunController:
     def pending_part(self, number: int, *token: np.ndarray) -> list[np.ndarray]:
         with remember_first_error(self):
             self._timeline.applied()
+            started = self._clock()
             found = self._pending.receive_part(number)
+            if self.is_running:
+                self._hidden_waits.add_wait(self._clock() - started)
             self._timeline.applies(self._pending.run, self._pending.plan.buckets[number])
             return [*map(np.asarray, token), *found]
 
     def finish_pending(self, *token: np.ndarray) -> list[np.ndarray]:
         with remember_first_error(self):
             self._timeline.applied()
-            pending, self._pending = self._pending, None
+            with self._lock:
+                pending, self._pending = self._pending, None
+                self._lock.notify_all()
+            self._applied_at, session = self._clock(), self._session
+            session.wait_seconds = max(0.0, session.wait_seconds - self._hidden_waits.take())
             if pending.lost:
                 # What this run computes begins with nonsense, so it goes to nobody. Another state
                 # takes its place when all of it is done, and not while it still writes.
@@ -303,7 +334,9 @@ class RunController:
             else:
                 self._pending = copy.copy(self._exchanges)
                 in_order = self._auto is not None and self._auto.in_order
-                if self.input.may_end or self._updates_at_once or in_order:
+                if why_not := self._outside_reads.why_not_deferred(site.deferral.variables):
+                    self.explain_no_overlap(why_not)
+                if why_not or self.input.is_ending or in_order:
                     self.settle()
                 if in_order:
                     waited = self._received_at - self._sent_at
@@ -336,13 +369,40 @@ class RunController:
             if pending.lost:
                 self.state.catch_up()
 
-    def update_at_once(self, why: str) -> None:
+    def update_at_once(self, variable: Any, why: str) -> None:
+        """Stops deferring the updates of a variable, and returns when it is up to date."""
+        self._outside_reads.add(variable, why)
+        pending = self._pending
+        if pending is None or id(variable) not in pending.site.deferral.variables:
+            return
+
+        def is_free() -> bool:
+            return self._pending is not pending or not self.is_running or self.error is not None
+
+        with self._lock:
+            # A step that is running applies the update on another thread.
+            if not self._lock.wait_for(is_free, self._session.config.timeout_seconds):
+                raise WaitTimeoutError(
+                    f"The previous step's update was not applied in time, and {why}. Pass "
+                    "`propagation=FifoPropagation()`, which does not defer updates."
+                )
         self.settle()
-        self._updates_at_once = True
-        self.say_once(
-            "updates are applied at the end of each step instead of overlapping with the next "
-            f"one: {why}"
-        )
+
+    def end_input(self) -> None:
+        """Stops deferring updates until the next pass, because this one's input is ending.
+
+        The job decides where a pass ends from the steps that its workers have completed.
+        """
+        self.input.is_ending = True
+        self.settle()
+
+    def explain_no_overlap(self, why: str) -> None:
+        """Logs why an update is not deferred, if the user has asked for that."""
+        if self._must_defer:
+            self.say_once(
+                "the weight update cannot overlap with the next step and is applied at the end of "
+                f"each step: {why}"
+            )
 
     def drop_deferred_update(self) -> None:
         """Discards the deferred update, because a restored state contains it."""
@@ -407,6 +467,7 @@ class RunController:
         with self._lock:
             self.error, self.is_running = None, False
             self._pending = None
+            self._lock.notify_all()
             self.state.freeze(False)
 
     def abandon(self, until: int) -> None:
@@ -434,6 +495,10 @@ class RunController:
         """Returns how an exchange travels now, of which a trace knows how it may."""
         in_order = self._auto is not None and self._auto.in_order
         plan = self.plan(plan.specs) if in_order else plan
+        if (large := self.large_buckets(plan.specs)) is not None:
+            layered = self.plan(plan.specs) if plan is large else plan
+            self._session.extra_slices = max(0, sum(layered.num_slices) - sum(large.num_slices))
+            plan = layered if self.is_layered else large
         shares = self._session.shares
         return plan if shares is None else shares.shared_out(self.run, plan)
 

@@ -66,13 +66,12 @@ class InputPasses:
     """Knows of input that was read ahead, and of the pass that is being read.
 
     Attributes:
-        may_end: Whether input of unknown length is being read. Where it ends is decided from what
-            workers have finished, so no update waits for the next run then.
+        is_ending: Whether this worker has found the end of a pass over input of unknown length.
         times: How long this worker waits for input.
     """
 
     def __init__(self, session: Session) -> None:
-        self.may_end = False
+        self.is_ending = False
         self.times = InputTimes(session)
         self._session = session
         self._pass: int | None = None
@@ -83,7 +82,7 @@ class InputPasses:
         """Is called where input is read anew; what was agreed about the last one has served."""
         self.times.pause()
         self._read_ahead.clear()
-        self.may_end = False
+        self.is_ending = False
         if self._pass is not None and run > self._pass:
             self._session.enter_pass(self._pass + 1)
             self._before, self._pass = self._pass, None
@@ -91,7 +90,7 @@ class InputPasses:
     def restart(self, run: int) -> None:
         """Leaves all passes after a failed `fit`, in which workers may have entered other ones."""
         self._read_ahead.clear()
-        self.may_end = False
+        self.is_ending = False
         self._before, self._pass = run, None
         self._session.enter_pass(run)
 

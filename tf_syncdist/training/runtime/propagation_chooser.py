@@ -4,11 +4,10 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from tf_syncdist.training.runtime.hidden_waits import FORWARD_SHARE
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.session.session import Session
 
-# Forward takes about a third of a step's computing; what is hidden behind it is gained.
-_FORWARD_SHARE = 1 / 3
 # What a slice costs all processes of a machine together, in CPU time.
 _SLICE_SECONDS = 0.0005
 # Less is not worth the slices, and cannot be told from noise.
@@ -29,7 +28,7 @@ def choose(measured: Sequence[tuple[float, float]], num_slices: int) -> tuple[bo
         return False, "nothing was measured"
     compute = max(seconds for seconds, _ in measured)
     exposed = min(seconds for _, seconds in measured)
-    hidden = min(exposed, compute * _FORWARD_SHARE)
+    hidden = min(exposed, compute * FORWARD_SHARE)
     cost = num_slices * _SLICE_SECONDS
     found = (
         f"each step takes {compute + exposed:.3f} s, of which {exposed:.3f} s are spent waiting "

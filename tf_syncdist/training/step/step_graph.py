@@ -8,7 +8,6 @@
 which optimizers apply the result. A function without exchange is called as it is.
 """
 
-import functools
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -41,19 +40,24 @@ def run_in_graph(
     site = TracedStep()
     is_keras_training = runs.replica_weighting is not None and not runs.stays_local()
 
-    def trace(begin: Callable[[], None] = lambda: None) -> Any:
-        def compute() -> Any:
+    def trace() -> Any:
+        def compute(schedule: tf.Tensor | None) -> Any:
             site.reset()
+            site.schedule = schedule
             runs.fold_seed()
             with runs.at(site), graph_effects.ordering_calls():
-                begin()
                 result = fn()
                 runs.combine_assigned(averaged)
                 if keeps_in_lockstep:
                     runs.keep_in_lockstep()
                 return result
 
-        return tf.function(compute, autograph=False).get_concrete_function()
+        has_schedules = runs.controller is not None and runs.controller.has_schedules
+        needs_schedule = site.deferral is not None or has_schedules
+        argument = tf.TensorSpec((), tf.int32) if needs_schedule else None
+        traced = tf.function(compute, autograph=False).get_concrete_function(argument)
+        site.schedule = None
+        return traced
 
     traced = _trace(runs, site, trace)
     if is_keras_training and not averaged:
@@ -73,7 +77,8 @@ def run_in_graph(
     if site.deferral is not None:
         with runs.at(site):
             update = site.deferral.prepare()
-        writes += graph_effects.count_writes(update)
+        if not site.deferral.is_also_in_step:
+            writes += graph_effects.count_writes(update)
         # What an optimizer holds is used there only; whoever takes over a state needs it as well.
         known = {id(v) for v in site.variables}
         site.variables += [v for v in update.graph.variables if id(v) not in known]
@@ -110,6 +115,10 @@ def run_in_graph(
         except Exception as e:  # noqa: BLE001 - whatever an optimizer of the user's own objects to
             site.unlike_replay = f"the optimizer cannot apply stored results ({e})"
 
+    def begin(*shares: float) -> list[np.ndarray]:
+        mode = runs.controller.begin(site, *shares)
+        return [np.array(mode, np.int32), np.array(runs.controller.is_layered, np.int32)]
+
     def finish(values: Sequence[tf.Tensor]) -> None:
         after = graph_effects.last_call()
         with tf.control_dependencies([after] if after is not None else []):
@@ -119,8 +128,12 @@ def run_in_graph(
         with tf.control_dependencies([done]):
             runs.token.assign_add(1, read_value=False)
 
-    def computed(traced: Any = traced) -> Any:
-        result = traced()
+    def computed() -> Any:
+        if site.deferral is None:
+            result = _call(traced, schedule)
+        else:
+            is_pending = tf.equal(mode, Mode.CONTINUE)
+            result = site.deferral.call_after_update(traced, schedule, is_pending)
         flat = tf.nest.flatten(result, expand_composites=True)
         finish([o for o in flat if tf.is_tensor(o)])
         return result
@@ -140,22 +153,17 @@ def run_in_graph(
             )
         ready.append(tf.cond(is_cold, lambda: site.warm_up() or is_cold, lambda: is_cold))
     with tf.control_dependencies(ready):
-        (mode,) = adapter.call_python(
-            lambda *shares: [np.array(runs.controller.begin(site, *shares), np.int32)],
-            runs.shares,
-            [tf.TensorSpec((), tf.int32)],
-            "begin_run",
-        )
-    choice = skipped
-    branches = {} if site.unlike_replay else {Mode.REPLAY: functools.partial(skipped, replay)}
-    branches[Mode.COMPUTE] = computed
-    if site.deferral is not None:
-        steady = trace(lambda: site.deferral.emit_update(mode))
-        branches[Mode.CONTINUE] = functools.partial(computed, steady)
+        scalar = tf.TensorSpec((), tf.int32)
+        mode, schedule = adapter.call_python(begin, runs.shares, [scalar, scalar], "begin_run")
+
+    def not_computed() -> Any:
+        if site.unlike_replay:
+            return skipped()
+        return tf.cond(tf.equal(mode, Mode.REPLAY), lambda: skipped(replay), skipped)
+
     # tf.switch_case would send a batch that is on a GPU through the host.
-    for value, branch in branches.items():
-        choice = functools.partial(tf.cond, tf.equal(mode, value), branch, choice)
-    return choice()
+    computes = tf.equal(mode, Mode.COMPUTE) | tf.equal(mode, Mode.CONTINUE)
+    return tf.cond(computes, computed, not_computed)
 
 
 def check_not_compiled() -> None:
@@ -168,30 +176,42 @@ def check_not_compiled() -> None:
         )
 
 
+def _call(traced: Any, schedule: tf.Tensor | int = 0) -> Any:
+    """Calls a trace that has no previous update to wait for."""
+    (argument,), _ = traced.structured_input_signature
+    return traced(None if argument is None else tf.convert_to_tensor(schedule))
+
+
 def _called_alone(runs: StepTracer, traced: Any) -> Any:
-    """Calls a function that is no run; an update that waits for the next run is made first."""
+    """Calls a function that is not a training step, after any deferred update."""
     if runs.capabilities.updates_at_once:
-        return traced()
+        return _call(traced)
+    if adapter.is_compiled():
+        # XLA cannot call Python to apply the update.
+        for variable in runs.registry.containers(traced.graph.variables):
+            runs.forbid_deferral(variable, "a function with jit_compile=True")
+        return _call(traced)
     with tf.control_dependencies([runs.token.read_value()]):
         settled = tf.numpy_function(runs.controller.settle, [], [])
     with tf.control_dependencies([settled]):
-        return traced()
+        return _call(traced)
 
 
 def _trace(runs: StepTracer, site: TracedStep, trace: Callable[[], Any]) -> Any:
-    """Traces a training function; its update waits for the next run, if it may."""
-    if not (runs.capabilities.updates_at_once or runs.stays_local()):
-        site.deferral = DeferredUpdate(runs.strategy, runs.controller)
+    """Traces a training function, and defers its update if the job and the function allow it."""
+    capabilities, weighting = runs.capabilities, runs.replica_weighting
+    if not (capabilities.updates_at_once or runs.stays_local()):
+        site.deferral = DeferredUpdate(runs.strategy, runs.controller, capabilities.must_defer)
+        if weighting is not None and weighting.planned.plan.has_several_updates:
+            site.deferral.refuse("the step has several updates")
     traced = trace()
-    if site.deferral is None or not site.exchanges:
+    if site.deferral is None:
         return traced
     is_complete = site.deferral.check(traced.graph)
-    if site.deferral.why_not:
-        runs.controller.say_once(
-            "the weight update cannot overlap with the next step and is applied at the end of each "
-            f"step: {site.deferral.why_not}"
-        )
+    if why_not := site.deferral.why_not:
         site.deferral = None
+        if site.exchanges:
+            runs.controller.explain_no_overlap(why_not)
     return traced if is_complete else trace()
 
 

@@ -65,6 +65,7 @@ class StepTracer:
         compression: The dtype in which float32 values are sent.
 
     Attributes:
+        compression: The argument.
         controller: Takes the worker through its steps; set only in a job of several workers.
         updates: Handles the updates of optimizers.
         batch_statistics: How batch normalization treats the replicas.
@@ -91,7 +92,7 @@ class StepTracer:
         self.batch_statistics = BatchStatistics()
         self.updates = self.update_class(self)
         self._workers_in_update = host.workers_in_update
-        self._compression = compression
+        self.compression = compression
         with tf.init_scope():
             self.token = tf.Variable(0, dtype=tf.int64, trainable=False, name="tf_syncdist_run")
             # When the first and the last step ended, for a worker without a service.
@@ -248,7 +249,8 @@ class StepTracer:
         stay_sparse = [allows_sparse and isinstance(v, tf.IndexedSlices) for v in values]
         if site.deferral is not None and not site.replaying:
             nesting = graph_effects.nesting(site.root)
-            held = site.deferral.hold(reduce_op, values, wire, stay_sparse, bool(nesting))
+            are_gradients = self.updates.reduces_gradients and reduce_op == _SUM
+            held = site.deferral.hold(values, wire, stay_sparse, are_gradients, bool(nesting))
             if held is not None:
                 site.exchanges.append(nesting)
                 return held
@@ -338,16 +340,20 @@ class StepTracer:
             return
         if self.context.is_probe and not tf.executing_eagerly():
             return
-        if tf.executing_eagerly():
-            if self.controller.is_pending(id(variable)):
-                self.controller.settle()
-        elif variable.trainable and not adapter.in_symbolic_scope() and not self.stays_local():
-            # Later calls of this function cannot be observed, so no update may be deferred.
-            with tf.init_scope():
-                self.controller.update_at_once(
-                    f"a tf.function uses the variable {variable.name.split(':')[0]!r} outside of "
-                    "strategy.run"
-                )
+        if not tf.executing_eagerly():
+            if not adapter.in_symbolic_scope() and not self.stays_local():
+                # Later calls of this function cannot be observed.
+                self.forbid_deferral(variable, "a tf.function outside of strategy.run")
+        elif self.controller.is_running:
+            self.forbid_deferral(variable, "Python code that runs during a step")
+        elif self.controller.is_pending(id(variable)):
+            self.controller.settle()
+
+    def forbid_deferral(self, variable: tf.Variable, user: str) -> None:
+        """Keeps `variable` up to date at the end of every step, because `user` reads it."""
+        why = f"{user} uses the variable {variable.name.split(':')[0]!r}"
+        with tf.init_scope():
+            self._active_controller.update_at_once(variable, why)
 
     def on_update(self, variable: tf.Variable, by: Any) -> None:
         """Hook that is called after `strategy.extended.update` of `variable`, with result `by`."""
@@ -371,8 +377,8 @@ class StepTracer:
         if isinstance(value, tf.IndexedSlices):
             return tf.IndexedSlices(self._as_sent(value.values), value.indices, value.dense_shape)
         dtype = graph_effects.SUM_DTYPES[value.dtype]
-        is_compressed = dtype == tf.float32 and self._compression
-        return tf.cast(value, self._compression if is_compressed else dtype)
+        is_compressed = dtype == tf.float32 and self.compression
+        return tf.cast(value, self.compression if is_compressed else dtype)
 
     def _as_summed(self, result: tf.Tensor, value: tf.Tensor) -> tf.Tensor:
         return tf.cast(result, graph_effects.SUM_DTYPES[value.dtype])
@@ -401,9 +407,47 @@ class StepTracer:
         if not all(value.shape.is_fully_defined() for value in wire):
             return self._exchange_of_unknown_shapes(site, wire)
         plan = controller.plan(table_rows.specs_of(wire))
-        likes = table_rows.part_specs(plan.specs)
-        parts = self.emit_buckets(site, plan, wire, controller.exchange_last, likes=likes)
+        parts = self.by_schedule(site, plan, wire, lambda: self._exchange_now(site, plan, wire))
         return table_rows.from_parts(plan.specs, parts)
+
+    def _exchange_now(
+        self, site: TracedStep, plan: ExchangePlan, wire: Sequence[tf.Tensor]
+    ) -> list[tf.Tensor]:
+        likes = table_rows.part_specs(plan.specs)
+        send_rest = self._active_controller.exchange_last
+        return self.emit_buckets(site, plan, wire, send_rest, likes=likes)
+
+    def by_schedule(
+        self,
+        site: TracedStep,
+        plan: ExchangePlan,
+        wire: Sequence[tf.Tensor],
+        layered: Callable[[], list[tf.Tensor]],
+    ) -> list[tf.Tensor]:
+        """Emits an all-reduce for each schedule, so that large buckets need fewer Python calls.
+
+        `layered` emits the all-reduce of `plan`. Returns the results of the one that is executed.
+        """
+        large = self._active_controller.large_buckets(plan.specs)
+        if large is None:
+            return layered()
+        if site.schedule is None or graph_effects.nesting(site.root):
+            # The controller regroups the values if the step turns out to be layered.
+            return self._exchange_now(site, large, wire)
+        previous = site.last_exchange
+
+        def branch(emit: Callable[[], list[tf.Tensor]]) -> list[tf.Tensor]:
+            site.last_exchange = None
+            return emit()
+
+        with tf.control_dependencies([] if previous is None else previous.awaited()):
+            parts = tf.cond(
+                site.schedule > 0,
+                lambda: branch(layered),
+                lambda: branch(lambda: self._exchange_now(site, large, wire)),
+            )
+        site.last_exchange = graph_effects.Emitted(parts[0].op, site.root)
+        return parts
 
     def _exchange_of_unknown_shapes(self, site: TracedStep, wire: Sequence[Any]) -> list[Any]:
         """Emits an all-reduce that is planned at run time.
@@ -432,7 +476,6 @@ class StepTracer:
         wire: Sequence[tf.Tensor],
         send_rest: Callable[[ExchangePlan, int, Sequence[np.ndarray]], Any],
         settings: Sequence[tf.Tensor] = (),
-        after: Sequence[tf.Tensor] = (),
         likes: Sequence[tf.TensorSpec] = (),
     ) -> list[tf.Tensor]:
         """Emits an all-reduce that sends each bucket as soon as backpropagation has computed it.
@@ -443,7 +486,6 @@ class StepTracer:
             wire: The values, in the dtypes in which they are sent.
             send_rest: Called with the index of a bucket and all values from that bucket on.
             settings: Passed to `send_rest` ahead of the values.
-            after: Tensors that must have been computed before anything is sent.
             likes: The shapes and dtypes of the results.
         """
         controller = self._active_controller
@@ -451,13 +493,10 @@ class StepTracer:
         last = max(len(plan.buckets) - 1, 0) if controller.offers_early else 0
         for number, bucket in enumerate(plan.buckets[:last]):
             offer = functools.partial(controller.offer, plan, number)
-            # The controller takes as many arrays as the bucket has, and ignores the others.
-            parts = table_rows.to_parts(wire[t] for t in bucket.tensors)
-            self._emit(site, offer, [*parts, *after], ())
-            after = ()
+            self._emit(site, offer, table_rows.to_parts(wire[t] for t in bucket.tensors), ())
         rest = table_rows.to_parts(wire[t] for b in plan.buckets[last:] for t in b.tensors)
         send = functools.partial(send_rest, plan, last)
-        return self._emit(site, send, [*settings, *rest, *after], likes)
+        return self._emit(site, send, [*settings, *rest], likes)
 
     def _emit(
         self,
@@ -466,11 +505,16 @@ class StepTracer:
         inputs: Sequence[tf.Tensor],
         likes: Sequence[tf.Tensor],
     ) -> list[tf.Tensor]:
-        function = self._only_in_step(send)
+        count = len(inputs)
+        function = self._only_in_step(lambda arrays: send(arrays[:count]))
         if tf.executing_eagerly():
             return adapter.call_python(function, inputs, likes)
         # All-reduces are numbered as they are executed, so all workers need the same order.
         previous = site.last_exchange
+        is_outermost = tf.compat.v1.get_default_graph() is site.root
+        if previous is None and site.deferral is not None and is_outermost:
+            # The aggregator must learn that the previous step is complete before this one sends.
+            inputs = [*inputs, site.schedule]
         with tf.control_dependencies([] if previous is None else previous.awaited()):
             results = adapter.call_python(function, inputs, likes, graph_effects.EXCHANGE_NAME)
         site.last_exchange = graph_effects.Emitted(results[0].op if likes else results, site.root)

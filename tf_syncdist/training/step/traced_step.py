@@ -72,6 +72,8 @@ class TracedStep:
         tables: The identities of those variables whose reduced gradient is sparse.
         averaged: Variables that it changes without an optimizer, if it has no graph.
         deferral: Its update, if that is made in the next run.
+        schedule: While it is traced, an int32 that is 1 if the step is layered, and 0 otherwise. It
+            is available only when the previous step's update has been applied.
         replay: Emits what a run does that does not compute, if that is no update by optimizers.
         warm_up: Emits what a worker does that comes to a job, before anybody waits for it.
         graph: If a step that is called eagerly has one: what it was traced for, and the function.
@@ -141,6 +143,7 @@ class TracedStep:
 
     def _begin(self, replaying: bool) -> None:
         self.root = tf.compat.v1.get_default_graph()
+        self.schedule: tf.Tensor | None = None
         self.last_exchange: graph_effects.Emitted | None = None
         self.num_updates = 0
         self.replaying = replaying

@@ -23,12 +23,12 @@ import tensorflow as tf
 from tf_syncdist.training.capabilities.step_capabilities import StepCapabilities
 from tf_syncdist.training.step import clipping, fused_updates, sparse_updates, table_rows
 from tf_syncdist.training.step.context import StepContext, ThreadState
-from tf_syncdist.training.step.traced_step import TracedStep
+from tf_syncdist.training.step.deferred_update_graph import AllReduceEmitter
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.replacing import replaced_here
 
 
-class UpdateHost(Protocol):
+class UpdateHost(AllReduceEmitter, Protocol):
     """The part of `StepTracer` that `UpdateSequence` uses."""
 
     context: StepContext
@@ -44,9 +44,6 @@ class UpdateHost(Protocol):
 
     def count_if_alone(self) -> None:
         """Counts a step locally if there is no aggregator to count it."""
-
-    def emit_buckets(self, traced_step: TracedStep, *args: Any, **kwargs: Any) -> list[tf.Tensor]:
-        """Adds graph ops that all-reduce gradients in buckets, overlapping backpropagation."""
 
 
 class _Progress(ThreadState):
@@ -127,16 +124,8 @@ class UpdateSequence:
         progress.were_sparse = table_rows.which_are_rows(gradients)
         self.explain_summed_rows(optimizer, gradients)
         traced_step = self._context.site
-        if (
-            traced_step
-            and traced_step.deferral
-            and optimizer.global_clipnorm
-            and self.clips_later(optimizer)
-        ):
-            # P3 would update some variables before the gradients of the others have arrived.
-            traced_step.deferral.refuse(
-                "`global_clipnorm` needs all gradients before the first update"
-            )
+        if traced_step and traced_step.deferral:
+            traced_step.deferral.check_optimizer(optimizer, variables, self.clips_later(optimizer))
         for variable in variables:
             if getattr(variable, "overwrite_with_gradient", False):
                 self._overwritten[id(variable.value)] = variable.value
@@ -269,8 +258,8 @@ class UpdateSequence:
             iterations = tf.convert_to_tensor(optimizer.iterations.value)
             return traced_step.deferral.update_all(gradients, rate, iterations)
         if traced_step.deferral is not None and traced_step.deferral.takes(gradients):
-            emit = functools.partial(self._host.emit_buckets, traced_step)
-            return traced_step.deferral.push(emit, optimizer, variables, rate, apply)
+            tracer = self._host
+            return traced_step.deferral.push(tracer, traced_step, optimizer, variables, rate, apply)
         # The n-th update of a replay calls the function that was traced for the computed step.
         key = (traced_step.num_updates, id(optimizer), *map(id, variables))
         traced_step.num_updates += 1

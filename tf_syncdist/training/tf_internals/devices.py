@@ -1,5 +1,6 @@
 """What this process computes with."""
 
+import contextlib
 import os
 from collections.abc import Iterable
 
@@ -8,6 +9,7 @@ import tensorflow as tf
 from tf_syncdist.cluster.limits import usable_cores
 
 INTRAOP_THREADS = "TF_NUM_INTRAOP_THREADS"
+_INTEROP_THREADS = "TF_NUM_INTEROP_THREADS"
 # The device type that gets the defaults for GPUs. Tests and benchmarks without a GPU set "CPU".
 ACCELERATOR = "GPU"
 
@@ -23,7 +25,24 @@ def keep_to_quota() -> None:
 
 
 def operation_threads() -> int:
-    return tf.config.threading.get_inter_op_parallelism_threads() or len(os.sched_getaffinity(0))
+    """Returns how many operations TensorFlow can execute at the same time."""
+    return _requested_operation_threads() or len(os.sched_getaffinity(0))
+
+
+def allow_concurrent_operations() -> None:
+    """Gives a worker with one core a second thread, which can wait while the first one computes.
+
+    It has no effect if the user has chosen a number, or if TensorFlow has already started.
+    """
+    if not _requested_operation_threads() and operation_threads() < 2:
+        with contextlib.suppress(RuntimeError):
+            tf.config.threading.set_inter_op_parallelism_threads(2)
+
+
+def _requested_operation_threads() -> int:
+    text = os.environ.get(_INTEROP_THREADS, "")
+    from_environment = int(text) if text.isdecimal() else 0
+    return tf.config.threading.get_inter_op_parallelism_threads() or from_environment
 
 
 def cuts_operations() -> bool:

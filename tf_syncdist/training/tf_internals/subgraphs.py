@@ -55,6 +55,14 @@ def cheap_cond(
     return result
 
 
+def run_independently(operation: tf.Operation) -> None:
+    """Exempts an operation from the automatic order among those that use the same variables.
+
+    It then waits only for its inputs. TensorFlow offers that only as an experimental attribute.
+    """
+    operation.graph.experimental_acd_manager.run_independently(operation)
+
+
 def python_function(operation: tf.Operation) -> Callable | None:
     """Returns the function that `tf.numpy_function` or `tf.py_function` calls."""
     return adapter.python_function(operation.get_attr("token").decode())

@@ -344,6 +344,8 @@ class Connection:
             return
         up, down = made
         up.share_link(self._config.num_workers - 1)
+        if self._config.credit_bytes:
+            up.limit_unsent()
         self._key, self._sockets = offer.key, (up, down)
         if self._closed or not self._call.is_active():
             self._close_sockets()

@@ -31,6 +31,16 @@ class LinkSpeeds:
         # By shard: seconds per byte of recent results, and transfer time since the last comparison.
         self._paces: dict[int, collections.deque[float]] = {}
         self._seconds: dict[int, float] = {}
+        # By shard: the bytes and the transfer time of this step's slices so far.
+        self._pooled: dict[int, tuple[int, float]] = {}
+
+    def add_slice(self, shard: int, nbytes: int, seconds: float) -> None:
+        """Records one of many small results of a step, which together count as one.
+
+        A single one says little, because it may have been in the socket's buffer already.
+        """
+        bytes_before, seconds_before = self._pooled.get(shard, (0, 0.0))
+        self._pooled[shard] = (bytes_before + nbytes, seconds_before + seconds)
 
     def add(self, shard: int, nbytes: int, seconds: float) -> None:
         """Records a result's size and its transfer time from first to last byte."""
@@ -39,7 +49,13 @@ class LinkSpeeds:
         self._seconds[shard] = self._seconds.get(shard, 0.0) + seconds
 
     def slow(self, now: float, before: frozenset[int]) -> frozenset[int]:
-        """Returns the shards with slow links. Unmeasured shards keep their status in `before`."""
+        """Returns the shards with slow links. Call it after each step.
+
+        Unmeasured shards keep their status in `before`.
+        """
+        while self._pooled:
+            shard, pooled = self._pooled.popitem()
+            self.add(shard, *pooled)
         passed = now - self._since
         if passed < _PAUSE_SECONDS:
             return before

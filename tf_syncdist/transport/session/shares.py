@@ -39,8 +39,8 @@ class SharesClient(SessionPart):
         # The excluded standbys as last reported to the user.
         self._reported_slow: frozenset[int] = frozenset()
         config = self.config
-        # Whether slices for this machine's shard are sent last.
-        self._yields = config.waits_for_all and not (config.deterministic or config.credit_bytes)
+        # Whether slices for this machine's shard are sent last, unless they have priorities.
+        self._yields = config.waits_for_all and not config.deterministic
         self._pause, self._look_at = _FIRST_PAUSE_SECONDS / 2, math.inf
         # The shards that all workers agreed to exclude before the first step.
         self._idle_at_first = pb.IdleShards()
@@ -137,11 +137,12 @@ class SharesClient(SessionPart):
     def _is_own(self, shard: ShardLink) -> bool:
         return self.config.worker in self.config.standbys[shard.terms.standby].workers
 
-    def received(self, shard: ShardLink) -> None:
+    def received(self, shard: ShardLink, is_one_of_many: bool) -> None:
         """Records the transfer time of a result that has just arrived, unless it was small."""
         if shard.coming is not None:
             (began, nbytes), shard.coming = shard.coming, None
-            self._speeds.add(shard.terms.standby, nbytes, time.monotonic() - began)
+            add = self._speeds.add_slice if is_one_of_many else self._speeds.add
+            add(shard.terms.standby, nbytes, time.monotonic() - began)
 
     def take_state(self) -> None:
         """Logs each host that was newly excluded from, or readmitted to, gradient aggregation."""

@@ -41,6 +41,9 @@ SMALL_BYTES = 2**17
 # They are read several at a time.
 _STAGE_BYTES = SMALL_BYTES + 2**13
 
+# With `limit_unsent`, the kernel takes more data only while less than this waits in its buffer.
+_UNSENT_BYTES = 2**15
+
 # Linux takes no more pieces in one call.
 _MOST_BUFFERS = 1000
 
@@ -104,6 +107,15 @@ class MessageSocket:
         # Who reads comes to know that a connection has broken. Some systems tell less of one.
         with contextlib.suppress(OSError, struct.error):
             self._share = LinkShare(self._plain, connections)
+
+    def limit_unsent(self) -> None:
+        """Keeps messages in the sender's queue until the link can take them.
+
+        An urgent message can overtake them there, but not in the kernel's buffer. This does not
+        limit the bytes in flight, so a link with high latency stays full.
+        """
+        with contextlib.suppress(OSError):
+            self._plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
 
     def send(self, *given: Sent) -> None:
         """Sends messages after what `send_now` has left; returns when the system has taken all."""

@@ -1,0 +1,36 @@
+"""Jobs under faults, whose workers defer updates and keep changing their schedule."""
+
+import pytest
+
+from tf_syncdist.aggregation.leadership import Leadership
+from tf_syncdist.propagation.schedule_choice import ScheduleChooser
+
+from .drawn import DRAWS, drawn
+from .job import Job
+from .layered import alternate
+
+
+@pytest.fixture(autouse=True)
+def frequent_changes(monkeypatch):
+    monkeypatch.setattr(ScheduleChooser, "changes", alternate)
+
+
+@pytest.mark.parametrize("kind", range(len(DRAWS)))
+def test_jobs_end_well(kind):
+    # The first has no backup worker, and the second reads input of unknown length.
+    for number in (0, 4, 7):
+        seed = number * len(DRAWS) + kind
+        settings = drawn(seed)
+        if not settings.first:
+            wrong = Job(seed, settings._replace(layered=True, period=1)).run().wrong
+            assert not wrong, f"seed {seed}: {wrong}"
+
+
+def test_a_change_for_a_step_that_may_have_started_is_detected(monkeypatch):
+    settings = drawn(4)._replace(layered=True)
+    result = Job(4, settings).run()
+    assert not result.wrong
+    log = "\n".join(text for *_, text in result.log)
+    assert "gradients are sent by layers" in log and "gradients are sent in large buckets" in log
+    monkeypatch.setattr(Leadership, "first_changeable_step", lambda _, step: step + 1)
+    assert Job(4, settings).run().wrong

@@ -1,0 +1,104 @@
+"""A step that XLA compiles in segments computes what a single compiled function does."""
+
+import random
+
+import keras
+import numpy as np
+import pytest
+import tensorflow as tf
+
+from tf_syncdist.training.overlap.segment_plan import LayerGroup, Node, assign_segments
+from tf_syncdist.training.overlap.segmented_call import call_in_segments
+
+pytestmark = pytest.mark.timeout(280)
+
+L = keras.layers
+WIDTH = 384
+
+
+def chain(layers, bound=()):
+    """Returns forward nodes 0..n-1, then a backward node and a gradient for each layer."""
+    nodes = [Node((n - 1,) if n else (), is_bound=n in bound) for n in range(layers)]
+    groups, previous = [], layers - 1
+    for layer in reversed(range(layers)):
+        nodes += [Node((previous, layer)), Node((len(nodes),))]
+        previous = len(nodes) - 2
+        groups.insert(0, LayerGroup([layer], [len(nodes) - 1]))
+    return nodes, groups
+
+
+def test_each_group_starts_a_forward_segment_and_ends_a_backward_one():
+    assert assign_segments(*chain(3)) == [0, 1, 2, 2, 2, 3, 3, 4, 4]
+
+
+def test_no_cut_separates_a_bound_node_from_its_users():
+    assert assign_segments(*chain(3, bound={1})) == [0, 1, 1, 1, 1, 1, 1, 2, 2]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_no_node_depends_on_a_later_segment(seed):
+    dice = random.Random(seed)
+
+    def some(count, most):
+        return tuple(dice.sample(range(count), min(count, dice.randint(0, most))))
+
+    nodes = [Node(some(n, 2), some(n, 1), dice.random() < 0.03) for n in range(80)]
+    segments = assign_segments(nodes, [LayerGroup(some(80, 2), some(80, 2)) for _ in range(6)])
+    for node, segment in zip(nodes, segments, strict=True):
+        assert all(segments[n] <= segment for n in (*node.inputs, *node.after))
+        assert all(segments[n] == segment for n in node.inputs if nodes[n].is_bound)
+
+
+class PositiveRows(L.Layer):
+    """Its output's size depends on the values."""
+
+    def call(self, inputs):
+        return tf.boolean_mask(inputs, inputs[:, 0, 0] > 0)
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+@pytest.mark.parametrize(
+    "middle, min_segments",
+    [
+        (lambda: [L.BatchNormalization(), L.Dropout(0.5, seed=1)], 8),
+        (lambda: [L.Dense(8), L.GRU(8, return_sequences=True)], 4),
+        (lambda: [PositiveRows()], 3),
+    ],
+    ids=["state", "loop", "data_dependent_size"],
+)
+def test_gradients_and_state_are_those_of_one_function(middle, min_segments):
+    keras.utils.set_random_seed(0)
+    before, after = ([L.Dense(WIDTH, "tanh") for _ in range(3)] for _ in range(2))
+    layers = [L.Embedding(20, WIDTH), *before, *middle(), *after]
+    model = keras.Sequential([keras.Input((3,), dtype="int32"), *layers])
+    variables, pairs = [v.value for v in model.trainable_variables], []
+
+    def backward(ids):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum(model(ids, training=True) ** 2)
+        gradients = [tf.convert_to_tensor(g) for g in tape.gradient(loss, variables)]
+        pairs[:] = [(v, [g]) for v, g in zip(variables, gradients, strict=True)]
+        return {"loss": loss, "constant": tf.constant(2.0), "ids": ids, "none": None}, gradients
+
+    spec = tf.TensorSpec((None, 3), tf.int32)
+    whole = tf.function(backward, jit_compile=True).get_concrete_function(spec)
+    split = tf.function(lambda ids: call_in_segments(whole, [ids], pairs), autograph=False)
+    split = split.get_concrete_function(spec)
+    calls = [op for op in split.graph.get_operations() if op.type.endswith("PartitionedCall")]
+    assert len(calls) >= min_segments
+    assert all(op.get_attr("_XlaMustCompile") for op in calls)
+
+    state = [v.numpy() for v in model.non_trainable_variables]
+    found = []
+    for function in (whole, split):
+        for variable, value in zip(model.non_trainable_variables, state, strict=True):
+            variable.assign(value)
+        results = [function(tf.reshape(tf.range(3 * rows), (rows, 3))) for rows in (6, 6, 5)]
+        found.append(tf.nest.flatten([results, [v.numpy() for v in model.non_trainable_variables]]))
+    for expected, value in zip(*found, strict=True):
+        if expected is None:
+            assert value is None
+        else:
+            np.testing.assert_allclose(value, expected, rtol=1e-3, atol=1e-3)

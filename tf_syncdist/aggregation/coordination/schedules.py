@@ -1,0 +1,39 @@
+"""Records in the job metadata from which step on gradients are sent by layers."""
+
+from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.propagation.schedule_choice import ScheduleChange, ScheduleChooser, StepCost
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+
+
+class Schedules(JobPart):
+    """Connects a `ScheduleChooser` to the coordinator shard."""
+
+    def __init__(self, shard: Shard) -> None:
+        super().__init__(shard)
+        self._chooser = ScheduleChooser()
+
+    def on_contributed(self, message: pb.StepFinished) -> None:
+        """Records the times of a step to which a worker has contributed."""
+        if not message.extra_slices or message.is_first or self._rounds.follows:
+            return
+        seconds = message.step_seconds - message.input_seconds
+        cost = StepCost(seconds, message.wait_seconds, message.extra_slices)
+        expected = min(len(self._roster.counted), self._rounds.replicas_to_aggregate)
+        self._chooser.add(message.step, self._quorum.state.is_layered(message.step), cost, expected)
+
+    def decide(self, first_step: int) -> None:
+        """Changes the schedule from `first_step` on, which no worker may have started."""
+        if self._rounds.follows:
+            return
+        recorded = self._quorum.state.message.schedule
+        history = [ScheduleChange(change.step, change.is_layered) for change in recorded]
+        latest = history[-1] if history else ScheduleChange(0, False)
+        if not (changes := self._chooser.changes(latest, first_step)):
+            return
+        if changes[-1].is_layered != latest.is_layered:
+            how = "in large buckets" if latest.is_layered else "by layers"
+            self._log(f"gradients are sent {how} starting at round {first_step}")
+        # A worker that replays a step needs to know how its result was sliced.
+        since = max((c.step for c in history if c.step <= self._rounds.kept_from), default=0)
+        needed = [change for change in history if change.step >= since]
+        self._quorum.write(schedule=[pb.Schedule(**c._asdict()) for c in (*needed, *changes)])

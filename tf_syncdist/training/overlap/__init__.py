@@ -1,0 +1,1 @@
+"""Rearranges steps that would otherwise have all of their gradients ready at once."""
