@@ -25,8 +25,9 @@ class BackupAndRestore(BackupCallback):
 
     A backup holds the variables, the position in the input, the random generators of all workers,
     the metrics of the unfinished epoch, the history, and the state of `EarlyStopping`,
-    `ReduceLROnPlateau` and `ModelCheckpoint`. To include a callback of your own, give it the
-    methods `get_backup_state()` and `set_backup_state(state)`. Nothing in a backup is unpickled.
+    `ReduceLROnPlateau`, `ModelCheckpoint` and `SwapEMAWeights`. To include a callback of your own,
+    give it the methods `get_backup_state()` and `set_backup_state(state)`. Nothing in a backup is
+    unpickled.
 
     With `SyncReplicasStrategy`, the resumed job ends with the same result as an uninterrupted one,
     also with another number of workers. Other strategies repeat the interrupted epoch. See

@@ -1,6 +1,6 @@
 """Decides when an aggregator may take over a running job, and which results it must fetch first.
 
-A result that any worker has received must not be recomputed ("Recovery" in docs/semantics.md). So
+A result that any worker has received must not be recomputed (see docs/guarantees.md). So
 each worker's snapshot lists the results that it holds, and the aggregator requests those that other
 workers lack. The payloads stay with the driver.
 """

@@ -23,7 +23,7 @@ def extend_history(history: keras.callbacks.History, epochs: int, frequency: Any
 
 
 class CsvExtender(keras.callbacks.Callback):
-    """Extends the files of the `CSVLogger`s among `callbacks`, after which it must be called."""
+    """Adds rows for skipped epochs to the files of `CSVLogger`s. Keras must call it after them."""
 
     def __init__(self, callbacks: Sequence[Any], epochs: int) -> None:
         super().__init__()
