@@ -97,6 +97,8 @@ class FitProgram(Program):
 class DeferringProgram(FitProgram):
     """Applies each update at the start of the next step, as with `PriorityPropagation`."""
 
+    variables = frozenset()
+
     @property
     def deferral(self) -> "DeferringProgram":
         return self
