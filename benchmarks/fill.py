@@ -17,6 +17,7 @@ from typing import Any
 from absl import app, flags
 
 from benchmarks.hosts import cases
+from benchmarks.overlap import table as overlap_table
 from benchmarks.peers import plot as peers_plot
 from benchmarks.peers import tables as peers_tables
 from benchmarks.stragglers import table as straggler_table
@@ -92,28 +93,6 @@ def _host_cell(row: Row | None) -> str:
     return f"{seconds}, {outcome}" if "watched_seconds" in row else outcome or seconds
 
 
-def _propagation(rows: Sequence[Row]) -> str:
-    """Returns milliseconds per step, a line for each model and bandwidth."""
-    modes = {"no_overlap": "no overlap", "fifo": "fifo", "sliced": "sliced", "priority": "priority"}
-    modes = {mode: label for mode, label in modes.items() if any(r["mode"] == mode for r in rows)}
-    found: dict[tuple[str, float], dict[str, Row]] = {}
-    for row in rows:
-        # Of several sizes of slices the first one is the mode's.
-        found.setdefault((row["model"], row["gbps"]), {}).setdefault(row["mode"], row)
-    lines = [["model", "Gb/s", "compute", "transfer", *modes.values(), "speed-up"]]
-    for (model, gbps), by_mode in found.items():
-        row = next(iter(by_mode.values()))
-        steps = {mode: r["step_seconds"] for mode, r in by_mode.items()}
-        speed_up = ""
-        if "priority" in steps and "fifo" in steps:
-            speed_up = f"{steps['fifo'] / steps['priority']:.2f}"
-        cells = [_milliseconds(row[key]) for key in ("compute_seconds", "exchange_seconds")]
-        cells += [_milliseconds(steps.get(mode)) for mode in modes]
-        lines.append([model, f"{gbps:.2f}" if gbps else "no limit", *cells, speed_up])
-    note = "Median milliseconds per step, and the speed-up of priority over fifo."
-    return f"{note}\n\n{_markdown(lines)}"
-
-
 _CUTOFFS = {
     "full": "full",
     "backup:4 %": "b = 4 %",
@@ -162,10 +141,6 @@ def _paper_checks(rows: Sequence[Row]) -> str:
     return _markdown([["ID", "check", "result", "verdict"], *lines])
 
 
-def _milliseconds(seconds: float | None) -> str:
-    return "" if seconds is None else f"{1000 * seconds:.0f}"
-
-
 def main(argv: Sequence[str]) -> None:
     """Fills the tables of the files that are named."""
     rows = [row for path in _ROWS.value for row in json.loads(pathlib.Path(path).read_text())]
@@ -181,7 +156,7 @@ def main(argv: Sequence[str]) -> None:
         "peers": _step_times(peers),
         "embeddings": _step_times([row for row in rows if row.get("benchmark") == "embeddings"]),
         "hosts": _hosts([row for row in rows if "case" in row]),
-        "propagation": _propagation([row for row in rows if "exchange_seconds" in row]),
+        "overlap": overlap_table.table(rows),
         "cutoffs": _cutoffs([row for row in rows if "decision_seconds" in row]),
         "papers": _papers([row for row in rows if "claim" in row and not row["is_check"]]),
         "paper_checks": _paper_checks([row for row in rows if row.get("is_check")]),

@@ -4,7 +4,8 @@
 
 Each layout first trains a small model with the defaults, sparse gradients and accumulation, which
 must equal plain Keras. It then trains ResNet-50 with and without XLA, after which all replicas must
-have identical weights. A profile shows what is copied between the host and the GPUs.
+have identical weights. Workers with one GPU also compile it in segments, as they do on several
+hosts. A profile shows what is copied between the host and the GPUs.
 
 Without a GPU, two logical CPU devices stand for GPUs. Pass --model=cnn or --quick there.
 """
@@ -78,11 +79,11 @@ def _job(workers: int, devices: int, gpus: int) -> list[dict[str, Any]]:
 
 def _print_times(jobs: dict[str, list[dict[str, Any]]]) -> None:
     mirrored = jobs[_PER_HOST][0]["milliseconds"]["MirroredStrategy"]
-    print(f"{'system':40} ms/step  to MirroredStrategy")
+    print(f"{'system':44} ms/step  to MirroredStrategy")
     for layout, workers in jobs.items():
         for system, milliseconds in workers[0]["milliseconds"].items():
             name = system.replace("tf-syncdist", layout)
-            print(f"{name:40} {milliseconds:7.1f}  {milliseconds / mirrored:.2f}")
+            print(f"{name:44} {milliseconds:7.1f}  {milliseconds / mirrored:.2f}")
 
 
 def _check(layout: str, workers: list[dict[str, Any]], reference: list[float]) -> bool:

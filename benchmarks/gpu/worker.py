@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import pathlib
 import statistics
@@ -17,7 +18,7 @@ import tf_syncdist
 from benchmarks.common import fit_models
 from benchmarks.gpu import copies as gpu_copies
 from tf_syncdist.training.keras_hooks import compiled_steps
-from tf_syncdist.training.tf_internals import devices
+from tf_syncdist.training.tf_internals import adapter, devices
 
 _LOGICAL_DEVICES = flags.DEFINE_integer("logical_devices", 0, "CPU devices that stand for GPUs.")
 _MODEL = flags.DEFINE_string("model", "ResNet50", "The timed model.")
@@ -69,6 +70,15 @@ def _fit(model: keras.Model, steps: int) -> float:
     return 1000 * (ends[-1] - ends[0]) / steps
 
 
+def _traced_in_segments(strategy: tf.distribute.Strategy) -> keras.Model:
+    """Returns a model whose step is compiled as on several hosts, but sends as the others do."""
+    model, tracer = _timed_model(strategy, True), strategy.extended.tracer
+    capabilities = dataclasses.replace(tracer.capabilities, overlaps=True)
+    with adapter.changed(tracer, {"capabilities": capabilities}):
+        _fit(model, _WARM_UP_STEPS)
+    return model
+
+
 def _after_long_training(model: keras.Model) -> dict[str, object]:
     """Returns the state of each device's weights, and what is copied in a step."""
     _fit(model, _LONG_STEPS.value)
@@ -113,6 +123,8 @@ def main(argv: list[str]) -> None:
     models["tf-syncdist, XLA"] = compiled = _timed_model(strategy, True)
     for model in models.values():
         _fit(model, _WARM_UP_STEPS)
+    if strategy.num_workers > 1 and len(strategy.extended.worker_devices) == 1:
+        models["tf-syncdist, XLA in segments"] = _traced_in_segments(strategy)
     # The systems take turns, so that a change of the machine's speed affects them all.
     turns = [{n: _fit(m, _STEPS.value) for n, m in models.items()} for _ in range(_TURNS.value)]
     found["milliseconds"] = {n: statistics.median(turn[n] for turn in turns) for n in models}
