@@ -38,6 +38,12 @@ def test_an_update_that_cannot_be_deferred_is_not(case, jobs):
     assert jobs["default"].common(case, "deferred") <= (case == "optimizer_state")
 
 
+@pytest.mark.parametrize("case", [*UNCOMPILED, "compiled"])
+def test_a_late_worker_can_replay_the_same_steps(case, jobs):
+    default, serial = (jobs[name].common(case, "unlike_replay") for name in JOBS)
+    assert default == serial
+
+
 def test_a_python_function_that_reads_weights_ends_the_deferral(jobs):
     assert 0 < jobs["default"].common("python_read", "deferred") <= 4
 

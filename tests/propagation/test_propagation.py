@@ -31,7 +31,7 @@ ALL = [*DEFERRED, *NOT_DEFERRED]
 
 # Over a network, with two services, in the order of the workers, with narrow values.
 NETWORK = {"transport": "grpc", "deterministic": True, "compression": "float16"}
-LATE = ["executions"]
+LATE = ["executions", "adamw"]
 
 
 def of(priority: dict[str, int] | None, ps: int = 0, **more: Any) -> dict:
@@ -109,6 +109,7 @@ def test_a_slow_worker_replays_and_all_end_alike(case: str, jobs: Jobs) -> None:
         job.common(case, name)
     assert job.common(case, "iterations") == STEPS
     assert job.results[1][case]["replayed"] > 0
+    assert "executes the whole training function" not in job.logs["worker 1"]
 
 
 def _check_equal(fifo: JobResult, priority: JobResult, case: str) -> None:

@@ -6,7 +6,7 @@ from tf_syncdist.aggregation.leadership import Leadership
 from tf_syncdist.propagation.schedule_choice import ScheduleChooser
 
 from .drawn import DRAWS, drawn
-from .job import Job
+from .job import Job, Settings
 from .layered import alternate
 
 
@@ -26,11 +26,15 @@ def test_jobs_end_well(kind):
             assert not wrong, f"seed {seed}: {wrong}"
 
 
-def test_a_change_for_a_step_that_may_have_started_is_detected(monkeypatch):
-    settings = drawn(4)._replace(layered=True)
-    result = Job(4, settings).run()
+def test_the_schedule_changes_in_both_directions():
+    result = Job(0, Settings(("jump_clock",), count=3, layered=True)).run()
     assert not result.wrong
     log = "\n".join(text for *_, text in result.log)
     assert "gradients are sent by layers" in log and "gradients are sent in large buckets" in log
+
+
+def test_a_change_for_a_step_that_may_have_started_is_detected(monkeypatch):
+    settings = drawn(4)._replace(layered=True)
+    assert not Job(4, settings).run().wrong
     monkeypatch.setattr(Leadership, "first_changeable_step", lambda _, step: step + 1)
     assert Job(4, settings).run().wrong

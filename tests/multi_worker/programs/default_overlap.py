@@ -103,6 +103,7 @@ def fit(model, data=None, after_step=lambda: 0.0):
         "layered": sum(layered),
         "deferred": sum(deferred),
         "all_reduces": len(controller.last_plans),
+        "unlike_replay": controller._exchanges.site.unlike_replay,
     }
 
 

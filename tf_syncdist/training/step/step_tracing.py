@@ -511,8 +511,9 @@ class StepTracer:
             return adapter.call_python(function, inputs, likes)
         # All-reduces are numbered as they are executed, so all workers need the same order.
         previous = site.last_exchange
-        is_outermost = tf.compat.v1.get_default_graph() is site.root
-        if previous is None and site.deferral is not None and is_outermost:
+        is_first = previous is None and tf.compat.v1.get_default_graph() is site.root
+        # A replay starts only after the previous update.
+        if is_first and site.deferral is not None and not site.replaying:
             # The aggregator must learn that the previous step is complete before this one sends.
             inputs = [*inputs, site.schedule]
         with tf.control_dependencies([] if previous is None else previous.awaited()):
