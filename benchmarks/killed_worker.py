@@ -4,7 +4,7 @@
 
 Three workers train a classifier twice. In the second job, the last worker gets SIGKILL in the
 middle of an epoch, and the launcher restarts it. Each step also sleeps, so that the job lasts long
-enough for the restart. The pause is the chief's longest step after the kill, less its median step.
+enough for the restart. The times are those from the chief's first step to its last.
 """
 
 import json
@@ -23,8 +23,6 @@ _EPOCHS = flags.DEFINE_integer("epochs", 12, "Epochs of 40 steps.", lower_bound=
 _QUICK = flags.DEFINE_bool("quick", False, "Only checks that the benchmark runs.")
 _WORKERS, _STEPS, _BATCH_SIZE, _SLEEP_SECONDS = 3, 40, 96, 0.08
 _KILLED_STEP = _STEPS + _STEPS // 2
-# The steps after the kill in which the survivors may still wait for the killed worker.
-_WATCHED_STEPS = 5
 
 
 def _train(directory: pathlib.Path, kills: bool) -> None:
@@ -48,7 +46,7 @@ def _train(directory: pathlib.Path, kills: bool) -> None:
     def end_step(*_: object, **__: object) -> None:
         is_victim = kills and strategy.worker_index == _WORKERS - 1 and not marker.exists()
         if is_victim and int(model.optimizer.iterations.numpy()) >= _KILLED_STEP:
-            marker.write_text(str(time.time()))
+            marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)
         time.sleep(_SLEEP_SECONDS)
         ends.append(time.time())
@@ -76,11 +74,9 @@ def main(argv: list[str]) -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = pathlib.Path(name)
         undisturbed, disturbed = _job(directory, kills=False), _job(directory, kills=True)
-        killed_at = float((directory / "killed").read_text())
-    steps = np.diff(disturbed["ends"])
-    after_kill = steps[disturbed["ends"][1:] > killed_at][:_WATCHED_STEPS]
+        if not (_QUICK.value or (directory / "killed").exists()):
+            sys.exit("The last worker joined too late to be killed. Raise --epochs.")
     difference = np.abs(disturbed["weights"] - undisturbed["weights"]).max()
-    print(f"pause after the kill: {after_kill.max() - np.median(steps):.2f} s")
     for label, job in (("undisturbed", undisturbed), ("with the kill", disturbed)):
         print(f"{label}: {len(job['ends'])} steps in {job['ends'][-1] - job['ends'][0]:.1f} s")
     print(f"largest difference between their weights: {difference:.1e}")
