@@ -280,7 +280,7 @@ class Leadership(JobPart):
         return step + (step == self.lifecycle.recovered_at) + self._rounds.steps_ahead + 1
 
     def rebalance(self, first_step: int) -> None:
-        """Reassigns gradient aggregation away from slow links, from a changeable step on."""
+        """Reassigns gradient aggregation away from slow links, starting at `first_step`."""
         if history := self.placement.rebalance(first_step, self._rounds.kept_from):
             idle = history[-1]
             self._log(

@@ -120,7 +120,7 @@ class NetworkPropagation:
 
     @property
     def credit_bytes(self) -> int:
-        """No credit suits every link, so only the socket's buffer limits what is in flight."""
+        """Practically unlimited, because a fixed credit would throttle a high-latency link."""
         return MAX_CREDIT_BYTES if self.defers else 0
 
     def get_config(self) -> dict[str, Any]:

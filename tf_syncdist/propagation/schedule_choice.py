@@ -21,7 +21,7 @@ _PROBE_STEPS, _RETRY_STEPS = (32, 512), (64, 4096)
 
 
 class ScheduleChange(NamedTuple):
-    """The schedule from a step on."""
+    """A switch of the schedule, which takes effect at `step`."""
 
     step: int
     is_layered: bool

@@ -49,7 +49,7 @@ class Noise(L.Layer):
 
 
 class ReadsWeights(L.Layer):
-    """Reads another layer's kernel in Python, from the fifth step on."""
+    """Reads another layer's kernel in Python, starting at the fifth step."""
 
     def __init__(self, layer):
         super().__init__()

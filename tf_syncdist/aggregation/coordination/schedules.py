@@ -1,4 +1,4 @@
-"""Records in the job metadata from which step on gradients are sent by layers."""
+"""Records each switch between large buckets and layers in the job metadata."""
 
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.propagation.schedule_choice import ScheduleChange, ScheduleChooser, StepCost
@@ -22,7 +22,7 @@ class Schedules(JobPart):
         self._chooser.add(message.step, self._quorum.state.is_layered(message.step), cost, expected)
 
     def decide(self, first_step: int) -> None:
-        """Changes the schedule from `first_step` on, which no worker may have started."""
+        """Changes the schedule starting at `first_step`, which no worker may have started."""
         if self._rounds.follows:
             return
         recorded = self._quorum.state.message.schedule

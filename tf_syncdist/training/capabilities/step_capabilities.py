@@ -66,7 +66,7 @@ class StepCapabilities:
         all_reduces_in_loss: Whether the forward pass may all-reduce values.
         reduces_gradients_early: Whether gradients may be all-reduced before the optimizer's call.
         updates_at_once: Whether the weights are up to date when a step returns.
-        must_defer: Whether the user has asked for deferred updates, and is told if they fail.
+        must_defer: Whether the user requested deferred updates, so the job logs why it cannot.
         overlaps: Whether a step is rearranged so that gradients are ready early, at a small cost.
         gathers_for_metrics: Whether a metric may be given the global batch.
         keeps_rows: Whether a worker gets the same rows of every batch, as a stateful RNN requires.
