@@ -220,7 +220,7 @@ def test_nothing_overtakes_the_rest_of_a_message(
     link._has_chosen.set()
     header = pb.ToAggregator(collective_part=pb.CollectivePart())
     gradient, ahead, small, part = (
-        messages.encode(header, c * 70_000) for c in (b"g", b"a", b"s", b"p")
+        messages.encode(header, c * 130_000) for c in (b"g", b"a", b"s", b"p")
     )
     link.send(gradient)
     assert link.is_sending

@@ -72,6 +72,9 @@ class MessageSocket:
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * _UNCONFIRMED_SECONDS)
         patience = struct.pack("ll", _STALL_SECONDS, 0)
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, patience)
+        if isinstance(connected, TlsSocket):
+            connected.settimeout(_STALL_SECONDS)
+            connected.batch_records()
         self._poll = select.poll()
         self._poll.register(plain, select.POLLIN)
         self._stage = memoryview(bytearray(_STAGE_BYTES))
@@ -94,12 +97,15 @@ class MessageSocket:
         """
         plain = socket.create_connection((host, port), accept_seconds or timeout_seconds)
         plain.settimeout(timeout_seconds)
+        connected: socket.socket | TlsSocket = plain
         try:
-            made = cls(plain if tls is None else TlsSocket(plain, tls, host))
+            if tls is not None:
+                connected = TlsSocket(plain, tls, host)
+            made = cls(connected)
             made.send(greeting)
             return made
         except BaseException:
-            plain.close()
+            connected.close()
             raise
 
     def share_link(self, connections: int) -> None:
@@ -193,13 +199,13 @@ class MessageSocket:
     def end(self) -> None:
         """Tells the peer that nothing more is sent."""
         with contextlib.suppress(OSError):
-            self._plain.shutdown(socket.SHUT_WR)
+            self._socket.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
         """Breaks the connection, and ends what other threads do with it. May be called twice."""
         with contextlib.suppress(OSError):
-            self._plain.shutdown(socket.SHUT_RDWR)
-        self._plain.close()
+            self._socket.shutdown(socket.SHUT_RDWR)
+        self._socket.close()
 
     def _fill(self, nbytes: int, may_end: bool = False) -> bool:
         """Reads until so many bytes are staged; returns whether they are."""

@@ -116,21 +116,23 @@ class SocketPort:
         known, on_socket = self._served
         served: MessageSocket | None = None
         give_up_at = time.monotonic() + _GREETING_SECONDS
+        connected: socket.socket | TlsSocket = plain
         try:
             plain.settimeout(_GREETING_SECONDS)
-            connected = plain if self._tls is None else TlsSocket(plain, self._tls)
+            if self._tls is not None:
+                connected = TlsSocket(plain, self._tls)
             greeting = bytearray(_GREETING_BYTES)
             left = memoryview(greeting)
             while left and (count := connected.recvmsg_into([left])[0]):
                 left = left[count:]
                 # However few bytes come at a time.
-                plain.settimeout(max(0.001, give_up_at - time.monotonic()))
+                connected.settimeout(max(0.001, give_up_at - time.monotonic()))
             if hmac.compare_digest(greeting, known):
                 served = MessageSocket(connected)
             elif not self._let_in(connected, bytes(greeting)):
-                self._refuse(plain, f"a wrong or used key from {peer}")
+                self._refuse(connected, f"a wrong or used key from {peer}")
         except OSError as e:
-            self._refuse(plain, f"{type(e).__name__} from {peer}")
+            self._refuse(connected, f"{type(e).__name__} from {peer}")
         finally:
             self._greetings.release()
         if served is not None:
@@ -153,7 +155,7 @@ class SocketPort:
         on_sockets(*(come[one] for one in DIRECTIONS))
         return True
 
-    def _refuse(self, connected: socket.socket, why: str) -> None:
+    def _refuse(self, connected: socket.socket | TlsSocket, why: str) -> None:
         connected.close()
         self._refusals.add(
             STRANGER,

@@ -1,25 +1,38 @@
-"""TLS over a plain socket, with batched system calls.
+"""A TLS connection with the scatter-gather interface of a plain socket.
 
-`ssl.SSLSocket` makes two system calls for each 16 KiB received and one for each 16 KiB sent, so a
-large message takes 50 % longer.
+OpenSSL reads and writes the socket itself, so Python copies no ciphertext. With
+`record_batches.py`, a buffer of any size takes one call without the GIL in both directions.
 """
 
-import contextlib
+import itertools
 import socket
 import ssl
-import time
-from collections.abc import Sequence
-from typing import cast
+import threading
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple, cast
 
-_BATCH_BYTES = 2**18
+from tf_syncdist.transport.wire import record_batches
+from tf_syncdist.transport.wire.record_batches import RECORD_BYTES, RecordBatches
+
+Buffer = bytes | memoryview
+
+
+class _BlockedSend(NamedTuple):
+    """A send of `nbytes` that found the socket full, and the write that OpenSSL needs repeated."""
+
+    nbytes: int
+    unwritten: bytes
 
 
 class TlsSocket:
-    """A TLS connection with the interface of a plain socket. Not thread-safe.
+    """Takes over a connected socket. Only `shutdown` and `close` may overlap with another call.
 
     Args:
-        connected: The plain socket. It must have a timeout, which limits the handshake.
+        connected: The plain socket. Its timeout limits the whole handshake.
         server_name: The name that the server's certificate must match; `None` on the server side.
+
+    Attributes:
+        plain: The TCP socket, for options and polling only.
 
     Raises:
         OSError: If the TLS handshake fails.
@@ -28,74 +41,119 @@ class TlsSocket:
     def __init__(
         self, connected: socket.socket, context: ssl.SSLContext, server_name: str | None = None
     ) -> None:
-        self.plain = connected
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(
-            self._incoming, self._outgoing, server_name is None, server_name
+        self._receive_seconds = connected.gettimeout()
+        self.plain = context.wrap_socket(
+            connected, server_side=server_name is None, server_hostname=server_name
         )
-        self._batch = memoryview(bytearray(_BATCH_BYTES))
-        self._shake_hands()
+        if self.plain.version() is None:
+            # `ssl` skips the handshake if the peer has already reset the connection.
+            self.plain.close()
+            raise ConnectionResetError("the connection closed before the TLS handshake")
+        # OpenSSL knows the descriptor by number, which another file must not get during a call.
+        self._in_call = threading.RLock()
+        self._batches: RecordBatches | None = None
+        self._blocked: _BlockedSend | None = None
 
-    def sendmsg(
-        self, buffers: Sequence[bytes | memoryview], ancillary: tuple = (), flags: int = 0
-    ) -> int:
-        """Encrypts and sends all `buffers`, batching small ones. Supports only blocking sends."""
-        if flags & socket.MSG_DONTWAIT:
-            raise BlockingIOError
-        for buffer in buffers:
-            for start in range(0, len(buffer), _BATCH_BYTES):
-                self._tls.write(memoryview(buffer)[start : start + _BATCH_BYTES])
-                if self._outgoing.pending >= _BATCH_BYTES:
-                    self._flush()
-        self._flush()
-        return sum(map(len, buffers))
+    def settimeout(self, seconds: float) -> None:
+        """Sets how long `recvmsg_into` waits for a record."""
+        self._receive_seconds = seconds
 
-    def recvmsg_into(self, views: Sequence[memoryview], *_: int) -> tuple[int]:
-        """Decrypts into `views[0]`; returns `(byte_count,)`, which is 0 at the end of stream."""
-        view, count = views[0], 0
-        while count < len(view):
+    def batch_records(self) -> None:
+        """Speeds up large messages, if possible. `SO_RCVTIMEO` then replaces `settimeout`."""
+        self._batches = record_batches.attach(self.plain)
+
+    def sendmsg(self, buffers: Sequence[Buffer], ancillary: tuple = (), flags: int = 0) -> int:
+        """Encrypts and sends the buffers or a prefix of them; returns the number of bytes.
+
+        Raises:
+            BlockingIOError: If the socket is full and `flags` has `MSG_DONTWAIT`. The next call
+                must block, and start with the same bytes.
+        """
+        with self._in_call:
             try:
-                found = cast(int, self._tls.read(len(view) - count, view[count:]))
-            except ssl.SSLWantReadError:
-                if count or not self._fill():
-                    break
-                continue
-            if not found:
-                break
-            count += found
-        return (count,)
+                if flags & socket.MSG_DONTWAIT:
+                    return self._send_without_blocking(b"".join(buffers))
+                return self._send(buffers)
+            except ssl.SSLEOFError as error:
+                raise BrokenPipeError("the peer has closed the connection") from error
+
+    def recvmsg_into(
+        self, views: Sequence[memoryview], ancillary_bytes: int = 0, flags: int = 0
+    ) -> tuple[int]:
+        """Decrypts into `views[0]`: one record, or with `MSG_WAITALL` possibly more.
+
+        Returns:
+            `(byte_count,)`, which is 0 at the end of the stream.
+
+        Raises:
+            BlockingIOError: After the timeout, as a plain socket does with `SO_RCVTIMEO`.
+        """
+        fills = bool(flags & socket.MSG_WAITALL)
+        with self._in_call:
+            if self._batches is None:
+                return (self._read_records(views[0], fills),)
+            self._prepare(None)
+            return (self._batches.read_into(views[0], fills),)
 
     def pending(self) -> int:
-        """Returns the number of received bytes that are buffered but not yet read."""
-        return self._tls.pending() + self._incoming.pending
+        """Returns a positive number if received bytes are buffered."""
+        return self.plain.pending() if self._batches is None else self._batches.pending()
 
-    def _shake_hands(self) -> None:
-        timeout = self.plain.gettimeout() or 0.0
-        give_up_at = time.monotonic() + timeout
-        while True:
-            try:
-                self._tls.do_handshake()
-            except ssl.SSLWantReadError:
-                self._flush()
-            except ssl.SSLError:
-                # Send the TLS alert, so that the peer learns the reason.
-                with contextlib.suppress(OSError):
-                    self._flush()
-                raise
-            else:
-                break
-            # The deadline covers the whole handshake, even if the peer keeps sending.
-            self.plain.settimeout(max(0.001, give_up_at - time.monotonic()))
-            if not self._fill():
-                raise ConnectionResetError("the connection closed during the TLS handshake")
-        self.plain.settimeout(timeout)
-        self._flush()
+    def shutdown(self, how: int) -> None:
+        """Shuts the TCP connection down. `SSLSocket.shutdown` would also discard the TLS state."""
+        socket.socket.shutdown(self.plain, how)
 
-    def _flush(self) -> None:
-        if self._outgoing.pending:
-            self.plain.sendall(self._outgoing.read())
+    def close(self) -> None:
+        """Closes the socket. Call `shutdown` first, which ends the calls of other threads."""
+        with self._in_call:
+            self.plain.close()
 
-    def _fill(self) -> int:
-        count = self.plain.recv_into(self._batch)
-        self._incoming.write(self._batch[:count])
+    def _prepare(self, timeout_seconds: float | None) -> None:
+        if self.plain.fileno() < 0:
+            raise ConnectionAbortedError("the connection is closed")
+        if self.plain.gettimeout() != timeout_seconds:
+            self.plain.settimeout(timeout_seconds)
+
+    def _send(self, buffers: Sequence[Buffer]) -> int:
+        self._prepare(None)
+        blocked, self._blocked = self._blocked, None
+        self._write(buffers if blocked is None else [blocked.unwritten])
+        return sum(map(len, buffers)) if blocked is None else blocked.nbytes
+
+    def _send_without_blocking(self, data: bytes) -> int:
+        self._prepare(0.0)
+        try:
+            self._write([data])
+        except ssl.SSLWantWriteError:
+            self._blocked = _BlockedSend(len(data), data)
+            raise BlockingIOError from None
+        except BlockingIOError:
+            self._blocked = _BlockedSend(len(data), b"")
+            raise
+        return len(data)
+
+    def _write(self, buffers: Sequence[Buffer]) -> None:
+        for buffer in _coalesced(buffers):
+            self.plain.write(buffer)
+        if self._batches is not None:
+            self._batches.flush()
+
+    def _read_records(self, view: memoryview, fills: bool) -> int:
+        self._prepare(self._receive_seconds)
+        count, wanted = 0, len(view) if fills else 1
+        try:
+            while count < wanted and (more := self.plain.read(RECORD_BYTES, view[count:])):
+                count += cast(int, more)
+        except TimeoutError as error:
+            # With an error number, it is the kernel that has given up the connection.
+            raise (error if error.errno else BlockingIOError) from None
         return count
+
+
+def _coalesced(buffers: Sequence[Buffer]) -> Iterator[Buffer]:
+    """Joins consecutive small buffers, such as biases, so that they share records."""
+    for is_small, group in itertools.groupby(buffers, lambda one: len(one) < RECORD_BYTES):
+        if not is_small:
+            yield from group
+        elif joined := b"".join(group):
+            yield joined
