@@ -15,6 +15,7 @@ usage: python -m tf_syncdist.launch --num_workers=N [options] SCRIPT [arguments]
   --stop_on_failure    end all tasks as soon as one has failed permanently
   --gpus_per_worker=K  give each worker K of the machine's GPUs; one by default
   --num_ps=N           run N aggregation services in processes of their own
+  --ps_hosts=C,D       with --hosts, run them on hosts C and D
   --helpfull           list all options
 
 Options before the script are the launcher's, all after it are the script's.
@@ -94,6 +95,12 @@ flags.DEFINE_float(
     lower_bound=5.0,
 )
 flags.DEFINE_integer("num_ps", 0, "Number of dedicated aggregators (ps tasks).", lower_bound=0)
+flags.DEFINE_string(
+    "ps_hosts",
+    None,
+    "Hosts that run the dedicated aggregators (ps tasks), as a list or a file like that of "
+    "--hosts; cpu-1:2 runs two. Default: --num_ps tasks on the workers' hosts.",
+)
 flags.DEFINE_float(
     "grace_seconds",
     None,
@@ -137,6 +144,11 @@ def _serve_page(port: int, ask: Callable[[str], tuple[str, str, int]]) -> str:
 
 
 def _reject_host_flags() -> None:
+    if flags.FLAGS.ps_hosts is not None:
+        raise arguments.LaunchError(
+            f"--ps_hosts needs --hosts or --hostfile. Received: ps_hosts={flags.FLAGS.ps_hosts} "
+            "without either. For N workers on this machine, add --hosts=localhost:N."
+        )
     for name in ("workdir", "python", "setup", "network_interface"):
         if flags.FLAGS[name].value:
             raise arguments.LaunchError(

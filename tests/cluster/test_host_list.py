@@ -81,7 +81,7 @@ def test_files_in_any_encoding(
     text = newline.join(["a slots=2", "# Zürich", "", "b:3  # Horovod", "\tc[1-2]"])
     (tmp_path / "hosts").write_bytes(text.encode(encoding))
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert dict(parse_hosts("~/hosts").hosts) == {"a": 2, "b": 3, "c1": 1, "c2": 1}
+    assert parse_hosts("~/hosts").hosts == [("a", 2, 0), ("b", 3, 0), ("c1", 1, 0), ("c2", 1, 0)]
 
 
 def test_an_error_in_a_file_names_its_line(tmp_path: Path) -> None:
@@ -97,4 +97,4 @@ def test_a_table_is_not_read_as_a_list_of_hosts(tmp_path: Path, text: str) -> No
     with pytest.raises(LaunchError, match=r"gpu-\d:4"):
         parse_hosts(str(path))
     path.write_text("a:4\nn[1,2]\n")
-    assert dict(parse_hosts(str(path)).hosts) == {"a": 4, "n1": 1, "n2": 1}
+    assert parse_hosts(str(path)).hosts == [("a", 4, 0), ("n1", 1, 0), ("n2", 1, 0)]

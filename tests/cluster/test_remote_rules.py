@@ -45,11 +45,17 @@ def test_messages_survive_framing() -> None:
         ([0], [1], "wait"),
         ([1, 2], [0, 3], "continue"),
         ([1, 2], [0], "wait"),
+        ([], [0, 1], "fail over to another aggregator"),
         ([0, 1], [], "no other worker is left"),
     ],
 )
 def test_the_majority_rule(lost: list[int], remaining: list[int], words: str) -> None:
     assert words in consequence(lost, remaining)
+
+
+def test_half_of_the_workers_continue_with_ps_tasks() -> None:
+    assert "continue" in consequence([0], [1], has_ps=True)
+    assert "wait" in consequence([0, 1], [2], has_ps=True)
 
 
 def test_an_empty_directory_does_not_count_as_an_installed_package(tmp_path: Path) -> None:

@@ -54,8 +54,8 @@ def run(
         hosts: Hosts to reach by ssh without a password, as for the launcher's `--hosts`: a string
             such as `"gpu-1:2,gpu-2"`, a list of such entries, or the path of a host file.
             Defaults to this machine.
-        **options: Other flags of the launcher, such as `max_restarts=2`, `copy=True` or
-            `env=["HF_TOKEN"]`.
+        **options: Other flags of the launcher, such as `max_restarts=2`, `copy=True`,
+            `ps_hosts=["cpu-1"]` or `env=["HF_TOKEN"]`.
 
     Returns:
         What `fn` returned, in the order of the workers. The entry is `None` for a worker that was

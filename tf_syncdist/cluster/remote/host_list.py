@@ -45,10 +45,11 @@ _BYTE_ORDER_MARKS = (
 
 
 class HostSpec(NamedTuple):
-    """An ssh destination, such as `10.0.0.1` or `me@gpu-1`, and its number of workers."""
+    """An ssh destination, such as `10.0.0.1` or `me@gpu-1`, and its numbers of tasks."""
 
     destination: str
     workers: int
+    ps_tasks: int = 0
 
     @property
     def name(self) -> str:
@@ -70,19 +71,28 @@ class HostList(NamedTuple):
     warnings: list[str]
 
 
-def parse_hosts(text: str) -> HostList:
+class _Location(NamedTuple):
+    """For messages: where an entry stands, and what its number counts."""
+
+    name: str
+    unit: str
+
+
+def parse_hosts(text: str, flag: str = "--hosts", unit: str = "workers") -> HostList:
     """Parses the value of `--hosts`: a list such as `a,b:2,node[01-04]`, or a file's path.
+
+    Messages name `flag`, and call the tasks of a host `unit`.
 
     Raises:
         LaunchError: If the list is invalid or the file cannot be read.
     """
     has_directory = "/" in text and "ssh://" not in text
     if has_directory or text.lower().endswith(_FILE_SUFFIXES) or os.path.isfile(text):
-        return parse_hostfile(text)
-    return _parse([("--hosts", line) for line in text.splitlines()], "--hosts")
+        return parse_hostfile(text, unit)
+    return _parse([(_Location(flag, unit), line) for line in text.splitlines()], flag)
 
 
-def parse_hostfile(path: str) -> HostList:
+def parse_hostfile(path: str, unit: str = "workers") -> HostList:
     """Parses a file with lines such as `a`, `b:2` or `c slots=4`; `#` starts a comment.
 
     Raises:
@@ -91,8 +101,8 @@ def parse_hostfile(path: str) -> HostList:
     lines = re.split(r"\r\n|\r|\n", _read_text(path))
     if path.lower().endswith(".csv"):
         _check_single_column(lines, path)
-    numbered = enumerate(lines, start=1)
-    return _parse([(f"{path}, line {n}", line.partition("#")[0]) for n, line in numbered], path)
+    numbered = enumerate((line.partition("#")[0] for line in lines), start=1)
+    return _parse([(_Location(f"{path}, line {n}", unit), line) for n, line in numbered], path)
 
 
 def _check_single_column(lines: list[str], path: str) -> None:
@@ -126,7 +136,7 @@ def _read_text(path: str) -> str:
     return data.decode(encoding or "utf-8", errors="replace").replace("\ufeff", "")
 
 
-def _parse(lines: list[tuple[str, str]], source: str) -> HostList:
+def _parse(lines: list[tuple[_Location, str]], source: str) -> HostList:
     workers: dict[str, int] = {}
     warnings = []
     total = 0
@@ -135,8 +145,8 @@ def _parse(lines: list[tuple[str, str]], source: str) -> HostList:
             destinations, count = _parse_entry(entry, location)
             if count == _SSH_PORT and entry.endswith(f":{_SSH_PORT}"):
                 warnings.append(
-                    f"warning: {entry} means {_SSH_PORT} workers, not port {_SSH_PORT}; write "
-                    f"'{entry.rpartition(':')[0]} slots={_SSH_PORT}' if you want that many"
+                    f"warning: {entry} means {_SSH_PORT} {location.unit}, not port {_SSH_PORT}; "
+                    f"write '{entry.rpartition(':')[0]} slots={_SSH_PORT}' if you want that many"
                 )
             total += count * len(destinations)
             if total > MAX_WORKERS:
@@ -163,7 +173,7 @@ def _split_entries(line: str) -> Iterator[str]:
     yield line[start:].strip()
 
 
-def _parse_entry(entry: str, location: str) -> tuple[list[str], int]:
+def _parse_entry(entry: str, location: _Location) -> tuple[list[str], int]:
     """Returns the destinations of an entry, and the number of workers on each."""
     if not 0 < len(entry) <= _MAX_ENTRY_LENGTH:
         raise _invalid_entry(entry, location)
@@ -178,14 +188,14 @@ def _parse_entry(entry: str, location: str) -> tuple[list[str], int]:
     workers = int(count or 1)
     if not 1 <= workers <= MAX_WORKERS:
         raise LaunchError(
-            f"The number after a host is its number of workers, from 1 to {MAX_WORKERS}. Received "
-            f"in {location}: {entry!r}. For another ssh port, write ssh://HOST:PORT, or set `Port` "
-            "in ~/.ssh/config."
+            f"The number after a host is its number of {location.unit}, from 1 to {MAX_WORKERS}. "
+            f"Received in {location.name}: {entry!r}. For another ssh port, write ssh://HOST:PORT, "
+            "or set `Port` in ~/.ssh/config."
         )
     return destinations, workers
 
 
-def _parse_target(target: str, entry: str, location: str) -> tuple[list[str], str | None]:
+def _parse_target(target: str, entry: str, location: _Location) -> tuple[list[str], str | None]:
     if match := _URI_FORM.fullmatch(target):
         return [match["uri"]], match["count"]
     if match := _NAME_FORM.fullmatch(target):
@@ -200,7 +210,7 @@ def _parse_target(target: str, entry: str, location: str) -> tuple[list[str], st
     raise _invalid_entry(entry, location)
 
 
-def _expand_ranges(pattern: str, entry: str, location: str) -> list[str]:
+def _expand_ranges(pattern: str, entry: str, location: _Location) -> list[str]:
     sizes = []
     for ranges in re.findall(r"\[(.*?)\]", pattern):
         bounds = [span.split("-") for span in ranges.split(",")]
@@ -221,16 +231,16 @@ def _is_ipv6(text: str) -> bool:
     return True
 
 
-def _invalid_entry(entry: str, location: str) -> LaunchError:
+def _invalid_entry(entry: str, location: _Location) -> LaunchError:
     return LaunchError(
-        "A host must be an ssh destination with an optional number of workers. Received in "
-        f"{location}: {entry[:200]!r}. Write it like 10.0.0.1, me@gpu-2:4, 'gpu-3 slots=4', "
-        "node[01-04]:2 or [fd00::1]:4."
+        f"A host must be an ssh destination with an optional number of {location.unit}. Received "
+        f"in {location.name}: {entry[:200]!r}. Write it like 10.0.0.1, me@gpu-2:4, "
+        "'gpu-3 slots=4', node[01-04]:2 or [fd00::1]:4."
     )
 
 
-def _too_many_workers(entry: str, location: str) -> LaunchError:
+def _too_many_workers(entry: str, location: _Location) -> LaunchError:
     return LaunchError(
-        f"A job can have at most {MAX_WORKERS} workers. Received in {location}: {entry[:200]!r}, "
-        "which exceeds that. List fewer hosts or workers."
+        f"A job can have at most {MAX_WORKERS} {location.unit}. Received in {location.name}: "
+        f"{entry[:200]!r}, which exceeds that. List fewer hosts or {location.unit}."
     )

@@ -13,14 +13,17 @@ _WARNING_SECONDS = 8.0
 _MARGIN_SECONDS = 5.0
 
 
-def consequence(lost: Collection[int], remaining: Collection[int]) -> str:
+def consequence(lost: Collection[int], remaining: Collection[int], has_ps: bool = False) -> str:
     """Returns log text on whether the `remaining` workers can continue after a host is lost.
 
-    See docs/guarantees.md for the majority rule.
+    See docs/guarantees.md for the majority rule. `has_ps` is whether the job has `ps` tasks, none
+    of which has been lost or restarted.
     """
     if not remaining:
         return "no other worker is left"
-    is_tie_won = len(remaining) == len(lost) and min(remaining) < min(lost)
+    if not lost:
+        return "the workers will fail over to another aggregator"
+    is_tie_won = len(remaining) == len(lost) and (has_ps or min(remaining) < min(lost))
     if len(remaining) > len(lost) or is_tie_won:
         return "the other workers continue"
     return "the other workers wait, because they are not a majority"
@@ -70,9 +73,11 @@ class HostMonitor:
             )
         lost = [task for other in silent for task in other.running_tasks]
         remaining = [task for other in busy if other not in silent for task in other.running_tasks]
+        intact = sum(task.task_type == "ps" and not task.restarts for task in remaining)
+        has_ps = 0 < intact == sum(other.spec.ps_tasks for other in self._hosts)
+        outcome = consequence(_worker_indices(lost), _worker_indices(remaining), has_ps)
         return (
             f"no heartbeat from {', '.join(other.name for other in silent)} for {seconds:.0f} s "
-            f"({', '.join(task.name for task in lost)}); "
-            f"{consequence(_worker_indices(lost), _worker_indices(remaining))}. The unreachable "
+            f"({', '.join(task.name for task in lost)}); {outcome}. The unreachable "
             f"tasks end in {remaining_seconds:.0f} s unless the connection recovers"
         )

@@ -135,7 +135,7 @@ class Preflight:
         project, copy = self._project, self._options.copy
         try:
             checks = self._check_installation(host, self._versions)
-            if not (checks or host.is_local):
+            if not checks and _needs_project(host):
                 checks = project_sync.resync_project(host, project, self._code, copy, self._log)
             problems = failed_checks.format_checks(checks) if checks else ""
         except (HostLostError, LaunchError) as error:
@@ -153,7 +153,7 @@ class Preflight:
         checks = self._check_logins(hosts)
         hosts = self._merge_duplicates(_passed(hosts, checks), running)
         checks += self._check_installations(hosts, running)
-        over_ssh = [host for host in _passed(hosts, checks) if not host.is_local]
+        over_ssh = [host for host in _passed(hosts, checks) if _needs_project(host)]
         checks += project_sync.sync_project(over_ssh, self._project, self._options.copy, self._log)
         checks += self._prepare(_passed(hosts, checks), running)
         callers = [host for host in running if host.running_tasks]
@@ -214,8 +214,12 @@ class Preflight:
             elif (first := unique.setdefault(identity, host)) is host:
                 continue
             else:
-                first.spec = first.spec._replace(workers=first.spec.workers + host.spec.workers)
-                self._log(f"{host.name} is the same host as {first.name}; merging their workers")
+                first.spec = first.spec._replace(
+                    workers=first.spec.workers + host.spec.workers,
+                    ps_tasks=first.spec.ps_tasks + host.spec.ps_tasks,
+                )
+                tasks = "tasks" if first.spec.ps_tasks else "workers"
+                self._log(f"{host.name} is the same host as {first.name}; merging their {tasks}")
             duplicates.append(host)
         _close_all(duplicates)
         return list(unique.values())
@@ -260,17 +264,19 @@ class Preflight:
     def _prepare(
         self, hosts: Sequence[RemoteHost], running: Sequence[RemoteHost]
     ) -> list[FailedCheck]:
-        num_ps = 0 if running else self._options.num_ps
+        # Without --ps_hosts, the `ps` tasks are assigned round-robin to the initial hosts.
+        num_ps = 0 if running or self._options.ps_hosts else self._options.num_ps
         first_worker = sum(host.spec.workers for host in running)
         replies = {}
         for number, host in enumerate(hosts):
-            own_ps = len(range(number, num_ps, len(hosts)))
+            if num_ps:
+                host.spec = host.spec._replace(ps_tasks=len(range(number, num_ps, len(hosts))))
             request = protocol.Prepare(
                 first_worker=first_worker,
                 num_workers=host.spec.workers,
                 # The last port is that of the status page.
-                num_ports=host.spec.workers + own_ps + 1,
-                gpus_per_worker=self._options.gpus_per_worker,
+                num_ports=host.spec.workers + host.spec.ps_tasks + 1,
+                gpus_per_worker=self._options.gpus_per_worker if host.spec.workers else 0,
                 probe_token=host.probe_token,
             )
             replies[host] = host.channel.call(request)
@@ -282,6 +288,11 @@ class Preflight:
             except AgentError as error:
                 checks.append(FailedCheck(host.name, str(error), "run fewer workers on this host"))
         return checks
+
+
+def _needs_project(host: RemoteHost) -> bool:
+    """Returns whether a host needs its own copy of the script, which `ps` tasks do not run."""
+    return host.spec.workers > 0 and not host.is_local
 
 
 def _needs_prompt(host: RemoteHost) -> bool:

@@ -1,4 +1,4 @@
-"""Runs a job on the hosts of `--hosts` or `--hostfile`."""
+"""Runs a job on the hosts of `--hosts` or `--hostfile`, and those of `--ps_hosts`."""
 
 import contextlib
 import functools
@@ -26,6 +26,7 @@ from tf_syncdist.cluster.remote.files.project import Project
 from tf_syncdist.cluster.remote.host_list import HostList, HostSpec
 from tf_syncdist.cluster.remote.host_monitor import HostMonitor
 from tf_syncdist.cluster.remote.preflight import Preflight, PreflightError
+from tf_syncdist.cluster.remote.ps_hosts import add_ps_hosts
 from tf_syncdist.cluster.remote.remote_host import RemoteHost
 from tf_syncdist.cluster.remote.ssh.channel import HostLostError
 from tf_syncdist.cluster.remote.status_proxy import StatusProxy
@@ -54,7 +55,9 @@ def launch(command: Sequence[str], options: flags.FlagValues, serve_page: ServeP
     specs = _limit_workers(listed.hosts, num_workers)
     check_arguments(command, sum(spec.workers for spec in specs), options.grace_seconds)
     _check_options(options)
-    reserve_open_files(sum(spec.workers for spec in specs) + options.num_ps, len(specs))
+    specs, ps_warnings = add_ps_hosts(specs, options.ps_hosts, options.num_ps, bool(first_workers))
+    num_ps = options.num_ps or sum(spec.ps_tasks for spec in specs)
+    reserve_open_files(sum(spec.workers for spec in specs) + num_ps, len(specs))
     page_port = free_page_port(options.status_port)
     project = Project.of(command, options.workdir)
     if options.copy:
@@ -65,7 +68,7 @@ def launch(command: Sequence[str], options: flags.FlagValues, serve_page: ServeP
         contextlib.closing(Preflight(project, options, relay.say)) as preflight,
         guard() as watchdog,
     ):
-        for warning in listed.warnings:
+        for warning in (*listed.warnings, *ps_warnings):
             relay.say(warning)
         try:
             hosts = preflight.admit(specs)
@@ -78,7 +81,7 @@ def launch(command: Sequence[str], options: flags.FlagValues, serve_page: ServeP
             SEED_VARIABLE: os.environ.get(SEED_VARIABLE) or secrets.token_hex(8),
             STATUS_PROXY_VARIABLE: "1",
         }
-        tasks = remote_tasks.initial_tasks(hosts, project, options.num_ps, bool(page_port))
+        tasks = remote_tasks.initial_tasks(hosts, project, bool(page_port))
         for host in hosts:
             host.join_job(hosts, files, shared)
             for line in _describe_host(host, tasks):
@@ -165,4 +168,5 @@ def _hides_gpu_choice(hosts: Sequence[RemoteHost], options: flags.FlagValues) ->
     """Returns whether the user has chosen GPUs with a variable that some hosts do not receive."""
     is_forwarded = VISIBLE_VARIABLE in variables.forwarded(os.environ, options.env)
     is_set = VISIBLE_VARIABLE in os.environ
-    return is_set and not is_forwarded and not all(host.is_local for host in hosts)
+    has_remote_workers = any(host.spec.workers and not host.is_local for host in hosts)
+    return is_set and not is_forwarded and has_remote_workers

@@ -12,15 +12,15 @@ from tf_syncdist.cluster.roles import JOIN_VARIABLE
 
 
 def initial_tasks(
-    hosts: Sequence[RemoteHost], project: Project, num_ps: int, has_status_page: bool
+    hosts: Sequence[RemoteHost], project: Project, has_status_page: bool
 ) -> list[Task]:
-    """Returns the workers in the order of the hosts, then the `ps` tasks, assigned round-robin."""
+    """Returns the workers in the order of the hosts, then the `ps` tasks, numbered round-robin."""
     workers: list[Task] = []
     for host in hosts:
         workers += _workers_of(host, project, first_index=len(workers))
     for task in workers:
         task.env = {**task.env, **call_files.worker_variables(task.index)}
-    aggregators = [_ps_task(index, hosts) for index in range(num_ps)]
+    aggregators = _ps_tasks(hosts)
     cluster = [task.address for task in workers], [task.address for task in aggregators]
     for task in (*workers, *aggregators):
         config = tf_config(task.task_type, task.index, *cluster)
@@ -52,9 +52,14 @@ def _workers_of(host: RemoteHost, project: Project, first_index: int) -> list[Ta
     ]
 
 
-def _ps_task(index: int, hosts: Sequence[RemoteHost]) -> Task:
-    slot, number = divmod(index, len(hosts))
-    host = hosts[number]
+def _ps_tasks(hosts: Sequence[RemoteHost]) -> list[Task]:
+    slots = [(host, slot) for host in hosts for slot in range(host.spec.ps_tasks)]
+    # `ps` 0 is the coordinator, so it gets a host without workers if there is one.
+    slots.sort(key=lambda pair: (pair[1], pair[0].spec.workers > 0))
+    return [_ps_task(index, host, slot) for index, (host, slot) in enumerate(slots)]
+
+
+def _ps_task(index: int, host: RemoteHost, slot: int) -> Task:
     port = host.prepared.ports[host.spec.workers + slot]
     command = [*host.prepared.aggregator_command, f"--port={port}", f"--host={ANY_HOST}"]
     return _task(host, "ps", index, command, {}, port)
