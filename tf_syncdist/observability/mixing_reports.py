@@ -1,8 +1,14 @@
 """Reports of strategies that mix models."""
 
+import statistics
+from collections.abc import Sequence
 from typing import NamedTuple
 
+from tf_syncdist.observability import outliers
 from tf_syncdist.observability.reports import Report
+
+# A smaller relative difference from the median worker makes no outlier.
+_TOLERATED_FRACTION = 0.1
 
 
 class Exchanges(NamedTuple):
@@ -77,10 +83,7 @@ class MixingReport(NamedTuple):
             f"worker {self.worker} of {self.num_workers} has done {self.runs} steps: "
             + _line(self.own)
         ]
-        lines += [
-            f"worker {number} at the center: {_line(counts)}"
-            for number, counts in enumerate(self.workers)
-        ]
+        lines += _center_lines(self.workers)
         if self.distance is not None:
             lines.append(
                 f"root mean square distance of worker {self.worker}'s model to the consensus "
@@ -107,16 +110,40 @@ class MixingReport(NamedTuple):
         return "\n".join(lines)
 
 
-def _line(counts: Exchanges) -> str:
-    parts = [f"{counts.exchanges} exchanges"] if counts.exchanges else []
+def _center_lines(workers: Sequence[Exchanges]) -> list[str]:
+    """Returns a line per worker, or in a large job the outliers and a summary of the rest."""
+    listed = range(len(workers)) if len(workers) <= outliers.MAX_LISTED else _outliers(workers)
+    lines = [f"worker {index} at the center: {_line(workers[index])}" for index in listed]
+    if rest := [counts for index, counts in enumerate(workers) if index not in listed]:
+        subject = outliers.name_rest(len(rest), len(workers))
+        lines.append(f"{subject} at the center: {_line(*rest)}")
+    return lines
+
+
+def _outliers(workers: Sequence[Exchanges]) -> list[int]:
+    measures: list[list[float]] = [
+        [-w.mixed for w in workers],
+        [w.mean_staleness for w in workers],
+        [w.too_stale + w.failed for w in workers],
+    ]
+    tolerances = (max(1, _TOLERATED_FRACTION * abs(statistics.median(m))) for m in measures)
+    return outliers.find(*zip(measures, tolerances, strict=True))
+
+
+def _line(*workers: Exchanges) -> str:
+    """Describes one worker's exchanges, or those of several as ranges."""
+    exchanges = [w.exchanges for w in workers]
+    parts = [f"{outliers.span(exchanges)} exchanges"] if any(exchanges) else []
+    staleness = outliers.span((w.mean_staleness for w in workers), ".1f")
     parts.append(
-        f"{counts.mixed} mixed, staleness {counts.mean_staleness:.1f} on average and "
-        f"{counts.staleness_max} at most"
+        f"{outliers.span(w.mixed for w in workers)} mixed, staleness {staleness} on average and "
+        f"{max(w.staleness_max for w in workers)} at most"
     )
-    if counts.with_itself:
-        parts.append(f"{counts.with_itself} with itself")
-    if counts.failed:
-        parts.append(f"{counts.failed} without an answer")
-    if counts.too_stale:
-        parts.append(f"{counts.too_stale} dropped as too stale")
+    for outcome, counts in (
+        ("with itself", [w.with_itself for w in workers]),
+        ("without an answer", [w.failed for w in workers]),
+        ("dropped as too stale", [w.too_stale for w in workers]),
+    ):
+        if any(counts):
+            parts.append(f"{outliers.span(counts)} {outcome}")
     return ", ".join(parts)

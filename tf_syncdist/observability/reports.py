@@ -2,11 +2,15 @@
 
 import statistics
 import types
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
+
+from tf_syncdist.observability import outliers
 
 # Minimum fraction of step time spent on input that the report mentions.
 _MENTIONED_SHARE = 0.05
+# Smaller differences from the median worker, as a part of the steps or in time, make no outlier.
+_TOLERATED_FRACTION, _TOLERATED_SECONDS = 0.02, 0.002
 
 
 class WorkerReport(NamedTuple):
@@ -106,6 +110,8 @@ class TimingReport(NamedTuple):
 class Report(NamedTuple):
     """Statistics of a synchronous job. Print the report for a readable summary.
 
+    With more than 12 workers, the summary lists only the outliers individually.
+
     Attributes:
         rounds: Number of completed rounds (global steps).
         workers: One entry per worker, ordered by index.
@@ -142,38 +148,10 @@ class Report(NamedTuple):
         there = [w for w in self.workers if w.contributed + w.late + w.replayed or not self.rounds]
         some = f"{len(there)} of " * (len(there) < len(self.workers))
         lines = [f"{self.rounds} steps with {some}{len(self.workers)} workers"]
-        median = statistics.median([w.mean_delay_seconds for w in there] or [0.0])
-        usual = 1000 * statistics.median_low([w.busy_seconds for w in there] or [0.0])
-        for w in there:
-            behind = (w.mean_delay_seconds - median) * 1000
-            # Rounds that a worker skipped by restoring from a peer count as absent, not late.
-            late = w.late + w.replayed - w.missed
-            count = "all" if w.contributed == self.rounds else f"{w.contributed} of"
-            line = f"worker {w.worker} took part in {count} {self.rounds} steps"
-            if self.used_work:
-                line += f" with {100 * self.used_work[w.worker]:.0f} % of its microbatches"
-            if late:
-                line += f", was too late for {late}"
-            absent = self.rounds - w.contributed - late
-            if absent > 0:
-                line += f", was absent from {absent}"
-                if self.inherited_rounds:
-                    unknown = min(absent, self.inherited_rounds)
-                    line += f" ({unknown} may only be uncounted, because the aggregator changed)"
-            if w.nonfinite:
-                line += f", withheld gradients with NaN or Inf in {w.nonfinite}"
-            than = "slower than" if behind > 0 else "faster than"
-            delay = "as fast as" if abs(behind) < 0.5 else f"{abs(behind):.0f} ms {than}"
-            if late > w.contributed and w.busy_seconds:
-                # Its delay covers only the few rounds in which it has computed gradients.
-                line += f", needs {1000 * w.busy_seconds:.0f} ms per step (median: {usual:.0f} ms)"
-            else:
-                line += f", {delay} the median"
-            if w.input_share >= _MENTIONED_SHARE:
-                line += f", waited for input {100 * w.input_share:.0f} % of the time"
-            lines.append(line)
-        if others := [str(w.worker) for w in self.workers if w not in there]:
-            line = f"worker{'s' * (len(others) > 1)} {', '.join(others)} took part in no step"
+        lines += self._worker_lines(there)
+        if others := [w.worker for w in self.workers if w not in there]:
+            indices = outliers.index_ranges(others)
+            line = f"worker{'s' * (len(others) > 1)} {indices} took part in no step"
             if self.inherited_rounds:
                 line += (
                     f" since another aggregator took over; the {self.inherited_rounds} steps "
@@ -196,6 +174,88 @@ class Report(NamedTuple):
             reasons = ", ".join(f"{n} x {reason}" for reason, n in sorted(self.refused.items()))
             lines.append(f"the aggregator refused {sum(self.refused.values())} times: {reasons}")
         return "\n".join(lines)
+
+    def _worker_lines(self, workers: Sequence[WorkerReport]) -> list[str]:
+        median = statistics.median([w.mean_delay_seconds for w in workers] or [0.0])
+        usual = statistics.median_low([w.busy_seconds for w in workers] or [0.0])
+        if len(workers) <= outliers.MAX_LISTED:
+            return [self._worker_line(w, median, usual) for w in workers]
+        used = [self.used_work[w.worker] if self.used_work else 1.0 for w in workers]
+        tolerated_delay = max(_TOLERATED_SECONDS, _TOLERATED_FRACTION * usual)
+        listed = outliers.find(
+            ([-w.contributed for w in workers], _TOLERATED_FRACTION * self.rounds),
+            ([w.mean_delay_seconds for w in workers], tolerated_delay),
+            ([w.nonfinite for w in workers], 0),
+            ([w.input_share for w in workers], _MENTIONED_SHARE),
+            ([-fraction for fraction in used], _TOLERATED_FRACTION),
+        )
+        rest = [w for position, w in enumerate(workers) if position not in listed]
+        return [
+            *(self._worker_line(workers[position], median, usual) for position in listed),
+            f"{outliers.name_rest(len(rest), len(workers))} {self._summary(rest, median)}",
+        ]
+
+    def _worker_line(self, w: WorkerReport, median: float, usual_seconds: float) -> str:
+        """Describes a worker, given the medians of all workers' delays and step times."""
+        usual = 1000 * usual_seconds
+        behind = (w.mean_delay_seconds - median) * 1000
+        late = _late_rounds(w)
+        count = "all" if w.contributed == self.rounds else f"{w.contributed} of"
+        line = f"worker {w.worker} took part in {count} {self.rounds} steps"
+        if self.used_work:
+            line += f" with {100 * self.used_work[w.worker]:.0f} % of its microbatches"
+        if late:
+            line += f", was too late for {late}"
+        absent = self.rounds - w.contributed - late
+        if absent > 0:
+            line += f", was absent from {absent}"
+            if self.inherited_rounds:
+                unknown = min(absent, self.inherited_rounds)
+                line += f" ({unknown} may only be uncounted, because the aggregator changed)"
+        if w.nonfinite:
+            line += f", withheld gradients with NaN or Inf in {w.nonfinite}"
+        than = "slower than" if behind > 0 else "faster than"
+        delay = "as fast as" if abs(behind) < 0.5 else f"{abs(behind):.0f} ms {than}"
+        if late > w.contributed and w.busy_seconds:
+            # Its delay covers only the few rounds in which it has computed gradients.
+            line += f", needs {1000 * w.busy_seconds:.0f} ms per step (median: {usual:.0f} ms)"
+        else:
+            line += f", {delay} the median"
+        if w.input_share >= _MENTIONED_SHARE:
+            line += f", waited for input {100 * w.input_share:.0f} % of the time"
+        return line
+
+    def _summary(self, workers: Sequence[WorkerReport], median: float) -> str:
+        """Describes several workers by the ranges of the figures in `_worker_line`."""
+        counts = [w.contributed for w in workers]
+        count = "all" if min(counts) == self.rounds else f"{outliers.span(counts)} of"
+        line = f"took part in {count} {self.rounds} steps"
+        if self.used_work:
+            used = outliers.span(100 * self.used_work[w.worker] for w in workers)
+            line += f" with {used} % of their microbatches"
+        absent = [max(0, self.rounds - w.contributed - _late_rounds(w)) for w in workers]
+        for event, rounds in (
+            ("were too late for", [_late_rounds(w) for w in workers]),
+            (
+                "were absent or uncounted in" if self.inherited_rounds else "were absent from",
+                absent,
+            ),
+            ("withheld gradients with NaN or Inf in", [w.nonfinite for w in workers]),
+        ):
+            if any(rounds):
+                line += f", {event} {outliers.span(rounds)}"
+        behind = 1000 * max(w.mean_delay_seconds - median for w in workers)
+        delay = "no" if behind <= 0.5 else f"at most {behind:.0f} ms"
+        line += f", {delay} slower than the median"
+        if any(w.input_share >= _MENTIONED_SHARE for w in workers):
+            shares = outliers.span(100 * w.input_share for w in workers)
+            line += f", waited for input {shares} % of the time"
+        return line
+
+
+def _late_rounds(worker: WorkerReport) -> int:
+    # Rounds that a worker skipped by restoring from a peer count as absent, not late.
+    return worker.late + worker.replayed - worker.missed
 
 
 def epoch_numbers(before: Report, after: Report, seconds: float) -> dict[str, float]:
