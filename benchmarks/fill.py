@@ -21,6 +21,7 @@ from benchmarks.overlap import table as overlap_table
 from benchmarks.peers import plot as peers_plot
 from benchmarks.peers import tables as peers_tables
 from benchmarks.stragglers import table as straggler_table
+from benchmarks.stragglers.hosts import table as host_table
 from benchmarks.time_to_accuracy import tables as accuracy_tables
 
 _ROWS = flags.DEFINE_list("rows", None, "Files that --json_out has written.", required=True)
@@ -161,6 +162,7 @@ def main(argv: Sequence[str]) -> None:
         "papers": _papers([row for row in rows if "claim" in row and not row["is_check"]]),
         "paper_checks": _paper_checks([row for row in rows if row.get("is_check")]),
         "stragglers": straggler_table.table(rows),
+        host_table.BENCHMARK: host_table.table(rows),
         **accuracy_tables.tables(rows),
     }
     for path in map(pathlib.Path, argv[1:]):

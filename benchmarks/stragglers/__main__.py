@@ -9,6 +9,9 @@ includes validation and any retracing, and is interpolated between epochs.
 In `neighbor`, nothing sleeps: each of two workers has a core, and a busy process shares worker 1's.
 The other scenarios have more workers than a small machine has cores. Their workers compute a narrow
 CNN, and also sleep in proportion to their examples, a third as long in validation.
+
+`throttled_host` and `pausing_hosts` suspend whole hosts, and measure throughput instead. They need
+root. benchmarks/README.md has their method.
 """
 
 import importlib.util
@@ -21,11 +24,15 @@ from collections.abc import Sequence
 from absl import app, flags
 
 from benchmarks.common import processes, quick
+from benchmarks.hosts import namespaces
+from benchmarks.stragglers.hosts import cluster, trials
+from benchmarks.stragglers.hosts import table as host_table
 from benchmarks.stragglers.scenarios import LABELS, SCENARIOS
 from benchmarks.stragglers.table import table
 from benchmarks.time_to_accuracy.results import Results, select
 
-_SCENARIOS = flags.DEFINE_list("scenarios", list(SCENARIOS), "The scenarios to run.")
+_NAMES = [*SCENARIOS, *trials.SCENARIOS]
+_SCENARIOS = flags.DEFINE_list("scenarios", _NAMES, "The scenarios to run.")
 _SYSTEMS = flags.DEFINE_list("systems", list(LABELS), "The systems to compare.")
 _SEEDS = flags.DEFINE_integer("seeds", 3, "The number of seeds.", lower_bound=1)
 _DATA_DIR = flags.DEFINE_string(
@@ -34,10 +41,18 @@ _DATA_DIR = flags.DEFINE_string(
     "Fashion-MNIST's gzipped IDX files. Default: Debian's copy, or else Keras downloads them.",
 )
 _TRACE = flags.DEFINE_string("trace", None, "An .npz file with seconds[step, worker, microbatch].")
+_PAUSED_SECONDS = flags.DEFINE_float(
+    "paused_seconds",
+    15.0,
+    "How long `pausing_hosts` is measured; `throttled_host` takes a third of that.",
+    lower_bound=1.0,
+    upper_bound=1000.0,
+)
 _JSON_OUT = flags.DEFINE_string("json_out", None, "Result file; an existing one is resumed.")
-flags.register_validator("scenarios", lambda v: {*v} <= {*SCENARIOS}, f"Some of {[*SCENARIOS]}.")
+flags.register_validator("scenarios", lambda v: {*v} <= {*_NAMES}, f"Some of {_NAMES}.")
 flags.register_validator("systems", lambda v: {*v} <= {*LABELS}, f"Some of {[*LABELS]}.")
 _SECONDS_PER_SYSTEM = 400
+_HEALTHY_SECONDS, _SETTLING_SECONDS = 3.0, 15.0
 _DEBIAN_DATA_DIR = "/usr/share/datasets/fashion-mnist"
 
 
@@ -68,20 +83,27 @@ def _run(name: str, seed: int, systems: list[str], workers: int, results: Result
         print(f"{name}, seed {seed}, {system}: trained for {curve[-1][1]:.1f} s", file=sys.stderr)
 
 
-def main(argv: Sequence[str]) -> None:
-    if len(argv) > 1:
-        raise app.UsageError(f"Only flags are accepted. Received: {argv[1:]}.")
-    quick.shrink(scenarios=["one_slow"], systems=["shares"], seeds=1, data_dir="")
+def _measure_hosts(names: list[str], wanted: set[str], results: Results) -> None:
+    if reason := namespaces.why_not():
+        print(f"Skipping {' and '.join(names)}: {reason}.")
+        return
+    systems = [system for system in trials.SYSTEMS if system in wanted]
+    every = map(trials.Trial._make, itertools.product(names, range(_SEEDS.value), systems))
+    missing = [trial for trial in every if not select(results.rows, **trial._asdict())]
+    settling = 0.0 if quick.QUICK.value else _SETTLING_SECONDS
+    durations = cluster.Durations(_HEALTHY_SECONDS, settling, _PAUSED_SECONDS.value)
+    for trial, row in cluster.measure(missing, durations):
+        results.put({"benchmark": host_table.BENCHMARK, **trial._asdict()}, row)
+        print(f"{trial}: {row['paused']:.1f} batches per second", file=sys.stderr)
+    print(f"\n{host_table.table(results.rows)}")
+
+
+def _measure_workers(names: list[str], wanted: set[str], results: Results) -> None:
     if _DATA_DIR.value is None:
         flags.FLAGS[_DATA_DIR.name].value = _default_data_dir()
-    os.environ.update(TF_ENABLE_ONEDNN_OPTS="1", OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
-    names, wanted, results = list(_SCENARIOS.value), set(_SYSTEMS.value), Results(_JSON_OUT.value)
     if "trace" in names and not _TRACE.value:
         print("Skipping the scenario `trace`: it needs --trace.")
         names.remove("trace")
-    if "ddp" in wanted and not importlib.util.find_spec("torch"):
-        print("Skipping the comparison with DDP: torch is not installed.")
-        wanted.remove("ddp")
     for name, seed in itertools.product(names, range(_SEEDS.value)):
         done = {row["system"] for row in select(results.rows, scenario=name, seed=seed)}
         systems = [system for system in SCENARIOS[name].systems if system in wanted - done]
@@ -91,6 +113,22 @@ def main(argv: Sequence[str]) -> None:
         if systems:
             _run(name, seed, systems, SCENARIOS[name].workers, results)
     print(table(results.rows))
+
+
+def main(argv: Sequence[str]) -> None:
+    if len(argv) > 1:
+        raise app.UsageError(f"Only flags are accepted. Received: {argv[1:]}.")
+    quick.shrink(
+        scenarios=["one_slow"], systems=["shares", "ps"], seeds=1, data_dir="", paused_seconds=3.0
+    )
+    os.environ.update(TF_ENABLE_ONEDNN_OPTS="1", OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
+    wanted, results = set(_SYSTEMS.value), Results(_JSON_OUT.value)
+    if "ddp" in wanted and not importlib.util.find_spec("torch"):
+        print("Skipping the comparison with DDP: torch is not installed.")
+        wanted.remove("ddp")
+    for known, measure in ((SCENARIOS, _measure_workers), (trials.SCENARIOS, _measure_hosts)):
+        if names := [name for name in dict.fromkeys(_SCENARIOS.value) if name in known]:
+            measure(names, wanted, results)
 
 
 if __name__ == "__main__":

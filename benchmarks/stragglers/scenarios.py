@@ -26,6 +26,7 @@ LABELS = {
     "elastic": "`elastic=True`",
     "backup": "`backup_workers=1`",
     "learned": "`LearnedCutoff()`",
+    "ps": "`backup_workers=1`, `ps` host",
     "one_worker": "one worker",
     "ddp": "PyTorch DDP",
 }
