@@ -1,6 +1,7 @@
 """Turns a job's measurements into advice for the final report. No I/O or clocks."""
 
 import dataclasses
+from collections.abc import Mapping
 
 from tf_syncdist.observability.reports import Report, TimingReport
 
@@ -12,9 +13,13 @@ _MIN_LOST_SECONDS = 5.0
 _SMALL_BYTES = 2**17
 # An option is suggested only if it saves this fraction of the bytes.
 _MIN_SAVING = 0.25
-# An aggregator whose delay is this fraction of the communication time is named as its cause. A
+# Aggregators whose delay is this fraction of the communication time are named as its cause. A
 # round waits for an aggregator several times, and for the latest of them.
 _MIN_DELAY_FRACTION = 0.25
+# Recurring delays are mentioned from this fraction of an update on.
+_MIN_RECURRING_FRACTION = 0.05
+# The delays of at most this many hosts are summed, because the pauses of more hosts overlap.
+_MAX_SUMMED_HOSTS = 4
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,20 +41,33 @@ class JobSetup:
     gpu_workers_on_host: int = 0
 
 
-def about_communication(report: Report, setup: JobSetup) -> list[str]:
-    """Returns lines for the final report if communication dominates an update; otherwise none."""
-    timing = report.timing
-    if timing is None or timing.communication_seconds * report.rounds < _MIN_LOST_SECONDS:
+def about_communication(
+    report: Report, setup: JobSetup, recurring: Mapping[str, float] | None = None
+) -> list[str]:
+    """Returns lines for the final report if communication dominates, or aggregators pause.
+
+    `recurring` is the result of `DelayHistory.recurring`.
+    """
+    timing, recurring = report.timing, recurring or {}
+    if timing is None:
         return []
+    # The times are medians, which do not show pauses that hit fewer than half of the updates.
+    has_pauses = _combined(recurring) > _MIN_RECURRING_FRACTION * timing.update_seconds
+    pauses = [_about_late_aggregators(recurring)] if has_pauses else []
+    if timing.communication_seconds * report.rounds < _MIN_LOST_SECONDS:
+        return pauses
     fraction = timing.communication_seconds / timing.update_seconds
     if fraction < _DOMINANT:
-        return []
+        return pauses
+    current = {host: s for host, s in report.late_aggregators.items() if host not in report.idle}
+    delays = {**recurring, **current}
+    is_cause = _combined(delays) >= _MIN_DELAY_FRACTION * timing.communication_seconds
     workers = round(sum(worker.contributed for worker in report.workers) / report.rounds)
     return [
         f"communication takes {100 * fraction:.0f} % of an update: "
         f"{_duration(timing.communication_seconds)} of {_duration(timing.update_seconds)}",
         _compare_with_one_worker(timing, max(workers, 1)),
-        *(_late_aggregator(report, timing) or _remedies(timing, setup)),
+        *([_about_late_aggregators(delays)] if is_cause else pauses + _remedies(timing, setup)),
         "these estimates assume that the input pipeline can keep up with faster steps",
     ]
 
@@ -62,16 +80,18 @@ def _compare_with_one_worker(timing: TimingReport, workers: int) -> str:
     return f"one worker alone would probably be slower, with up to {_duration(alone)}"
 
 
-def _late_aggregator(report: Report, timing: TimingReport) -> list[str]:
-    busy = {host: s for host, s in report.late_aggregators.items() if host not in report.idle}
-    host = max(busy, key=busy.__getitem__, default=None)
-    if host is None or busy[host] < _MIN_DELAY_FRACTION * timing.communication_seconds:
-        return []
-    return [
-        f"the aggregator of {host} often gets no CPU time, and responds {_duration(busy[host])} "
-        "late on average. Compression would not help: raise that host's CPU quota, or run `ps` "
-        "tasks on hosts that are not throttled; see docs/cutoffs.md"
-    ]
+def _combined(delays: Mapping[str, float]) -> float:
+    return sum(sorted(delays.values())[-_MAX_SUMMED_HOSTS:])
+
+
+def _about_late_aggregators(delays: Mapping[str, float]) -> str:
+    host, others = max(delays, key=delays.__getitem__), len(delays) - 1
+    more = f"; {others} more {'was' if others == 1 else 'were'} late too" if others else ""
+    return (
+        f"the aggregator of {host} often gets no CPU time, and responds {_duration(delays[host])} "
+        f"late on average{more}. Neither a cutoff nor compression hides that: raise the CPU quota, "
+        "or run `ps` tasks on hosts that are not throttled (--ps_hosts); see docs/cutoffs.md"
+    )
 
 
 def _remedies(timing: TimingReport, setup: JobSetup) -> list[str]:

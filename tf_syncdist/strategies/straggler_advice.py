@@ -9,6 +9,7 @@ import numpy as np
 
 from tf_syncdist.cutoff import waits_for_all
 from tf_syncdist.errors import SyncDistError
+from tf_syncdist.observability.aggregator_delays import SAMPLE_SECONDS, DelayHistory
 from tf_syncdist.simulation.straggler_remedies import MeasuredUpdates
 from tf_syncdist.strategies.replica_options import ReplicaOptions
 from tf_syncdist.training.balancing import shares
@@ -89,7 +90,11 @@ def _about_backups(updates: MeasuredUpdates, remedies: Remedies) -> str:
 
 
 class StragglerAdvice:
-    """Fetches the times of a job that waits for all workers, and describes them."""
+    """Fetches the times of a job that waits for all workers, and describes them.
+
+    Attributes:
+        aggregator_delays: Sampled under every cutoff and on every worker, as any may become chief.
+    """
 
     def __init__(self, worker: Worker, options: ReplicaOptions) -> None:
         self._worker, self._options = worker, options
@@ -99,6 +104,8 @@ class StragglerAdvice:
         self._remedies = Remedies()
         self._interval = _FIRST_CHECK_SECONDS
         self._checked_at: float | None = None
+        self.aggregator_delays = DelayHistory()
+        self._sample_at = 0.0
 
     def record_step(self, call: KerasCall | None, has_own_batches: bool) -> None:
         """Records which remedies a newly traced step allows; `call` is `None` in a custom loop."""
@@ -113,9 +120,12 @@ class StragglerAdvice:
         )
 
     def after_round(self) -> None:
+        now = time.monotonic()
+        if now >= self._sample_at:
+            self._sample_at, session = now + SAMPLE_SECONDS, self._worker.session
+            self.aggregator_delays.add(session.late_hosts, session.idle_hosts)
         if not self._checks_early:
             return
-        now = time.monotonic()
         self._checked_at = self._checked_at or now
         if now - self._checked_at > self._interval:
             self._checked_at, self._interval = now, 2 * self._interval

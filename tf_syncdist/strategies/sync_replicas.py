@@ -407,7 +407,8 @@ class SyncReplicasStrategy(KerasStrategy):
             all_reduces=max(len(plans), 1),
             gpu_workers_on_host=machines.count(machine_of(self._role.address)) if can_merge else 0,
         )
-        lines = [*self._advice.lines(), *advice.about_communication(report, setup)]
+        delays = self._advice.aggregator_delays.recurring()
+        lines = [*self._advice.lines(), *advice.about_communication(report, setup, delays)]
         return "\n".join([str(report), *lines])
 
     def scope(self) -> Any:
