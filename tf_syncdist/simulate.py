@@ -46,6 +46,20 @@ flags.DEFINE_boolean(
     "Whether late workers finish their step, as real workers do, instead of starting the next "
     "round with the others.",
 )
+flags.DEFINE_string(
+    "pauses",
+    None,
+    "SECONDS:GAP suspends each host, with its worker and its aggregator, for SECONDS at random "
+    "times. Between two pauses, a host runs for GAP seconds on average.",
+)
+flags.DEFINE_integer(
+    "pausing_hosts", None, "For --pauses: how many hosts pause. Default: all.", lower_bound=1
+)
+flags.DEFINE_boolean(
+    "dedicated_aggregators",
+    False,
+    "For --pauses: whether the aggregators run on hosts that never pause, as with --ps_hosts.",
+)
 flags.DEFINE_boolean("paper_rule", False, "Whether adaptive cutoffs use min_gain=None.")
 flags.DEFINE_integer("first_round", 0, "First round to include in the results.", lower_bound=0)
 flags.DEFINE_integer("seed", 0, "Seed of the step times.", lower_bound=0)
@@ -65,12 +79,27 @@ flags.DEFINE_string("plot", None, "File for a figure; needs `pip install matplot
 flags.DEFINE_string("json_out", None, "File for all results, with drops per worker.")
 
 
+def _check_pause_flags(arguments: flags.FlagValues) -> None:
+    for name in ("pausing_hosts", "dedicated_aggregators"):
+        if arguments[name].value and arguments.pauses is None:
+            raise ValueError(
+                f"--{name} needs --pauses. Received: {name}={arguments[name].value} without it. "
+                "Add, for example, --pauses=2:100."
+            )
+    if arguments.pauses is not None and (arguments.model or arguments.strategies):
+        raise ValueError(
+            "--pauses cannot be combined with --model or --strategies. Received: "
+            f"pauses={arguments.pauses}. Remove one of the flags."
+        )
+
+
 def main(argv: list[str]) -> None:
     """Simulates what the flags describe."""
     if len(argv) > 1:
         raise app.UsageError(f"Expected flags only. Received: {argv[1:]}.")
     try:
         arguments = flags.FLAGS
+        _check_pause_flags(arguments)
         if arguments.model:
             other_choices.priorities(arguments)
         elif arguments.strategies:

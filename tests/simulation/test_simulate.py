@@ -43,6 +43,8 @@ def run(capsys: pytest.CaptureFixture, **arguments: object) -> str:
         ("--trace=/nowhere/trace.npz", "which does not exist"),
         ("--workers=0", "--workers=0"),
         ("--nodes=0", "--nodes=0"),
+        ("--dedicated_aggregators", "needs --pauses"),
+        ("--pauses=1:9 --strategies", "cannot be combined"),
     ],
 )
 def test_mistakes_end_with_a_message(flags: str, message: str) -> None:

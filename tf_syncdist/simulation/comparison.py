@@ -13,6 +13,7 @@ from tf_syncdist.cutoff.policies.learned import Lesson
 from tf_syncdist.cutoff.policies.replay import oracle_throughput, static_throughputs
 from tf_syncdist.cutoff.predictors.models import RunTimeModel
 from tf_syncdist.simulation import microbatches
+from tf_syncdist.simulation.host_pauses import HostPauses
 from tf_syncdist.simulation.jobs import simulate
 from tf_syncdist.simulation.microbatches import Threshold
 
@@ -76,6 +77,7 @@ def compare(
     late_workers_stay_busy: bool,
     first_round: int,
     train: Callable[[Lesson], RunTimeModel] | None = None,
+    pauses: HostPauses | None = None,
 ) -> tuple[list[Row], float]:
     """Returns what each policy or threshold gives, and the oracle's throughput.
 
@@ -83,8 +85,8 @@ def compare(
     the times of microbatches, [rounds, num_workers, microbatches], of which `seconds` are the sums.
     """
     busy, measured = late_workers_stay_busy, seconds[first_round:]
-    if busy:
-        oracle = simulate(seconds, GreedyOracle(), busy, first_round).throughput
+    if busy or pauses:
+        oracle = simulate(seconds, GreedyOracle(), busy, first_round, pauses=pauses).throughput
     else:
         oracle = greedy_throughput(measured)
     ideal = float(seconds.shape[1] / measured.mean())
@@ -94,7 +96,7 @@ def compare(
             assert microbatch_seconds is not None
             outcome = microbatches.simulate(microbatch_seconds, cutoff, busy, first_round)
         else:
-            outcome = simulate(seconds, cutoff, busy, first_round, train)
+            outcome = simulate(seconds, cutoff, busy, first_round, train, pauses)
         rows.append(
             Row(
                 name,
@@ -113,18 +115,25 @@ def compare(
     return rows, oracle
 
 
-def sweep(seconds: np.ndarray, late_workers_stay_busy: bool = False, most: int = 40) -> Curve:
+def sweep(
+    seconds: np.ndarray,
+    late_workers_stay_busy: bool = False,
+    most: int = 40,
+    pauses: HostPauses | None = None,
+) -> Curve:
     """Returns what each number of backup workers gives.
 
-    If late workers stay busy, each value costs a simulation, and so many are tried at `most`, those
-    near 0 closest to one another.
+    If late workers stay busy or hosts pause, each value costs a simulation. At most `most` values
+    are then tried, those near 0 closest to one another.
     """
     num_workers = seconds.shape[1]
-    if not late_workers_stay_busy:
+    if not (late_workers_stay_busy or pauses):
         throughputs = static_throughputs(seconds)[::-1]
         return Curve(list(range(num_workers)), throughputs.tolist())
     values = _spread(num_workers, most)
-    outcomes = (simulate(seconds, BackupWorkers(b), True) for b in values)
+    outcomes = (
+        simulate(seconds, BackupWorkers(b), late_workers_stay_busy, pauses=pauses) for b in values
+    )
     return Curve(values, [outcome.throughput for outcome in outcomes])
 
 

@@ -23,6 +23,7 @@ from tf_syncdist.cutoff.policies.learned import LearnedCutoff, Lesson
 from tf_syncdist.cutoff.predictors.models import RunTimeModel
 from tf_syncdist.simulation import comparison, laws, microbatches
 from tf_syncdist.simulation.comparison import GreedyOracle
+from tf_syncdist.simulation.host_pauses import HostPauses
 from tf_syncdist.simulation.laws import positive_number
 from tf_syncdist.simulation.microbatches import FixedThreshold, Threshold
 
@@ -87,6 +88,8 @@ def _with_paper_rule(policy: CutoffPolicy | Threshold) -> CutoffPolicy | Thresho
 
 _WORKERS = 100
 _ROUNDS = 1000
+# Limits the memory of a simulation.
+_MAX_PAUSES = 2e7
 _CUTOFFS = ("backup:4",)
 _CUTOFFS_OF_TRACES = ("full", "backup:1", "backup:2", "learned")
 _CUTOFFS_OF_MICROBATCHES = ("full", "backup:1", "elfving", "order_statistics", "partial")
@@ -97,6 +100,7 @@ def run(arguments: flags.FlagValues) -> None:
     if arguments.plot:
         comparison.check()
     seconds, source, parts = _times(arguments)
+    pauses = _pauses(arguments, seconds, parts is not None)
     cutoffs = _cutoffs(arguments, seconds.shape[1], parts is not None)
     if arguments.paper_rule:
         cutoffs = {name: _with_paper_rule(policy) for name, policy in cutoffs.items()}
@@ -113,11 +117,13 @@ def run(arguments: flags.FlagValues) -> None:
     if parts is not None and arguments.sweep:
         best = microbatches.best_threshold(parts[first_round:], busy)
         cutoffs[f"partial:{best.seconds:.3g}"] = best
-    rows, oracle = comparison.compare(seconds, cutoffs, parts, busy, first_round, _train)
+    rows, oracle = comparison.compare(seconds, cutoffs, parts, busy, first_round, _train, pauses)
     print(comparison.table(rows, oracle))
     for row in rows:
         print(f"\n{row.policy}: {row.reason}\n{comparison.drops(row)}")
-    swept = comparison.sweep(seconds[first_round:], busy) if arguments.sweep else None
+    swept = (
+        comparison.sweep(seconds[first_round:], busy, pauses=pauses) if arguments.sweep else None
+    )
     if swept:
         print(f"\n{comparison.curve(swept)}")
     if arguments.plot:
@@ -126,6 +132,7 @@ def run(arguments: flags.FlagValues) -> None:
         data = {
             "source": source,
             "late_workers_stay_busy": busy,
+            "pauses": pauses and pauses._asdict(),
             "oracle_throughput": oracle,
             "rows": [row._asdict() for row in rows],
             "sweep": swept and {**swept._asdict(), "best": swept.best},
@@ -170,6 +177,35 @@ def _recorded(path: str, arguments: flags.FlagValues) -> tuple[np.ndarray, str, 
             "those that were. Record with full sync to measure them all."
         )
     return filled.seconds, f"trace {Path(path).name}", parts
+
+
+def _pauses(
+    arguments: flags.FlagValues, seconds: np.ndarray, has_microbatches: bool
+) -> HostPauses | None:
+    text, workers = arguments.pauses, seconds.shape[1]
+    if text is None:
+        return None
+    if has_microbatches:
+        raise ValueError(
+            f"--pauses needs the times of whole steps. Received: trace={arguments.trace}, which "
+            "has microbatches. Remove one of the two flags."
+        )
+    length, gap = (
+        positive_number(part, "--pauses=SECONDS:GAP", text) for part in text.partition(":")[::2]
+    )
+    hosts = arguments.pausing_hosts or workers
+    if hosts > workers:
+        raise ValueError(
+            f"--pausing_hosts must not exceed the {workers} workers. Received: "
+            f"pausing_hosts={hosts}. Omit the flag to pause all hosts."
+        )
+    duration = float(seconds.max(axis=1).sum()) * (1 + length / gap) + len(seconds) * length
+    if hosts * duration / gap > _MAX_PAUSES:
+        raise ValueError(
+            f"A simulation can draw at most {_MAX_PAUSES:,.0f} pauses. Received: pauses={text}, "
+            "which needs more. Choose a longer gap, or fewer --rounds."
+        )
+    return HostPauses(length, gap, hosts, not arguments.dedicated_aggregators, arguments.seed)
 
 
 def _cutoffs(

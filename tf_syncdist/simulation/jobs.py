@@ -11,6 +11,7 @@ from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.cutoff import CutoffPolicy, Plan, Planner
 from tf_syncdist.cutoff.policies.learned import Lesson
 from tf_syncdist.cutoff.predictors.models import RunTimeModel
+from tf_syncdist.simulation.host_pauses import HostPauses, PauseSchedule
 
 # All values of a worker arrive at once.
 _SPEC = SliceSpec(num_slices=1, dtype="float32", elements=1, layout=0)
@@ -48,6 +49,7 @@ def simulate(
     late_workers_stay_busy: bool = False,
     first_round: int = 0,
     train: Callable[[Lesson], RunTimeModel] | None = None,
+    pauses: HostPauses | None = None,
 ) -> SimulatedJob:
     """Runs a job whose workers take known times.
 
@@ -61,6 +63,7 @@ def simulate(
             teach the policy.
         train: Trains the models that `LearnedCutoff` wants, between two rounds. Without it none is
             trained.
+        pauses: Pauses of whole hosts, in addition to `seconds`.
 
     Example:
 
@@ -73,7 +76,7 @@ def simulate(
     >>> outcome.dropped.tolist(), outcome.skipped.tolist()
     ([0, 0, 2], [0, 0, 6])
     """
-    return _Job(seconds, policy, late_workers_stay_busy, train).run(first_round)
+    return _Job(seconds, policy, late_workers_stay_busy, train, pauses).run(first_round)
 
 
 class _Job:
@@ -88,8 +91,11 @@ class _Job:
         policy: CutoffPolicy,
         stay_busy: bool,
         train: Callable[[Lesson], RunTimeModel] | None,
+        pauses: HostPauses | None,
     ) -> None:
-        self._seconds = seconds
+        self._pauses = PauseSchedule(pauses) if pauses else None
+        # Each round adds its pauses to its own row.
+        self._seconds = seconds.astype(np.float64) if pauses else seconds
         self._stay_busy = stay_busy
         num_workers = seconds.shape[1]
         self._rounds = Rounds(num_workers, policy)
@@ -135,7 +141,10 @@ class _Job:
 
     def _round(self, run: int) -> tuple[Closed, float]:
         """Returns how a round was closed, and how long it took."""
-        arrivals = np.maximum(self._busy_until, self._now) + self._seconds[run]
+        starts = np.maximum(self._busy_until, self._now)
+        if self._pauses:
+            self._seconds[run] = self._pauses.step_seconds(starts, self._seconds[run])
+        arrivals = starts + self._seconds[run]
         if self._planner:
             self._rounds.set_plan(run, self._planner.plan(), self._now)
         if self._foresee is not None:
@@ -143,6 +152,8 @@ class _Job:
         closed, closed_at = self._until_closed(run, arrivals)
         if self._rounds.cutoff.failure:
             raise RuntimeError(self._rounds.cutoff.failure)
+        if self._pauses:
+            closed_at = self._pauses.aggregated_at(closed_at)
         length, self._now = closed_at - self._now, closed_at
         self._finish(run, closed.contributors, arrivals)
         return closed, length
