@@ -72,7 +72,6 @@ OBSTACLES = {
     "python -m benchmarks.hosts": why_not,
     "python -m benchmarks.overlap": why_not,
     "python -m benchmarks.scale --case=ring": why_not,
-    "python -m benchmarks.stragglers --scenarios=throttled_host": why_not,
     "python -m tf_syncdist.launch --hosts": lambda: "tests/cluster/test_hosts.py runs such jobs",
     "--kinds=minilm": lambda: "it needs the extra `pretrained`, which wants another Keras",
     "examples/finetune_text.py": lambda: "tests/examples/test_finetuning.py installs what it needs",
