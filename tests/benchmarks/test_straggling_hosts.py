@@ -5,8 +5,10 @@ import importlib.util
 import numpy as np
 import pytest
 
-from benchmarks.hosts import namespaces
-from benchmarks.stragglers.hosts import cluster, table, trials
+from .. import hosts  # noqa: F401 - makes `benchmarks` importable
+
+from benchmarks.hosts import namespaces  # isort: skip
+from benchmarks.stragglers.hosts import cluster, table, trials  # isort: skip
 
 
 def test_the_pauses_are_as_documented():

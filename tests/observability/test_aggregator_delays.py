@@ -2,11 +2,14 @@
 
 import pytest
 
-from benchmarks.stragglers.hosts import trials
 from tf_syncdist.control.late_aggregators import MIN_DELAY_SECONDS, DelayMeter
 from tf_syncdist.observability.advice import JobSetup, about_communication
 from tf_syncdist.observability.aggregator_delays import DelayHistory
 from tf_syncdist.observability.reports import Report, TimingReport, WorkerReport
+
+from .. import hosts  # noqa: F401 - makes `benchmarks` importable
+
+from benchmarks.stragglers.hosts import trials  # isort: skip
 
 
 def advice(history, communication):
