@@ -86,7 +86,9 @@ class Notices(JobPart):
         step = rounds.runs_over
         count, missing = rounds.arrived(step), {*rounds.missing(step), *rounds.lacking()}
         waits = [(what, "", workers) for what, workers in others.items()]
-        if count:
+        # The remaining workers may still be waiting for another shard's part of the last round.
+        is_training = rounds.rounds > 0 and self._quorum.state.job_over is None
+        if count or (is_training and self._lacks_quorum):
             needed = rounds.plan.count if rounds.plan else rounds.replicas_to_aggregate
             detail = f": {count} of {needed} contributions"
             if not self._quorum.allows(self._roster.voting):
