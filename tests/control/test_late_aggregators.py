@@ -4,6 +4,10 @@ import pytest
 
 from tf_syncdist.control.late_aggregators import DelayMeter, LateAggregators
 
+from .. import hosts  # noqa: F401 - makes `benchmarks` importable
+
+from benchmarks.stragglers.hosts import trials  # isort: skip
+
 PUNCTUAL = {0: 0.001, 1: 0.001, 2: 0.002, 3: 0.001}
 
 
@@ -92,3 +96,24 @@ def test_a_host_that_does_not_answer_keeps_its_status():
     found = LateAggregators(0.0, late=[3])
     found.update({0: 0.001, 1: 0.001, 2: 0.001}, 0.1, 100.0)
     assert found.standbys == {3}
+
+
+def exclusions_with_random_pauses(seed):
+    pauses = trials.pauses("pausing_hosts", seed, 300)
+    meters = {host: DelayMeter(0.0, 0.0) for host in range(trials.WORKERS)}
+    own = {host: [pause for pause in pauses if pause.host == host] for host in meters}
+    found, count = LateAggregators(0.0), 0
+    for now in range(300):
+        before = found.standbys
+        for host, meter in meters.items():
+            while (due := meter.due_at) < now:
+                meter.on_tick(next((p.end for p in own[host] if p.start <= due < p.end), due), 0.0)
+        recent = {host: meter.delay_seconds for host, meter in meters.items()}
+        found.update(recent, 0.1, now, [meter.mean_seconds for meter in meters.values()])
+        count += len(found.standbys - before)
+    return count
+
+
+def test_hosts_that_all_pause_at_random_are_excluded_about_once_an_hour():
+    # By chance, one host sometimes does pause three times as often as the others.
+    assert sum(map(exclusions_with_random_pauses, range(12))) <= 1

@@ -25,7 +25,7 @@ def elastic(faults: tuple[str, ...], seed: int) -> Settings:
 
 def harsh(faults: tuple[str, ...], seed: int) -> Settings:
     """Returns a job with faults before the start, while one worker is left, and all at once."""
-    return Settings(faults, 4, 1.5).harsher(seed)
+    return Settings(faults, 4, 1.5, scatters=seed % 4 == 0).harsher(seed)
 
 
 def early(faults: tuple[str, ...], seed: int) -> Settings:
@@ -48,6 +48,12 @@ def three(faults: tuple[str, ...], seed: int) -> Settings:
 def spare(faults: tuple[str, ...], seed: int) -> Settings:
     """Returns a job of three workers, of which one or two are enough for a round."""
     return Settings(faults, 2, 2.5, 3, b=1 + seed % 2, compute_seconds=0.3)
+
+
+def delegating(faults: tuple[str, ...], seed: int) -> Settings:
+    """Returns a job with a cutoff in which only some of the contributors are delegates."""
+    workers = 5 + seed % 2
+    return fixed(faults, seed)._replace(workers=workers, b=1, compute_seconds=0.4, scatters=True)
 
 
 # What can fail where all tasks are on one machine.

@@ -59,6 +59,7 @@ class Settings(NamedTuple):
         latest: Within how many seconds the last worker is started; the others are within one.
         can_move: Whether other services stand by, unlike where all tasks are on one machine.
         layered: Whether workers use the default propagation between hosts; see layered.py.
+        scatters: Whether the initial variables go through all shards, as those of a large model do.
     """
 
     faults: tuple[str, ...]
@@ -77,6 +78,7 @@ class Settings(NamedTuple):
     latest: float = 1.0
     can_move: bool = True
     layered: bool = False
+    scatters: bool = False
 
     def mixed(self, seed: int) -> "Settings":
         """Returns settings with the same faults, and the rest as chance has it."""
@@ -170,7 +172,7 @@ class Job:
 
     def _run(self) -> Result:
         world, settings = self.world, self.settings
-        with inside(world, self.network):
+        with inside(world, self.network, self.settings.scatters):
             for host in (*self.tasks, *self.hosts):
                 is_late = 0 < settings.first <= host.index
                 latest = settings.latest if host is self.hosts[-1] else 1.0

@@ -373,8 +373,10 @@ class Connection:
     def send_ahead(self, message: bytes) -> None:
         self._post(message)
 
-    def postpone(self, message: bytes, is_awaited: bool) -> None:
+    def postpone(self, message: bytes, is_awaited: bool, limit: int = 200) -> None:
         self._postponed.append(message)
+        if len(self._postponed) >= limit:
+            self.flush()
 
     def flush(self) -> None:
         if self._postponed:

@@ -17,6 +17,7 @@ from tf_syncdist.transport.session import (
     link,
     reconnection,
     result_transfer,
+    scatter,
     session,
     state_transfer,
 )
@@ -28,7 +29,7 @@ from .world import Pool, World
 _WITH_TIME = (
     *(exchanges, link, reconnection, session, session_shares, state_transfer, heartbeat, scout),
     *(slot_request, outbox, server, leadership, shards, slice_sums, input_passes, result_transfer),
-    *(discovery, voucher, step_exchanges),
+    *(discovery, voucher, step_exchanges, scatter),
 )
 _WITH_THREADS = (
     failures,
@@ -46,7 +47,7 @@ _WITH_DICE = (part, link)
 
 
 @contextlib.contextmanager
-def inside(world: World, network: Network) -> Iterator[None]:
+def inside(world: World, network: Network, scatters: bool = False) -> Iterator[None]:
     """Lets the package run in a world."""
     pool = types.SimpleNamespace(ThreadPoolExecutor=lambda most: Pool(world))
     dice = types.SimpleNamespace(SystemRandom=lambda: world.random)
@@ -56,6 +57,7 @@ def inside(world: World, network: Network) -> Iterator[None]:
         *((module, "threading", world.threading) for module in _WITH_THREADS),
         *((module, "queue", world.queue) for module in _WITH_QUEUES),
         *((module, "random", dice) for module in _WITH_DICE),
+        (scatter, "_MIN_BYTES", 0 if scatters else scatter._MIN_BYTES),
         (slot_request, "_DICE", world.random),
         (scout, "concurrent", types.SimpleNamespace(futures=pool)),
         *((module, "os", system) for module in (heartbeat, voucher)),

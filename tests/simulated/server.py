@@ -80,6 +80,8 @@ class Server(AggregatorServer):
             return self._report(b"", None)
         # Size costs nothing in this network, and copying these bytes a tenth of a job's time.
         request.ClearField("padding")
+        # Sockets for heartbeats have tests of their own in transport/.
+        request.ClearField("wants_socket")
         return self._beat(request.SerializeToString(), None)
 
     def crowd(self, seconds: float) -> None:

@@ -58,5 +58,5 @@ def test_within_a_machine_the_system_decides(connections: int) -> None:
         with socket.create_connection(listener.getsockname()) as connected:
             before = connected.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
             share = LinkShare(connected, connections)
-            share.adapt()
+            share.adapt(2**20)
             assert connected.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) == before

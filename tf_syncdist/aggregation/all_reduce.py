@@ -132,6 +132,13 @@ class AllReduce(JobPart):
         if self.cutoffs.is_used:
             self.cutoffs.look(closed)
 
+    def tick(self) -> None:
+        """Sends the messages that are needed only if a round takes long."""
+        for step in sorted({key.run for _, key, _ in self._deferred}):
+            if not self._rounds.chosen(step):
+                self.cutoffs.request_choice(step)
+        self.delivery.announce_overdue()
+
     def publish(self) -> None:
         """Sends all completed results. Acquires the lock, but finalizes the sums outside it."""
         delivery = self.delivery

@@ -9,7 +9,7 @@ the job. It is also known while a host has no gradients, so recovery needs no tr
 import collections
 import math
 import statistics
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from tf_syncdist.control.backoff import Backoff
 
@@ -23,6 +23,8 @@ _GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 
 # A delay counts only if it shows in each of the recent periods, so a single stall has no effect.
 _PERIOD_SECONDS, _PERIODS = 4.0, 3
+# The samples in `DelayMeter.mean_seconds`: those of about a minute.
+_MEAN_SAMPLES = 300
 
 # An aggregator is late if its delay exceeds this multiple of the median and this part of a round.
 _MEDIAN_FACTOR, _ROUND_FRACTION = 3.0, 0.05
@@ -36,11 +38,13 @@ class DelayMeter:
     Attributes:
         due_at: When `on_tick` must be called next.
         delay_seconds: The lowest of the mean delays in the recent periods.
+        mean_seconds: The mean delay, which also shows irregular pauses.
     """
 
     def __init__(self, now: float, cpu_seconds: float) -> None:
         self.due_at, self._cpu_seconds = now, cpu_seconds
-        self.delay_seconds = 0.0
+        self.delay_seconds = self.mean_seconds = 0.0
+        self._delays: collections.deque[float] = collections.deque(maxlen=_MEAN_SAMPLES)
         self._phase = 0.0
         self._samples: collections.deque[tuple[float, float]] = collections.deque()
 
@@ -50,7 +54,9 @@ class DelayMeter:
             return
         # A process that is busy with its own work would be just as late on any other host.
         own_work, self._cpu_seconds = cpu_seconds - self._cpu_seconds, cpu_seconds
-        self._samples.append((now, max(0.0, now - self.due_at - own_work)))
+        self._delays.append(max(0.0, now - self.due_at - own_work))
+        self.mean_seconds = statistics.fmean(self._delays)
+        self._samples.append((now, self._delays[-1]))
         while now - self._samples[0][0] >= _PERIODS * _PERIOD_SECONDS:
             self._samples.popleft()
         periods = collections.defaultdict(list)
@@ -80,11 +86,22 @@ class LateAggregators:
     def standbys(self) -> frozenset[int]:
         return frozenset(self._late_at)
 
-    def update(self, delays: Mapping[int, float], round_seconds: float, now: float) -> None:
-        """Compares the delays of the standbys that answer. The others keep their status."""
+    def update(
+        self,
+        delays: Mapping[int, float],
+        round_seconds: float,
+        now: float,
+        means: Collection[float] = (),
+    ) -> None:
+        """Compares the delays of the standbys that answer. The others keep their status.
+
+        Args:
+            means: Their `DelayMeter.mean_seconds`. If all hosts pause at random, most have had a
+                recent period without a pause, but excluding the others would not help.
+        """
         if not delays:
             return
-        median = statistics.median_low(delays.values())
+        median = max(statistics.median_low(delays.values()), statistics.median_low(means or [0.0]))
         limit = max(MIN_DELAY_SECONDS, _MEDIAN_FACTOR * median)
         for standby in list(self._late_at):
             if delays.get(standby, math.inf) > _RECOVERED_FRACTION * limit:

@@ -25,8 +25,8 @@ def min_detection_seconds(num_workers: int) -> float:
 def timer_scale(num_workers: int, detection_seconds: float) -> float:
     """Returns the factor by which a large job stretches its heartbeat and failover timers.
 
-    An aggregator spends about half a millisecond on each heartbeat, and needs longer to admit many
-    workers. The factor is 1 for up to 7 workers with the default `detection_seconds`.
+    An aggregator answers the heartbeats of all workers, and needs longer to admit many of them.
+    The factor is 1 for up to 7 workers with the default `detection_seconds`.
     """
     base_interval = max(detection_seconds, 1.0) / 10
     max_interval = max(detection_seconds, min_detection_seconds(num_workers)) / 4

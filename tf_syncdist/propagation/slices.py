@@ -117,6 +117,9 @@ MAX_SLICE_BYTES = 16 * 2**20
 # large as possible: between two of them a link has nothing to do.
 _EVEN_BUCKETS, _LEAST_EVEN_BYTES = 4, 16 * 2**20
 _LEAST_EVEN_SLICE_BYTES = 2**18
+# With many shards, buckets grow until their slices have this size. In a smaller slice, the message
+# costs an aggregator about as much as the bytes.
+_EFFICIENT_SLICE_BYTES = 2**19
 _MIN_COMPRESSED_SLICE_BYTES = 2**13
 # With many shards, `plan_by_layers` makes fewer buckets, to stay near this number of slices.
 _LAYERED_SLICES = 64
@@ -190,7 +193,8 @@ def plan_evenly(
     spread = _Spread(specs, num_shards, idle)
     busy = max(1, num_shards - len(idle))
     buckets = []
-    for tensors in _fused(specs, max(total // _EVEN_BUCKETS, _LEAST_EVEN_BYTES)):
+    min_bucket_bytes = max(_LEAST_EVEN_BYTES, num_shards * _EFFICIENT_SLICE_BYTES)
+    for tensors in _fused(specs, max(total // _EVEN_BUCKETS, min_bucket_bytes)):
         nbytes = sum(specs[t].nbytes for t in tensors)
         count = busy * max(1, -(-nbytes // (busy * MAX_SLICE_BYTES)))
         count = max(1, min(count, nbytes // min_bytes))

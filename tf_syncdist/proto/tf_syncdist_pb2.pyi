@@ -116,7 +116,7 @@ FIT_COMPLETES: Change
 SCRIPT_ENDS: Change
 
 class ToAggregator(_message.Message):
-    __slots__ = ("hello", "contribution", "late", "step_finished", "manifest", "state_chunk", "state_request", "goodbye", "collective_part", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_collective", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack", "termination_grace", "fit_completed", "fit_result_request", "fit_result_chunk", "fit_label")
+    __slots__ = ("hello", "contribution", "late", "step_finished", "manifest", "state_chunk", "state_request", "goodbye", "collective_part", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_collective", "state_manifest", "ack", "round_choice", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack", "termination_grace", "fit_completed", "fit_result_request", "fit_result_chunk", "fit_label", "scattered_chunk")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -152,6 +152,7 @@ class ToAggregator(_message.Message):
     FIT_RESULT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     FIT_RESULT_CHUNK_FIELD_NUMBER: _ClassVar[int]
     FIT_LABEL_FIELD_NUMBER: _ClassVar[int]
+    SCATTERED_CHUNK_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     contribution: Contribution
     late: LateContribution
@@ -187,10 +188,11 @@ class ToAggregator(_message.Message):
     fit_result_request: FitResultRequest
     fit_result_chunk: FitResultChunk
     fit_label: FitLabel
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., step_finished: _Optional[_Union[StepFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., collective_part: _Optional[_Union[CollectivePart, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_collective: _Optional[_Union[CollectiveResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[StepOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ..., termination_grace: _Optional[_Union[TerminationGrace, _Mapping]] = ..., fit_completed: _Optional[_Union[FitCompleted, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ..., fit_label: _Optional[_Union[FitLabel, _Mapping]] = ...) -> None: ...
+    scattered_chunk: ScatteredChunk
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., step_finished: _Optional[_Union[StepFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., collective_part: _Optional[_Union[CollectivePart, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_collective: _Optional[_Union[CollectiveResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[StepOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ..., termination_grace: _Optional[_Union[TerminationGrace, _Mapping]] = ..., fit_completed: _Optional[_Union[FitCompleted, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ..., fit_label: _Optional[_Union[FitLabel, _Mapping]] = ..., scattered_chunk: _Optional[_Union[ScatteredChunk, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
-    __slots__ = ("welcome", "result", "step_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "collective_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "round_choice", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term", "commit_reply", "want_state", "fit_result_request", "fit_result_chunk")
+    __slots__ = ("welcome", "result", "step_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "collective_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "round_choice", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term", "commit_reply", "want_state", "want_choice", "scattered_chunk", "fit_result_request", "fit_result_chunk")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     STEP_OVER_FIELD_NUMBER: _ClassVar[int]
@@ -215,6 +217,8 @@ class ToWorker(_message.Message):
     NEXT_TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_REPLY_FIELD_NUMBER: _ClassVar[int]
     WANT_STATE_FIELD_NUMBER: _ClassVar[int]
+    WANT_CHOICE_FIELD_NUMBER: _ClassVar[int]
+    SCATTERED_CHUNK_FIELD_NUMBER: _ClassVar[int]
     FIT_RESULT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     FIT_RESULT_CHUNK_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
@@ -241,9 +245,11 @@ class ToWorker(_message.Message):
     next_term: int
     commit_reply: CommitReply
     want_state: StateId
+    want_choice: int
+    scattered_chunk: ScatteredChunk
     fit_result_request: FitResultRequest
     fit_result_chunk: FitResultChunk
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., step_over: _Optional[_Union[StepOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., collective_result: _Optional[_Union[CollectiveResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ..., next_term: _Optional[int] = ..., commit_reply: _Optional[_Union[CommitReply, _Mapping]] = ..., want_state: _Optional[_Union[StateId, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., step_over: _Optional[_Union[StepOver, _Mapping]] = ..., manifest_verdict: _Optional[_Union[ManifestVerdict, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., give_state: _Optional[_Union[GiveState, _Mapping]] = ..., history_gone: _Optional[_Union[HistoryGone, _Mapping]] = ..., all_gone: _Optional[_Union[AllGone, _Mapping]] = ..., notice: _Optional[_Union[Notice, _Mapping]] = ..., collective_result: _Optional[_Union[CollectiveResult, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., want_result: _Optional[_Union[WantResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., round_choice: _Optional[_Union[RoundChoice, _Mapping]] = ..., local_sum: _Optional[_Union[LocalSum, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., neighbours: _Optional[_Union[Neighbours, _Mapping]] = ..., center_state: _Optional[_Union[CenterState, _Mapping]] = ..., center_value: _Optional[_Union[CenterValue, _Mapping]] = ..., next_term: _Optional[int] = ..., commit_reply: _Optional[_Union[CommitReply, _Mapping]] = ..., want_state: _Optional[_Union[StateId, _Mapping]] = ..., want_choice: _Optional[int] = ..., scattered_chunk: _Optional[_Union[ScatteredChunk, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol", "worker", "incarnation", "num_workers", "cutoff", "shard", "num_shards", "history_rounds", "history_bytes", "host", "deterministic", "address", "min_workers", "detection_seconds", "snapshot", "propagation", "credit_bytes", "steps_ahead", "center", "serves", "strategy", "standbys", "term", "lost", "has_ps", "standby", "elastic", "cluster_workers", "cluster_ps", "has_found_job")
@@ -588,7 +594,7 @@ class StateManifest(_message.Message):
     def __init__(self, request: _Optional[int] = ..., step: _Optional[int] = ..., rounds: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., lineage: _Optional[int] = ..., is_void: bool = ..., keep: bool = ..., last_sections: _Optional[_Iterable[int]] = ..., is_overtaken: bool = ...) -> None: ...
 
 class BeatRequest(_message.Message):
-    __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_worker_slot", "job_seed", "vouch", "is_vouched")
+    __slots__ = ("worker", "incarnation", "padding", "lost", "is_over", "wants_worker_slot", "job_seed", "vouch", "is_vouched", "wants_socket")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     PADDING_FIELD_NUMBER: _ClassVar[int]
@@ -598,6 +604,7 @@ class BeatRequest(_message.Message):
     JOB_SEED_FIELD_NUMBER: _ClassVar[int]
     VOUCH_FIELD_NUMBER: _ClassVar[int]
     IS_VOUCHED_FIELD_NUMBER: _ClassVar[int]
+    WANTS_SOCKET_FIELD_NUMBER: _ClassVar[int]
     worker: int
     incarnation: int
     padding: bytes
@@ -607,7 +614,8 @@ class BeatRequest(_message.Message):
     job_seed: int
     vouch: VouchRequest
     is_vouched: bool
-    def __init__(self, worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., padding: _Optional[bytes] = ..., lost: _Optional[_Iterable[int]] = ..., is_over: bool = ..., wants_worker_slot: bool = ..., job_seed: _Optional[int] = ..., vouch: _Optional[_Union[VouchRequest, _Mapping]] = ..., is_vouched: bool = ...) -> None: ...
+    wants_socket: bool
+    def __init__(self, worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., padding: _Optional[bytes] = ..., lost: _Optional[_Iterable[int]] = ..., is_over: bool = ..., wants_worker_slot: bool = ..., job_seed: _Optional[int] = ..., vouch: _Optional[_Union[VouchRequest, _Mapping]] = ..., is_vouched: bool = ..., wants_socket: bool = ...) -> None: ...
 
 class VouchRequest(_message.Message):
     __slots__ = ("host", "pid", "addresses", "interval_seconds", "max_seconds")
@@ -624,7 +632,7 @@ class VouchRequest(_message.Message):
     def __init__(self, host: _Optional[str] = ..., pid: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., interval_seconds: _Optional[float] = ..., max_seconds: _Optional[float] = ...) -> None: ...
 
 class BeatReply(_message.Message):
-    __slots__ = ("next_seconds", "known", "served", "expected", "cluster", "refusal", "delay_seconds")
+    __slots__ = ("next_seconds", "known", "served", "expected", "cluster", "refusal", "delay_seconds", "socket", "mean_delay_seconds")
     NEXT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     KNOWN_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
@@ -632,6 +640,8 @@ class BeatReply(_message.Message):
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     DELAY_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    SOCKET_FIELD_NUMBER: _ClassVar[int]
+    MEAN_DELAY_SECONDS_FIELD_NUMBER: _ClassVar[int]
     next_seconds: float
     known: _containers.RepeatedScalarFieldContainer[int]
     served: _containers.RepeatedCompositeFieldContainer[ServedShard]
@@ -639,7 +649,9 @@ class BeatReply(_message.Message):
     cluster: Cluster
     refusal: str
     delay_seconds: float
-    def __init__(self, next_seconds: _Optional[float] = ..., known: _Optional[_Iterable[int]] = ..., served: _Optional[_Iterable[_Union[ServedShard, _Mapping]]] = ..., expected: _Optional[_Iterable[_Union[ServedShard, _Mapping]]] = ..., cluster: _Optional[_Union[Cluster, _Mapping]] = ..., refusal: _Optional[str] = ..., delay_seconds: _Optional[float] = ...) -> None: ...
+    socket: SocketOffer
+    mean_delay_seconds: float
+    def __init__(self, next_seconds: _Optional[float] = ..., known: _Optional[_Iterable[int]] = ..., served: _Optional[_Iterable[_Union[ServedShard, _Mapping]]] = ..., expected: _Optional[_Iterable[_Union[ServedShard, _Mapping]]] = ..., cluster: _Optional[_Union[Cluster, _Mapping]] = ..., refusal: _Optional[str] = ..., delay_seconds: _Optional[float] = ..., socket: _Optional[_Union[SocketOffer, _Mapping]] = ..., mean_delay_seconds: _Optional[float] = ...) -> None: ...
 
 class Cluster(_message.Message):
     __slots__ = ("workers", "ps", "num_workers", "worker_slot", "is_over", "elastic", "has_begun")
@@ -942,28 +954,42 @@ class VariableSpec(_message.Message):
     def __init__(self, name: _Optional[str] = ..., dtype: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Manifest(_message.Message):
-    __slots__ = ("step", "variables", "hashes")
+    __slots__ = ("step", "variables", "hashes", "may_scatter")
     STEP_FIELD_NUMBER: _ClassVar[int]
     VARIABLES_FIELD_NUMBER: _ClassVar[int]
     HASHES_FIELD_NUMBER: _ClassVar[int]
+    MAY_SCATTER_FIELD_NUMBER: _ClassVar[int]
     step: int
     variables: _containers.RepeatedCompositeFieldContainer[VariableSpec]
     hashes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, step: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., hashes: _Optional[_Iterable[int]] = ...) -> None: ...
+    may_scatter: bool
+    def __init__(self, step: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., hashes: _Optional[_Iterable[int]] = ..., may_scatter: bool = ...) -> None: ...
+
+class ScatteredChunk(_message.Message):
+    __slots__ = ("step", "variable", "offset")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    VARIABLE_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    variable: int
+    offset: int
+    def __init__(self, step: _Optional[int] = ..., variable: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ManifestVerdict(_message.Message):
-    __slots__ = ("step", "error", "names", "differing", "source")
+    __slots__ = ("step", "error", "names", "differing", "source", "scatters")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     NAMES_FIELD_NUMBER: _ClassVar[int]
     DIFFERING_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
+    SCATTERS_FIELD_NUMBER: _ClassVar[int]
     step: int
     error: str
     names: _containers.RepeatedScalarFieldContainer[str]
     differing: _containers.RepeatedScalarFieldContainer[int]
     source: int
-    def __init__(self, step: _Optional[int] = ..., error: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., differing: _Optional[_Iterable[int]] = ..., source: _Optional[int] = ...) -> None: ...
+    scatters: bool
+    def __init__(self, step: _Optional[int] = ..., error: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., differing: _Optional[_Iterable[int]] = ..., source: _Optional[int] = ..., scatters: bool = ...) -> None: ...
 
 class StateRequest(_message.Message):
     __slots__ = ("step", "source", "level_will_do", "may_keep", "needs_step", "fit")

@@ -11,6 +11,7 @@ from tf_syncdist.aggregation.adaptive_cutoff.planner_thread import Planning, Tra
 from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.aggregation.workers.rejections import invalid
+from tf_syncdist.control.delegates import delegates_of, has_delegates, substitutes
 from tf_syncdist.cutoff import Plan, RoundTimes, is_fixed
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
@@ -27,7 +28,7 @@ class CutoffRelay(JobPart):
     """What is said and done about cutoffs besides closing slices.
 
     The first shard has a part of every exchange. So it chooses for all whose values are in a round,
-    and workers hand on what it says. It has a planner, too, if the policy does.
+    and delegates relay its choice. It has a planner, too, if the policy does.
 
     Args:
         on_plan: See `Planning`, also for `on_planner_failed`.
@@ -46,6 +47,7 @@ class CutoffRelay(JobPart):
         shard.route(round_choice=self._on_round_choice)
         self._tells_choices = self._rounds.chooses and not self._hello.shard
         self._told = pb.RoundChoice()
+        self._choice_requests = 0
         # The last rounds that had a time, with their plans, and why the last one was closed.
         self._recent: collections.deque[tuple[RoundTimes, Plan | None]]
         self._recent = collections.deque(maxlen=_RECENT_ROUNDS)
@@ -88,13 +90,21 @@ class CutoffRelay(JobPart):
         first, run = closed[0], closed[-1].key.run
         if self._tells_choices and (run != self._told.step or not self._told.workers):
             self._told = pb.RoundChoice(step=run, workers=sorted(self._rounds.chosen(run)))
-            self._streams.tell_all(pb.ToWorker(round_choice=self._told))
+            chosen = closed[-1].contributors
+            for worker in delegates_of(chosen) if has_delegates(chosen) else self._streams:
+                self._streams.tell(worker, pb.ToWorker(round_choice=self._told))
         # Only the slice with which a round's workers are chosen is closed for a reason of its own.
         if first.reason and self._reasons is not None:
             if not self._is_planned:
                 self._reason = first.reason
             if self._reasons.is_news(first.reason, self._clock()):
                 self._log(f"round {first.key.run}: {first.reason}")
+
+    def request_choice(self, step: int) -> None:
+        """Asks a few workers for a choice that is missing, in case its delegates have failed."""
+        for worker in substitutes(self._roster.here, self._choice_requests):
+            self._streams.tell(worker, pb.ToWorker(want_choice=step))
+        self._choice_requests += 1
 
     def _on_round_choice(
         self, worker: int, message: pb.RoundChoice, *_: object

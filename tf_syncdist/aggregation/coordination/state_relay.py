@@ -45,6 +45,7 @@ class _Start:
     def __init__(self) -> None:
         self.manifests: dict[int, tuple[Variable, ...]] = {}
         self.hashes: dict[int, tuple[int, ...]] = {}
+        self.may_scatter = True
         self.source = 0
         # Unresponsive workers that it has started without. They restore a peer's state instead.
         self.skipped: frozenset[int] = frozenset()
@@ -72,6 +73,7 @@ class StateRelay(JobPart):
         super().__init__(shard)
         shard.route(
             manifest=self._on_manifest,
+            scattered_chunk=self._on_scattered_chunk,
             state_chunk=self._on_state_chunk,
             state_manifest=self._on_state_manifest,
             state_request=self._on_state_request,
@@ -122,6 +124,7 @@ class StateRelay(JobPart):
         start = self._starts.setdefault(run, _Start())
         start.manifests[worker] = Variable.all_of(message)
         start.hashes[worker] = tuple(message.hashes)
+        start.may_scatter &= message.may_scatter
         if worker == start.source and start.agreed and not (start.given or start.failed):
             # It has not heard that all agree, and that it is to give them.
             self._tell_verdict(run, "")
@@ -154,9 +157,23 @@ class StateRelay(JobPart):
             start.agreed, start.source, start.skipped = True, min(expected), skipped
             error = first_difference(start.manifests, start.source)
             start.failed = bool(error)
+            if start.may_scatter and not error and start.differing:
+                self._start_scatter(step, start)
+                continue
             self._tell_verdict(step, error)
             if not error and not start.differing:
                 self._give(start)
+
+    def _start_scatter(self, step: int, start: _Start) -> None:
+        """Has the source send its values through all shards, and awaits new manifests."""
+        verdict = pb.ManifestVerdict(
+            step=step, differing=start.differing, source=start.source, scatters=True
+        )
+        for worker in start.manifests:
+            self._streams.tell(worker, pb.ToWorker(manifest_verdict=verdict))
+        start.agreed = start.may_scatter = False
+        start.manifests.clear()
+        start.hashes.clear()
 
     def _tell_verdict(self, run: int, error: str) -> None:
         self._log(error or f"all workers train the same variables starting at step {run}")
@@ -204,6 +221,13 @@ class StateRelay(JobPart):
         self._hand_on(relayed, self._streams.keys() - {worker} - start.skipped)
         if is_last and not start.given:
             self._give(start)
+
+    def _on_scattered_chunk(
+        self, worker: int, message: pb.ScatteredChunk, payload: memoryview
+    ) -> None:
+        relayed = messages.encode(pb.ToWorker(scattered_chunk=message), payload)
+        self._unsaid[worker] += payload.nbytes
+        self._hand_on(relayed, self._streams.keys() - {worker})
 
     def _hand_on(self, relayed: bytes, receivers: Collection[int]) -> None:
         def look() -> None:

@@ -4,13 +4,16 @@ import collections
 import functools
 import itertools
 from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 from tf_syncdist.aggregation.reduce import sums
 from tf_syncdist.aggregation.reduce.local_sums import LocalSums
 from tf_syncdist.aggregation.reduce.shared_memory import Block, ResultMemory
 from tf_syncdist.aggregation.reduce.slice_sums import DenseSlice, SparseSlice, StoredSlice, told_of
 from tf_syncdist.aggregation.rounds.round_events import Closed, Progress, RoundError, SliceKey
+from tf_syncdist.aggregation.workers.outbox import Outbox
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
+from tf_syncdist.control.delegates import has_delegates
 from tf_syncdist.control.lineage import prevailing_lineage
 from tf_syncdist.propagation.queue import IN_ORDER, Urgency
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -25,6 +28,19 @@ _LAST = 2**32
 
 # Slices begin at whole cache lines.
 _ALIGNMENT = 64
+
+# A contributor completes its step from the results alone. It gets a `StepOver` only if it has not
+# reported that step this long after the first worker.
+_OVERDUE_SECONDS = 1.0
+
+
+class _Announcement(NamedTuple):
+    """A `StepOver` that is withheld from the contributors of its step."""
+
+    due_at: float
+    step: int
+    all_reduces: int
+    streams: dict[int, Outbox]
 
 
 class Delivery(JobPart):
@@ -51,6 +67,10 @@ class Delivery(JobPart):
         # The workers that read results where they are, and of which earlier runs they still use
         # some, as they have said. Who is away may come back to that.
         self._readers: dict[int, frozenset[int]] = {}
+        self._withheld: collections.deque[_Announcement] = collections.deque()
+        # With deferred updates, the coordinator commits a step by the replies to `StepOver`.
+        rounds = self._rounds
+        self._may_withhold = rounds.follows or (rounds.chooses and not rounds.steps_ahead)
 
     def check_rows(self, key: SliceKey, row_elements: int, worker: int) -> None:
         """Checks that workers agree about the rows of a slice, which the rounds do not look at."""
@@ -203,8 +223,9 @@ class Delivery(JobPart):
         sent = functools.partial(_run_over, run, exchanges, sent=True)
         # They finish the run by themselves, or come back and wait for this a moment.
         awaited = self._roster.awaited if self._waits_for_all else ()
+        withheld = self._withhold(run, exchanges)
         for worker, outbox in self._streams.items():
-            if self._rounds.position(worker) <= run:
+            if self._rounds.position(worker) <= run and worker not in withheld:
                 is_near = self._is_near(worker, run)
                 if outbox.by_urgency or not is_near:
                     # Who is computing for it is to know before the results have come.
@@ -213,6 +234,30 @@ class Delivery(JobPart):
                     outbox.postpone(run, sent)
                 elif is_near:
                     outbox.put_result(sent(), _behind(run), 0)
+
+    def _withhold(self, step: int, all_reduces: int) -> Collection[int]:
+        """Delays the announcement of the last round to its contributors; returns those."""
+        contributors = self._rounds.last_contributors
+        if not (self._may_withhold and all_reduces and has_delegates(contributors)):
+            return ()
+        streams = {
+            worker: outbox
+            for worker, outbox in self._streams.items()
+            if worker in contributors and self._is_near(worker, step)
+        }
+        due_at = self._clock() + _OVERDUE_SECONDS
+        self._withheld.append(_Announcement(due_at, step, all_reduces, streams))
+        return streams
+
+    def announce_overdue(self) -> None:
+        """Announces completed rounds to the contributors that still have not reported them."""
+        while self._withheld and self._withheld[0].due_at <= self._clock():
+            _, step, all_reduces, streams = self._withheld.popleft()
+            message = _run_over(step, all_reduces, sent=True)
+            for worker, outbox in streams.items():
+                # If the worker has reconnected, this outbox is closed and `catch_up` has done it.
+                if self._rounds.position(worker) <= step:
+                    outbox.put_result(message, _behind(step), 0)
 
     def _send_stored(self, worker: int, run: int) -> None:
         """Sends a run that has just come into a worker's window."""

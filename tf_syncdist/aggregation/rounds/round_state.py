@@ -122,6 +122,7 @@ class RoundState:
         roster: Who is there. After it has changed, `tick` is to be called.
         runs_over: How many runs have been done by some worker; runs end in order.
         runs_announced: How many of them workers have been told to be over.
+        last_contributors: The workers that were in all slices of the last completed step.
         kept_from: The first run whose results are kept.
         kept_bytes: Size of all results that are kept, runs in progress included.
         exchanges: How many exchanges each run had that is over and kept.
@@ -169,6 +170,7 @@ class RoundState:
         self._runs: dict[int, Run] = {}
         self.runs_over = 0
         self.runs_announced = 0
+        self.last_contributors: frozenset[int] = frozenset()
         # The step after the last one that was abandoned, because a `fit` had failed.
         self._abandoned_until = 0
         self.without_input: dict[int, int] = {}

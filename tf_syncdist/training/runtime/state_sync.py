@@ -88,7 +88,7 @@ class StateSync:
     def _broadcast(self, specs: list[VariableSpec]) -> bool:
         """Takes part in the broadcast of new variables; returns `False` if it has missed that."""
         session, store, step = self._session, self._store, self._steps.run
-        while not session.agree(step, specs, store.read_new()):
+        while not session.agree(step, specs, store.read_new(), store.assign_new):
             if self._worker == session.states.source:
                 session.give_variables(0, step, store.read_new())
                 self._warn_if_successor()

@@ -152,16 +152,17 @@ class Connection:
         if not self._send_now(message):
             self._put(self._ahead, message)
 
-    def postpone(self, message: bytes, is_awaited: bool) -> None:
+    def postpone(self, message: bytes, is_awaited: bool, limit: int = _MOST_POSTPONED) -> None:
         """Sends a message together with the next one, or when `flush` is called.
 
         If others wait for it, that is only done where the stream's own thread soon calls `flush`.
+        The postponed messages are also sent when there are `limit` of them.
         """
         if is_awaited and not (self._socket_reader and self._socket_reader.is_aside):
             self.send(message)
             return
         self._postponed.append(message)
-        if len(self._postponed) >= _MOST_POSTPONED:
+        if len(self._postponed) >= limit:
             self.flush()
 
     def flush(self) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import math
 import os
 import selectors
 import socket
@@ -13,8 +14,10 @@ from typing import Any
 
 import grpc
 
+from tf_syncdist.cluster.ports import host_of
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.config import SessionConfig
+from tf_syncdist.transport.connection.heartbeat_socket import HeartbeatSocket
 from tf_syncdist.transport.wire import messages
 from tf_syncdist.transport.wire.credentials import Credentials
 from tf_syncdist.transport.wire.shared_segment import host_id
@@ -25,14 +28,17 @@ _LEAST_PATIENCE_SECONDS = 5.0
 # Minimum time for which a service must be unresponsive before a failover.
 _LEAST_MOVING_SECONDS = 1.2
 # An unreachable host fails over sooner. These are the heartbeat interval, the heartbeat timeout and
-# the host probe timeout, as fractions of `detection_seconds`. A heartbeat costs both sides half a
-# millisecond, and every worker sends them to every host.
+# the host probe timeout, as fractions of `detection_seconds`. Every worker sends heartbeats to
+# every host.
 _PAUSE_PART, _BEAT_PART, _MACHINE_PART = 0.1, 0.05, 0.15
 
 # Maximum pause after a failure: a restarted shard may expect heartbeats this often.
 _MOST_PAUSE_SECONDS = 0.25
 
 _MAX_DOUBLINGS = 4
+
+# The minimum time between two attempts to open a socket for heartbeats.
+_SOCKET_RETRY_SECONDS = 30.0
 
 # An aggregator vouches for a busy worker for this fraction of `timeout_seconds`. If the worker
 # hangs forever, it is then evicted before the waits of the other workers time out.
@@ -63,6 +69,7 @@ class Heartbeat:
     """A thread that sends heartbeats to a shard over a dedicated connection.
 
     On a slow link, gradients could delay a heartbeat on a shared connection for many seconds.
+    Heartbeats are gRPC calls until the aggregator's data port has accepted a socket for them.
 
     Args:
         on_heard: Called after each reply, with the address and the shards there that know this
@@ -74,6 +81,7 @@ class Heartbeat:
     Attributes:
         is_answered: Whether the latest heartbeat got a reply.
         delay_seconds: The aggregator's delay in its latest reply; `None` if it is unresponsive.
+        mean_delay_seconds: Its mean delay in that reply; see `DelayMeter`.
     """
 
     def __init__(
@@ -107,8 +115,11 @@ class Heartbeat:
         self._machine: tuple[grpc.Channel | None, Endpoint | None] = (None, None)
         self.is_answered = False
         self.delay_seconds: float | None = None
+        self.mean_delay_seconds = 0.0
         self._lock = threading.Lock()
         self._channel: grpc.Channel | None = config.credentials.channel(address)
+        self._socket: HeartbeatSocket | None = None
+        self._next_socket_at = math.inf if config.transport == "grpc" else -math.inf
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._beat, name="tf_syncdist_beat", daemon=True)
         self._thread.start()
@@ -127,6 +138,11 @@ class Heartbeat:
             former, self._channel = self._channel, None
         if former is not None:
             former.close()
+        self._close_socket()
+
+    def _close_socket(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
 
     def _say(self, timeout_seconds: float) -> pb.BeatReply:
         with self._lock:
@@ -140,7 +156,23 @@ class Heartbeat:
             lost=self._lost(),
             vouch=self._vouch_request(),
         )
-        return beat(channel, credentials, request, timeout_seconds)
+        if self._socket is not None and self._socket.is_open:
+            if (reply := self._socket.call(request, timeout_seconds)) is not None:
+                return reply
+        request.wants_socket = time.monotonic() >= self._next_socket_at
+        reply = beat(channel, credentials, request, timeout_seconds)
+        if reply.HasField("socket"):
+            self._open_socket(reply.socket, channel)
+        return reply
+
+    def _open_socket(self, offer: pb.SocketOffer, channel: grpc.Channel) -> None:
+        self._close_socket()
+        with self._lock:
+            # Otherwise, another thread has called `disconnect` since the offer.
+            if channel is self._channel:
+                self._next_socket_at = time.monotonic() + _SOCKET_RETRY_SECONDS
+                host = host_of(self._address)
+                self._socket = HeartbeatSocket(host, offer, self._config.credentials)
 
     def _vouch_request(self) -> pb.VouchRequest | None:
         """Returns what asks an aggregator on this host to vouch; see `control/vouching.py`."""
@@ -191,6 +223,7 @@ class Heartbeat:
                 pause = min(self._pause, max(0.05, reply.next_seconds))
                 failures, answered = 0, time.monotonic()
                 self.is_answered, self.delay_seconds = True, reply.delay_seconds
+                self.mean_delay_seconds = reply.mean_delay_seconds
                 self._learn_machine()
                 if not self._closed.is_set():
                     self._on_heard(self._address, reply.known)
@@ -200,6 +233,7 @@ class Heartbeat:
                 # One failure is inconclusive, because this process may have been suspended.
                 if failures > 2 and time.monotonic() - answered > self._patience:
                     answered, self.delay_seconds = time.monotonic(), None
+                    self._close_socket()
                     if not self._closed.is_set():
                         self._on_heard(self._address, ())
 

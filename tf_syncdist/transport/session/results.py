@@ -90,6 +90,11 @@ class LastSteps:
             # All members have completed the previous step, so none can need its results.
             self.results = {r: found for r, found in self.results.items() if r >= message.step}
 
+    def contributors(self, step: int) -> Sequence[int]:
+        """Returns the workers in a step's first result, if one has arrived."""
+        results = self.results.get(step)
+        return next(iter(results.values())).message.contributors if results else ()
+
     def has_all(self, over: pb.StepOver) -> bool:
         results = self.results.get(over.step, {})
         counts = {all_reduce: one.message.num_slices for (all_reduce, _), one in results.items()}

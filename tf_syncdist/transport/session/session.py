@@ -25,6 +25,7 @@ from tf_syncdist.transport.session.link import Started
 from tf_syncdist.transport.session.local_sums import LocalSumsClient
 from tf_syncdist.transport.session.reconnection import Reconnecting
 from tf_syncdist.transport.session.result_transfer import ResultTransfer
+from tf_syncdist.transport.session.scatter import Scatter
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.session.shares import SharesClient
 from tf_syncdist.transport.session.state_transfer import GivenVariables, StateTransfer
@@ -64,7 +65,11 @@ class Session(Reconnecting):
         on_warning: Callable[[str], None] | None = None,
     ) -> None:
         super().__init__(config, on_notice, on_warning)
-        self.route(round_choice=self._on_round_choice, all_gone=self._on_all_gone)
+        self.route(
+            round_choice=self._on_round_choice,
+            want_choice=self._on_want_choice,
+            all_gone=self._on_all_gone,
+        )
         self.chief = 0
         # For each former member, the number of steps that this worker had completed when it left.
         self._left_at: dict[int, int] = {}
@@ -75,14 +80,13 @@ class Session(Reconnecting):
         self.exchanges = exchanges = ExchangesClient(self, self.shares)
         self.neighbours = LocalSumsClient(self)
         self.center = center = CenterClient(self)
-        self.states = states = StateTransfer(self)
+        self.states = states = StateTransfer(self, Scatter(self, self.shares))
         self.collectives = Collectives(self)
         self.ends = ends = EndsClient(self)
         self.commits = CommitsClient(self)
         self.fit_results = ResultTransfer(self)
         # What this worker has read last.
         self._batches: collections.deque[pb.FirstBatch] = collections.deque(maxlen=8)
-        self._round_choice: pb.RoundChoice | None = None
         self.unreached: tuple[str, ...] = ()
         """The addresses of machines that had a worker at the start, and no service for all."""
 
@@ -309,16 +313,22 @@ class Session(Reconnecting):
 
     def _on_round_choice(self, shard: ShardLink, message: pb.RoundChoice, *_: object) -> bool:
         """Hands a choice of the first shard on to the others, which do not know one another."""
-        self._round_choice = message
         for other in self.shards[1:]:
             other.tell_ahead(pb.ToAggregator(round_choice=message))
+        return False
+
+    def _on_want_choice(self, shard: ShardLink, step: int, *_: object) -> bool:
+        """Sends a shard the coordinator's choice, which its results show, in a delegate's place."""
+        if chosen := self.first.last.contributors(step):
+            choice = pb.RoundChoice(step=step, workers=sorted(chosen))
+            shard.tell_ahead(pb.ToAggregator(round_choice=choice))
         return False
 
     def _repeat(self, shard: ShardLink) -> None:
         if shard.is_first:
             self._say_batches(self._batches)
-        elif self._round_choice is not None:
-            shard.tell(pb.ToAggregator(round_choice=self._round_choice))
+        elif not self.config.waits_for_all:
+            self._on_want_choice(shard, self.exchanges.finished)
         super()._repeat(shard)
 
     def _on_all_gone(self, shard: ShardLink, message: pb.AllGone, *_: object) -> None:

@@ -95,8 +95,9 @@ class SharesClient(SessionPart):
         self._rounds += 1
         if now - self._compared_at < _COMPARE_SECONDS:
             return
-        before = self._late.standbys
-        self._late.update(self._delays(), (now - self._compared_at) / self._rounds, now)
+        before, delays = self._late.standbys, self._delays()
+        means = [one.mean_delay_seconds for one in self._link.heartbeats_to(delays).values()]
+        self._late.update(delays, (now - self._compared_at) / self._rounds, now, means)
         self._compared_at, self._rounds = now, 0
         if self._late.standbys != before:
             self.tell_places()

@@ -3,7 +3,7 @@
 import hashlib
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -14,6 +14,7 @@ from tf_syncdist.propagation.variable_matching import Spec, UsedVariable, match
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.connection import Connection
 from tf_syncdist.transport.session.link import Link, SessionPart
+from tf_syncdist.transport.session.scatter import Scatter
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire import messages
 
@@ -99,8 +100,9 @@ def _with_sections(specs: Sequence[Spec], last_sections: Sequence[int]) -> list[
 class StateTransfer(SessionPart):
     """The part of a session that is about other workers' variables."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, scatter: Scatter) -> None:
         super().__init__(link)
+        self._scatter = scatter
         link.route(
             manifest_verdict=self._on_manifest_verdict,
             state_manifest=self._on_state_manifest,
@@ -130,31 +132,34 @@ class StateTransfer(SessionPart):
             self._asked_by = self._link.first.connection
             return requests
 
-    def agree(self, run: int, variables: Sequence[Spec], values: Sequence[np.ndarray] = ()) -> bool:
+    def agree(
+        self,
+        run: int,
+        variables: Sequence[Spec],
+        values: Sequence[np.ndarray] = (),
+        assign: Callable[[list[np.ndarray | None]], None] | None = None,
+    ) -> bool:
         """Waits until every worker is about to train the same variables, before run `run`.
 
         Returns whether the others train them already, so that a state is to be asked for. If not,
         `source` holds them from now on. If no values differ, all workers do. Without
-        `values`, all of them are given.
+        `values`, all of them are given. With `assign`, the source's values may arrive in a scatter,
+        and are then passed to that function.
         """
         hashes = [fingerprint(value) for value in values]
         specs = [pb.VariableSpec(name=n, dtype=d, shape=s) for n, d, s in variables]
+        manifest = pb.Manifest(step=run, variables=specs, hashes=hashes)
+        # The lock is held from the final verdict on, so that no reconnection intervenes.
         with self._changed:
             self._wanted = Counter(stable_hash([v]) for v in variables)
-            manifest = pb.Manifest(step=run, variables=specs, hashes=hashes)
-            if not self.has_new_source:
-                # A late worker also receives the verdicts of broadcasts that it has missed.
-                self._verdicts = {step: v for step, v in self._verdicts.items() if step >= run}
-                self._link.say("manifest", lambda: self._are_trained, manifest=manifest)
-            self.has_new_source = False
-            what = "all workers to have built their models"
-
-            def there() -> bool:
-                # After a break this worker asks anew, so what it was told before does not count.
-                return self._link.first.is_ready and (run in self._verdicts or self._are_trained)
-
-            self._link.wait(there, what, gives_state=lambda: True)
-            verdict = self._verdicts.pop(run, None)
+            try:
+                manifest.may_scatter = assign is not None and self._scatter.prepare(run, values)
+                verdict = self._await_verdict(manifest)
+                if verdict is not None and verdict.scatters:
+                    self._take_scatter(verdict, manifest, assign)
+                    verdict = self._await_verdict(manifest)
+            finally:
+                self._scatter.clear()
             if verdict is None:
                 self._forget_wanted()
                 return True
@@ -169,6 +174,45 @@ class StateTransfer(SessionPart):
                 self.hold(self._start)
                 self._asked_by = self._link.first.connection
         return False
+
+    def _await_verdict(self, manifest: pb.Manifest) -> pb.ManifestVerdict | None:
+        """Sends a manifest; returns its verdict, or `None` if the job trains the variables."""
+        step = manifest.step
+        if not self.has_new_source:
+            # A late worker also receives the verdicts of broadcasts that it has missed.
+            self._verdicts = {s: verdict for s, verdict in self._verdicts.items() if s >= step}
+            self._link.say("manifest", lambda: self._are_trained, manifest=manifest)
+        self.has_new_source = False
+
+        def is_answered() -> bool:
+            # After a reconnection, the manifest is resent and earlier verdicts do not count.
+            return self._link.first.is_ready and (step in self._verdicts or self._are_trained)
+
+        what = "all workers to have built their models"
+        self._link.wait(is_answered, what, gives_state=lambda: True)
+        return self._verdicts.pop(step, None)
+
+    def _take_scatter(
+        self,
+        verdict: pb.ManifestVerdict,
+        manifest: pb.Manifest,
+        assign: Callable[[list[np.ndarray | None]], None],
+    ) -> None:
+        """Takes part in a scatter, and updates the manifest. The caller holds the lock."""
+        self._link.said.pop("manifest", None)
+        manifest.may_scatter = False
+        values = self._scatter.run(verdict)
+        self._scatter.clear()
+        # Heartbeats need the lock, and a large model takes seconds.
+        self._changed.release()
+        try:
+            for position, value in enumerate(values):
+                if value is not None:
+                    manifest.hashes[position] = fingerprint(value)
+            if any(value is not None for value in values):
+                assign(values)
+        finally:
+            self._changed.acquire()
 
     def hold(self, variables: Sequence[Spec]) -> None:
         """Takes note of variables that this worker now holds in common with others."""
@@ -366,7 +410,9 @@ class StateTransfer(SessionPart):
     def _on_manifest_verdict(
         self, shard: ShardLink, message: pb.ManifestVerdict, *_: object
     ) -> None:
-        self._verdicts[message.step] = message
+        # A scatter may have been meant for this worker's previous incarnation.
+        if not message.scatters or self._scatter.is_prepared_for(message.step):
+            self._verdicts[message.step] = message
 
     def _on_state_manifest(self, shard: ShardLink, message: pb.StateManifest, *_: object) -> None:
         self._incoming[message.request] = _Incoming(message.step, message)

@@ -6,8 +6,10 @@ import socket
 import ssl
 import struct
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import numpy as np
+from google.protobuf.message import DecodeError, Message
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
@@ -49,6 +51,8 @@ _MOST_BUFFERS = 1000
 
 # Returns where a payload of so many bytes belongs, by its header, if that is known.
 Destination = Callable[[pb.ToWorker, int], Sequence[memoryview] | None]
+
+Header = TypeVar("Header", bound=Message)
 
 
 class MessageSocket:
@@ -126,12 +130,12 @@ class MessageSocket:
     def send(self, *given: Sent) -> None:
         """Sends messages after what `send_now` has left; returns when the system has taken all."""
         buffers = [memoryview(buffer) for buffer in (self._left, *_buffers(given)) if len(buffer)]
-        is_large = sum(map(len, buffers)) > SMALL_BYTES
+        nbytes = sum(map(len, buffers))
         self._left = b""
         while buffers:
             _skip(buffers, self._socket.sendmsg(buffers[:_MOST_BUFFERS]))
-        if self._share is not None and is_large:
-            self._share.adapt()
+        if self._share is not None:
+            self._share.adapt(nbytes)
 
     def send_now(self, *given: Sent) -> bool:
         """Sends what the system takes at once; if that is not all (`False`), call `send` soon."""
@@ -144,6 +148,8 @@ class MessageSocket:
                 sent = self._socket.sendmsg(buffers[:_MOST_BUFFERS], (), socket.MSG_DONTWAIT)
             except BlockingIOError:
                 sent = 0
+            if self._share is not None:
+                self._share.adapt(sent)
             if sent == sum(map(len, buffers)):
                 return True
             self._left = b"".join(buffers)[sent:]
@@ -195,6 +201,19 @@ class MessageSocket:
         message = np.empty(size, np.uint8).data
         self._read([message])
         return message
+
+    def receive_header(self, cls: type[Header]) -> Header:
+        """Returns the header of the next frame, which must be small, as a message of type `cls`."""
+        frame = self.receive(most_bytes=SMALL_BYTES)
+        if not isinstance(frame, memoryview):
+            raise ConnectionResetError("the peer has closed the connection")
+        header_bytes, _ = LENGTHS.unpack_from(frame)
+        try:
+            return cls.FromString(bytes(frame[LENGTHS.size : LENGTHS.size + header_bytes]))
+        except DecodeError as error:
+            raise messages.WireError(
+                f"Expected a {cls.__name__} message. Received: {header_bytes} bytes ({error})."
+            ) from error
 
     def end(self) -> None:
         """Tells the peer that nothing more is sent."""

@@ -80,9 +80,10 @@ class LinkShare:
         self._window = SendWindow(0 if is_near else connections, self._round_trip())
         self._apply()
 
-    def adapt(self) -> None:
-        """Resizes the send buffer from the current round-trip time. Call it after a large send."""
-        if self._window.look(self._round_trip()):
+    def adapt(self, sent_bytes: int) -> None:
+        """Resizes the send buffer from the round-trip time, after a send that could fill it."""
+        # The kernel doubles the size that is set.
+        if sent_bytes > 2 * _LEAST_BYTES and self._window.look(self._round_trip()):
             self._apply()
 
     def _round_trip(self) -> RoundTrip:

@@ -1,0 +1,32 @@
+"""Chooses the workers that inform all shards about a round on behalf of its other contributors.
+
+Shards have no connections to each other. If every worker told every shard whom the coordinator has
+chosen, and at once that the round has completed, those messages would outnumber the gradients.
+See "Messages of a round" in docs/architecture.md.
+"""
+
+from collections.abc import Collection, Sequence
+
+# A round is delayed only if all of them pause at the same time.
+NUM_DELEGATES = 3
+
+
+def has_delegates(contributors: Collection[int]) -> bool:
+    """Returns whether a round has enough contributors for some of them to stay quiet."""
+    return len(contributors) > NUM_DELEGATES
+
+
+def delegates_of(contributors: Sequence[int]) -> list[int]:
+    """Returns the delegates among a round's contributors, which are in their order of arrival.
+
+    They are far apart in that order, because workers that arrive together often share a host.
+    """
+    last = len(contributors) - 1
+    return [contributors[rank * last // (NUM_DELEGATES - 1)] for rank in range(NUM_DELEGATES)]
+
+
+def substitutes(workers: Collection[int], attempt: int) -> list[int]:
+    """Returns the workers that a shard asks if the delegates are silent: all of them in turn."""
+    ordered = sorted(workers)
+    ranks = range(min(NUM_DELEGATES, len(ordered)))
+    return [ordered[(attempt * NUM_DELEGATES + rank) % len(ordered)] for rank in ranks]
