@@ -6,6 +6,7 @@
   time to the first step, and to the next step after the first machine is killed.
 * ring: the same processes in network namespaces (needs root). Reports the bytes that the busiest
   link receives per step, next to those of a ring all-reduce.
+* cpu: the CPU time of a worker and an aggregator for each step, and when they are idle.
 * simulated: the simulator of tests/simulated. Reports the probes, heartbeats and bytes of job state
   during the start and during a failover.
 """
@@ -18,20 +19,30 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from typing import Any
 
 from absl import app, flags
 
 from benchmarks.common import quick
 from benchmarks.hosts.namespaces import why_not
-from benchmarks.scale import failover, ring
+from benchmarks.scale import cpu_cost, failover, ring
 from tf_syncdist.cluster.limits import raise_limit
 
-_CASE = flags.DEFINE_enum("case", "failover", ["failover", "ring", "simulated"], "What to measure.")
+_CASE = flags.DEFINE_enum(
+    "case", "failover", ["failover", "ring", "cpu", "simulated"], "What to measure."
+)
+_MEGABYTES = flags.DEFINE_multi_float("megabytes", [4.3, 25.0], "Gradient sizes for --case=cpu.")
+_TLS = flags.DEFINE_bool("tls", True, "Whether --case=cpu uses TLS, as the launcher does.")
 _MACHINES = flags.DEFINE_integer("machines", 16, "Machines, with one worker each.", lower_bound=3)
 _TIMEOUT_SECONDS = flags.DEFINE_float("timeout_seconds", 900.0, "Limit for each phase.")
 _LOGS = flags.DEFINE_string("logs", "", "A folder in which to keep the logs of real processes.")
 
 _ROOT = pathlib.Path(__file__).parents[2]
+
+
+def _measure_cpu(machines: int, folder: pathlib.Path, timeout_seconds: float) -> dict[str, Any]:
+    setup = cpu_cost.Setup(machines, _MEGABYTES.value, _TLS.value, timeout_seconds)
+    return cpu_cost.measure(setup, folder)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -44,7 +55,7 @@ def main(argv: Sequence[str]) -> int:
     if _CASE.value == "ring" and (obstacle := why_not()):
         sys.exit(f"Cannot create network namespaces: {obstacle}")
     raise_limit()
-    measure = ring.measure if _CASE.value == "ring" else failover.measure
+    measure = {"ring": ring.measure, "failover": failover.measure, "cpu": _measure_cpu}[_CASE.value]
     with tempfile.TemporaryDirectory() as scratch:
         folder = pathlib.Path(_LOGS.value or scratch)
         folder.mkdir(parents=True, exist_ok=True)
