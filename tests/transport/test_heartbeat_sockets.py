@@ -39,6 +39,8 @@ def test_heartbeats_use_a_socket_until_it_breaks(serve, routes, credentials):
     session = service.session(0, credentials=credentials)
     stream = session.first.connection
     service.until(lambda: routes[-3:] == ["socket"] * 3)
+    # gRPC would log an error when the aggregator closes an idle channel.
+    assert all(one._channel is None for one in session._heartbeats.values())
     service.servers[0]._heartbeat_sockets.close()
     service.until(lambda: routes[-3:] == ["grpc"] * 3)
     assert session.first.connection is stream and session.is_ready

@@ -28,8 +28,8 @@ _MOST_IN_A_STREAM = {"segment": 1024, "segment_answer": 4096, "goodbye": 16}
 # A training that is stopped has runs; some may be stopped before their first one.
 _STOPS_AHEAD = 16
 
-# Each worker has two connections of gRPC and up to three sockets.
-_OWN_FILES, _WORKER_FILES = 64, 5
+# Each worker has a gRPC stream, up to two data sockets, and one connection for heartbeats.
+_OWN_FILES, _WORKER_FILES = 64, 4
 
 _ITEM_BYTES = {number: ITEM_BYTES.get(name.lower(), 8) for name, number in pb.DataType.items()}
 

@@ -111,8 +111,10 @@ class Heartbeat:
         if address == config.own_standby:
             # It must notice a missing heartbeat before the shortest timeout of any shard.
             self._pause = min(self._pause, _MOST_PAUSE_SECONDS * config.timer_scale)
-        # The channel to the shard, and the endpoint at which its host answered a probe.
-        self._machine: tuple[grpc.Channel | None, Endpoint | None] = (None, None)
+        # Counts the calls of `disconnect`, after which the name may lead to another host.
+        self._generation = 0
+        # The generation in which the host was last probed, and the endpoint at which it answered.
+        self._machine: tuple[int, Endpoint | None] = (-1, None)
         self.is_answered = False
         self.delay_seconds: float | None = None
         self.mean_delay_seconds = 0.0
@@ -135,21 +137,21 @@ class Heartbeat:
     def disconnect(self) -> None:
         """Closes the heartbeat connection, so that the next one resolves the host name again."""
         with self._lock:
+            self._generation += 1
+        self._close_channel()
+        self._close_socket()
+
+    def _close_channel(self) -> None:
+        with self._lock:
             former, self._channel = self._channel, None
         if former is not None:
             former.close()
-        self._close_socket()
 
     def _close_socket(self) -> None:
         if self._socket is not None:
             self._socket.close()
 
     def _say(self, timeout_seconds: float) -> pb.BeatReply:
-        with self._lock:
-            credentials = self._config.credentials
-            channel = self._channel = self._channel or credentials.channel(self._address)
-        if self._closed.is_set():
-            self.disconnect()
         request = pb.BeatRequest(
             worker=self._config.worker,
             incarnation=self._incarnation,
@@ -158,21 +160,25 @@ class Heartbeat:
         )
         if self._socket is not None and self._socket.is_open:
             if (reply := self._socket.call(request, timeout_seconds)) is not None:
+                # The aggregator would close the idle channel, which gRPC logs as an error.
+                self._close_channel()
                 return reply
+        return self._call_grpc(request, timeout_seconds)
+
+    def _call_grpc(self, request: pb.BeatRequest, timeout_seconds: float) -> pb.BeatReply:
+        with self._lock:
+            credentials, generation = self._config.credentials, self._generation
+            channel = self._channel = self._channel or credentials.channel(self._address)
+        if self._closed.is_set():
+            self.disconnect()
         request.wants_socket = time.monotonic() >= self._next_socket_at
         reply = beat(channel, credentials, request, timeout_seconds)
-        if reply.HasField("socket"):
-            self._open_socket(reply.socket, channel)
-        return reply
-
-    def _open_socket(self, offer: pb.SocketOffer, channel: grpc.Channel) -> None:
-        self._close_socket()
         with self._lock:
-            # Otherwise, another thread has called `disconnect` since the offer.
-            if channel is self._channel:
+            if reply.HasField("socket") and generation == self._generation:
+                self._close_socket()
+                self._socket = HeartbeatSocket(host_of(self._address), reply.socket, credentials)
                 self._next_socket_at = time.monotonic() + _SOCKET_RETRY_SECONDS
-                host = host_of(self._address)
-                self._socket = HeartbeatSocket(host, offer, self._config.credentials)
+        return reply
 
     def _vouch_request(self) -> pb.VouchRequest | None:
         """Returns what asks an aggregator on this host to vouch; see `control/vouching.py`."""
@@ -193,18 +199,18 @@ class Heartbeat:
 
         A firewall may block the probes even though the host is up.
         """
-        channel = self._channel
-        if self._config.can_move and channel is not self._machine[0]:
+        generation = self._generation
+        if self._config.can_move and generation != self._machine[0]:
             endpoint = endpoint_of(self._address)
             is_there = endpoint is not None and answers(endpoint, self._timeout)
-            self._machine = (channel, endpoint if is_there else None)
+            self._machine = (generation, endpoint if is_there else None)
 
     def _look_at_machine(self) -> None:
         """Probes the shard's host, and reports it as lost if it does not respond."""
-        channel, endpoint = self._machine
+        generation, endpoint = self._machine
         if endpoint is None or answers(endpoint, self._timeout):
             return
-        if channel is self._channel and not self._closed.is_set():
+        if generation == self._generation and not self._closed.is_set():
             self._on_lost(self._address)
 
     def _call_seconds(self, failures: int, unanswered_seconds: float) -> float:
