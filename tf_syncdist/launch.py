@@ -91,7 +91,7 @@ flags.DEFINE_float(
     "host_timeout_seconds",
     50.0,
     "How long a host keeps its tasks running without contact with the launcher. Raise it if the "
-    "launcher's network may drop out, as with a VPN.",
+    "launcher's network may drop out, as with a VPN. Also how long a restart retries its login.",
     lower_bound=5.0,
 )
 flags.DEFINE_integer("num_ps", 0, "Number of dedicated aggregators (ps tasks).", lower_bound=0)

@@ -202,18 +202,33 @@ def test_a_machine_that_is_cut_off_is_told_and_goes_on_when_it_is_back(
 def test_a_lost_connection_is_made_anew_for_workers_that_may_start_again(
     hosts: SshHosts, tmp_path: Path
 ) -> None:
-    job = SshLaunch(hosts, tmp_path, STAY, "--max_restarts=20", "script.py")
+    job = SshLaunch(hosts, tmp_path, STAY, "--max_restarts=1", "script.py")
     job.wait_for("life 0", 4)
     hosts.close_ports(1, "22", "reject with tcp reset")
     try:
         hosts.end_sessions(1)
         job.wait_for(r"worker [12] was lost with the connection to .*; restarting it", 2)
-        job.wait_for(r"Connection refused\); restarting it", 2)
+        # As during a reboot, refused logins use up no restart.
+        job.wait_for(r"Connection refused\); restarting it in 3 s \(1 of 1\)", 4)
     finally:
         hosts.open_ports(1)
     job.wait_for(r"\[worker [12]\] life [1-9]", 2)
     (tmp_path / "end").touch()
     assert job.wait() == 0, job.text
+
+
+def test_a_host_that_stays_down_is_given_up(hosts: SshHosts, tmp_path: Path) -> None:
+    flags = ("--max_restarts=1", "--host_timeout_seconds=10", "script.py")
+    job = SshLaunch(hosts, tmp_path, STAY, *flags)
+    job.wait_for("life 0", 4)
+    hosts.close_ports(1, "22", "reject with tcp reset")
+    try:
+        hosts.end_sessions(1)
+        job.wait_for("giving up worker [12], because its host stays unreachable", 2)
+    finally:
+        hosts.open_ports(1)
+    (tmp_path / "end").touch()
+    assert job.wait() == 255, job.text
 
 
 # Each worker needs a moment after SIGTERM, and prints more than a pipe holds meanwhile.

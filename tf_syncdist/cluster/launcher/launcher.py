@@ -204,10 +204,17 @@ class LaunchedJob:
     def _task_ended(self, task: Task) -> None:
         if task.failed:
             goes_on = self._signals is None and (task.task_type == "worker" or self._has_workers)
-            plan = task.plan_restart(self.clock(), self.options.max_restarts) if goes_on else ""
+            login_seconds = self.options.host_timeout_seconds if task.is_unreachable else 0.0
+            limits = (self.options.max_restarts, login_seconds)
+            plan = task.plan_restart(self.clock(), *limits) if goes_on else ""
             self._say_workers("; ".join(filter(None, (task.describe_end(), plan))))
             if plan:
                 return
+            if goes_on and task.is_unreachable:
+                self.relay.say(
+                    f"giving up {task.name}, because its host stays unreachable; to wait longer, "
+                    "raise --host_timeout_seconds or --max_restarts"
+                )
             self._failed.append(task)
             task.announce_failure()
             if self.options.stop_on_failure and not any(other.signalled for other in self.tasks):

@@ -1,6 +1,7 @@
 """One task of a job: its process, on this host or another, and its restarts."""
 
 import dataclasses
+import math
 import os
 import signal
 import subprocess
@@ -24,6 +25,8 @@ from tf_syncdist.cluster.service_process import UNFINISHED_STATUS
 # The pause before a restart doubles each time, so that a transient cause has time to clear.
 _FIRST_PAUSE_SECONDS = 0.5
 _MAX_PAUSE_SECONDS = 30.0
+# The pause between two logins to a host that is down, such as one that reboots.
+_LOGIN_PAUSE_SECONDS = 3.0
 
 
 class Process(Protocol):
@@ -94,6 +97,7 @@ class Task:
         restart_at: Time of the planned restart, if any.
         lost: How the launcher lost contact with the task, if its exit code is unknown.
         is_abandoned: Whether its restart came too late, so that the previous failure counts.
+        is_unreachable: Whether its latest start has failed at the login to its host.
     """
 
     task_type: str
@@ -112,6 +116,8 @@ class Task:
     # The exit code, `lost` and departure of the process before the latest restart.
     _previous_end: tuple[int | None, str, Departure | None] = (None, "", None)
     is_abandoned: bool = False
+    is_unreachable: bool = False
+    _restart_planned_at: float = -math.inf
 
     def __post_init__(self) -> None:
         self.name = f"{self.task_type} {self.index}"
@@ -154,6 +160,7 @@ class Task:
         """Starts the task on its host, whose cores are then shared by `workers` workers."""
         self._previous_end = (self.returncode, self.lost, self.departure)
         self.returncode, self.signalled, self.lost = None, False, ""
+        self.is_unreachable = False
         if self.restart_at is not None:
             self.restart_at = None
             self.restarts += 1
@@ -188,11 +195,19 @@ class Task:
         self.restart_at, self.is_abandoned = None, True
         self.send_signal(signal.SIGKILL)
 
-    def plan_restart(self, now: float, max_restarts: int) -> str:
-        """Schedules a restart and describes it; returns "" if the task has no restarts left."""
-        if self.restarts >= max_restarts:
+    def plan_restart(self, now: float, max_restarts: int, login_seconds: float) -> str:
+        """Schedules a restart and describes it; returns "" if the task has no restarts left.
+
+        For `login_seconds`, a restart whose login fails is repeated without counting again.
+        """
+        if self.is_unreachable and now - self._restart_planned_at < login_seconds:
+            self.restarts -= 1
+            pause = _LOGIN_PAUSE_SECONDS
+        elif self.restarts < max_restarts:
+            self._restart_planned_at = now
+            pause = min(_FIRST_PAUSE_SECONDS * 2**self.restarts, _MAX_PAUSE_SECONDS)
+        else:
             return ""
-        pause = min(_FIRST_PAUSE_SECONDS * 2**self.restarts, _MAX_PAUSE_SECONDS)
         self.restart_at = now + pause
         return f"restarting it in {pause:g} s ({self.restarts + 1} of {max_restarts})"
 

@@ -49,6 +49,8 @@ class RemoteProcess:
         reason = self._channel.lost
         if reason and self._status is None:
             self.task.lost = f"was lost with the connection to {self._host_name} ({reason})"
+            login = self._channel.facts
+            self.task.is_unreachable = not login.done() or login.exception() is not None
             self._end(LOST_STATUS)
         return self._status
 
