@@ -36,6 +36,17 @@ def test_the_remedy_suits_the_cause_and_the_job(compute, other, remedies, advice
     assert cause.startswith("one machine is slow: worker 2") and remedy.startswith(advice)
 
 
+@pytest.mark.parametrize(
+    ("workers", "expected"),
+    [([2, 2, 2, 2], "worker 2 is slow in some steps"), ([0, 2, 2, 3], "the delays are random")],
+)
+def test_pauses_are_random_only_if_they_hit_several_workers(workers, expected):
+    compute = EVEN.copy()
+    compute[[3, 11, 20, 31], workers] = 6
+    (_, cause, _), _ = describe(MeasuredUpdates(compute, 0 * EVEN, 0.0), Remedies())
+    assert cause.startswith(expected)
+
+
 def test_equal_workers_get_no_advice():
     compute = np.random.default_rng(0).normal(1, 0.05, EVEN.shape)
     assert describe(MeasuredUpdates(compute, 0 * EVEN, 0.0), Remedies()) == ([], False)

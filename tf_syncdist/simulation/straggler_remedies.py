@@ -10,6 +10,8 @@ from tf_syncdist.simulation.jobs import simulate
 
 # A worker is slow if its median step takes this many times as long as that of the fast workers.
 _SLOW = 1.2
+# Delays are not random if a single worker causes this fraction of the waiting.
+_MAIN_CAUSE = 0.8
 
 
 @dataclasses.dataclass(frozen=True)
@@ -46,6 +48,12 @@ class MeasuredUpdates:
         if 2 * (busy.max() - busy.mean()) < self.waiting_seconds:
             return []
         return [int(worker) for worker in np.argsort(-busy) if busy[worker] > _SLOW * busy.min()]
+
+    def pausing_worker(self) -> int | None:
+        """Returns the worker that causes nearly all waiting, even if its typical step is fast."""
+        seconds = self._seconds()
+        caused = np.bincount(seconds.argmax(axis=1), seconds.max(axis=1) - seconds.mean(axis=1))
+        return int(caused.argmax()) if caused.max() > _MAIN_CAUSE * caused.sum() else None
 
     def is_slow_in_step(self, worker: int) -> bool:
         """Returns whether a worker loses its time in computation, not in input or callbacks."""

@@ -55,6 +55,8 @@ def describe(updates: MeasuredUpdates, remedies: Remedies) -> tuple[list[str], b
 
 
 def _cause(updates: MeasuredUpdates, slow: list[int]) -> str:
+    if not slow and (worker := updates.pausing_worker()) is not None:
+        return f"worker {worker} is slow in some steps, as on a throttled host"
     if not slow:
         return "the delays are random: the slowest worker varies"
     busy = updates.busy_seconds
