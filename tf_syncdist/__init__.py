@@ -8,6 +8,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from tf_syncdist.cluster import common_seed as _common_seed
+from tf_syncdist.cluster.operating_system import reject_windows as _reject_windows
 from tf_syncdist.observability.lines import configure_logger as _configure_logger
 
 if TYPE_CHECKING:
@@ -74,6 +75,7 @@ def _eager_generator() -> _common_seed.PythonGenerator:
     return EagerGenerator()
 
 
+_reject_windows()
 _common_seed.common_seed.factories["tensorflow"] = _eager_generator
 # Checkpoints identify a generator by its position, so new ones come last.
 _common_seed.common_seed.factories["torch"] = _common_seed.TorchGenerator

@@ -21,6 +21,7 @@ from absl import app, flags
 from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.aggregation.workers.limits import Limits
 from tf_syncdist.cluster.interrupts import exit_status
+from tf_syncdist.cluster.operating_system import exit_unless_linux
 from tf_syncdist.cluster.ports import port_of_page
 from tf_syncdist.cluster.service_process import UNFINISHED_STATUS, restart_in_service_environment
 from tf_syncdist.observability.lines import unfailing
@@ -199,5 +200,6 @@ def _watch(fd: int, server: AggregatorServer) -> None:
 
 
 if __name__ == "__main__":
+    exit_unless_linux("aggregator")
     restart_in_service_environment()
     app.run(main)

@@ -109,6 +109,13 @@ class TraceError(SyncDistError, ValueError):
     """
 
 
+class UnsupportedPlatformError(SyncDistError, ImportError):
+    """The package or one of its features does not run on this operating system.
+
+    See docs/troubleshooting.md#unsupportedplatformerror.
+    """
+
+
 class UnsupportedVersionError(SyncDistError, ImportError):
     """The installed TensorFlow or Keras version, or the Keras backend, is not supported.
 

@@ -31,6 +31,7 @@ import traceback
 from collections.abc import Sequence
 
 from tf_syncdist.cluster.launcher import arguments
+from tf_syncdist.cluster.operating_system import exit_unless_linux
 from tf_syncdist.verification import runs
 from tf_syncdist.verification.comparison import report, verdicts
 from tf_syncdist.verification.files import landlock
@@ -87,6 +88,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 def main(argv: Sequence[str]) -> int:
     """Verifies the script in `argv`, prints the report, and returns the exit status."""
     options = parse(argv)
+    exit_unless_linux("verify")
     # SIGTERM must remove the temporary folder too.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     folder = os.path.realpath(tempfile.mkdtemp(prefix="tf_syncdist_verify_"))

@@ -39,3 +39,14 @@ jobs:
           python-version: "3.10"
       - run: pip install absl-py
       - run: python -m tests.matrix --pairs=oldest -- -n 3 --dist loadfile -m 'core and not slow'
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: pip install .
+      - run: python tests/platforms/programs/single_process.py

@@ -15,12 +15,18 @@ _RECLAIMABLE = ("inactive_file", "active_file", "slab_reclaimable")
 _ENOUGH_FILES = 2**16
 
 
+def visible_cores() -> int:
+    """Returns the number of CPU cores on which this process may be scheduled."""
+    # macOS has no CPU affinity.
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
 def usable_cores(root: Path = Path("/")) -> int:
     """Returns the number of CPU cores that this process can use, respecting cgroup quotas.
 
     A container with a CPU limit sees all cores of the host, but is throttled above its limit.
     """
-    return min([len(os.sched_getaffinity(0)), *_in_groups(root, "cpu", _cores_of_group)])
+    return min([visible_cores(), *_in_groups(root, "cpu", _cores_of_group)])
 
 
 def available_bytes(root: Path = Path("/")) -> int | None:

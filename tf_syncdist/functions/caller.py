@@ -10,6 +10,7 @@ from typing import IO, Any, NoReturn, TypeVar
 
 from tf_syncdist.cluster import unnamed_files
 from tf_syncdist.cluster.launcher import call_files
+from tf_syncdist.cluster.operating_system import require_linux
 from tf_syncdist.cluster.remote import host_list
 from tf_syncdist.errors import JobFailedError, RemoteError, SyncDistError
 from tf_syncdist.functions import records, serialization
@@ -79,6 +80,7 @@ def run(
         model = tf_syncdist.run(train, args=(5,), num_workers=2)[0]
         ```
     """
+    require_linux("`tf_syncdist.run`")
     if not callable(fn):
         raise TypeError(
             f"`fn` must be callable. Received: fn={fn!r}. Pass the function without calling it."

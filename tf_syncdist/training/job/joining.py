@@ -12,6 +12,7 @@ import tensorflow as tf
 
 from tf_syncdist.cluster import machine_gpus, roles
 from tf_syncdist.cluster.interrupts import exit_status
+from tf_syncdist.cluster.operating_system import require_linux
 from tf_syncdist.cluster.own_place import check_index
 from tf_syncdist.cluster.ports import ANY_HOST, STATUS_PORT_VARIABLE, check_free, machine_of
 from tf_syncdist.cluster.roles import JOIN_VARIABLE, ClusterRole
@@ -69,6 +70,7 @@ def resolve(
             f"Expected host:port[,host:port] in {JOIN_VARIABLE}. Received: {text!r}. Use the "
             "address of worker 0 or of a `ps` task of a running job."
         )
+    require_linux("Joining a running job")
     _complete_environment()
     with _ended_by_sigterm():
         wait = connection.connect_timeout_seconds
@@ -111,8 +113,10 @@ def join_or_serve(role: ClusterRole, connection: ConnectionOptions, record_trace
         tell_of_unused_gpus(role)
     if role.num_workers == 1 and not role.is_aggregator:
         if port:
+            require_linux("A status port")
             _answer_probes(port, given)
         return
+    require_linux("A job of several processes")
     given.check(serves=role.address in role.service_addresses, connects=not role.is_aggregator)
     if not role.is_aggregator:
         check_index(role)

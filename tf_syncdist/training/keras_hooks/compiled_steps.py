@@ -69,7 +69,7 @@ def give_up(model: keras.Model, worker: Worker, why: str) -> None:
 def _compiles_by_default(model: keras.Model, strategy: Any) -> bool:
     """Resolves `jit_compile="auto"` as Keras does without a strategy."""
     on_gpus = are_gpus(strategy.extended.worker_devices)
-    return on_gpus and all(layer.supports_jit for layer in adapter.all_layers(model))
+    return on_gpus and adapter.model_supports_jit(model)
 
 
 def compile_model(original: Callable, model: keras.Model, /, *args: Any, **kwargs: Any) -> None:

@@ -154,6 +154,12 @@ BUILD = _seam(keras.Model, "_maybe_symbolic_build")
 # That build, which calls `model(x)` with symbolic tensors.
 _BUILD_SYMBOLICALLY = _seam(keras.Model, "_symbolic_build")
 
+# Keras' rule for `jit_compile="auto"`, which it skips under a strategy. It excludes Apple's GPUs.
+model_supports_jit = _private("keras.src.trainers.trainer", "model_supports_jit")
+
+# The local function through which Keras passes each batch to a model's step.
+STEP_FUNCTION = "one_step_on_data"
+
 # Whether a graph is one that XLA compiles; it has no clock.
 _in_xla = _private("tensorflow.python.ops.control_flow_util", "GraphOrParentsInXlaContext")
 
@@ -172,6 +178,7 @@ SAVE_CHECKPOINT = _seam(keras.callbacks.ModelCheckpoint, "_save_model")
 # What two callbacks remember and offer no public way to restore; they are set on instances.
 CHECKPOINT_COUNTERS = ("_batches_seen_since_last_saving", "_last_batch_seen")
 IS_SWAPPED = "_ema_weights_in_model"
+_CALLBACK_MODEL = "_model"
 DECIDE_CHECKPOINT = _seam(keras.callbacks.ModelCheckpoint, "_should_save_model")
 _FILE_PATH = _seam(keras.callbacks.ModelCheckpoint, "_get_file_path")
 
@@ -267,8 +274,11 @@ _DISTRIBUTE, _TRAINERS = "tensorflow.python.distribute", "keras.src.trainers"
 MENTIONED = {
     # Attributes of models and of their iterators; see `epoch_iterators.py`.
     "keras.src.backend.tensorflow.trainer": f"""_initial_epoch _use_cached_eval_dataset
-        _eval_epoch_iterator _distributed_dataset {BUILD} {METRICS_OR_LOGS}""",
+        _eval_epoch_iterator _distributed_dataset {BUILD} {METRICS_OR_LOGS} {STEP_FUNCTION}""",
     f"{_TRAINERS}.epoch_iterator": "_num_batches _interrupted_warning",
+    "keras.src.callbacks.callback": _CALLBACK_MODEL,
+    "keras.src.callbacks.model_checkpoint": " ".join(CHECKPOINT_COUNTERS),
+    "keras.src.callbacks.swap_ema_weights": IS_SWAPPED,
     "keras.src.metrics.reduction_metrics": f"{METRIC_FUNCTION} {_METRIC_ARGUMENTS}",
     "keras.src.backend.common.masking": MASK,
     _NN: LOGITS,
@@ -511,7 +521,7 @@ def step_function_of(train_function: Callable) -> Any:
     """
     if not inspect.isfunction(train_function):
         return None
-    step: Any = inspect.getclosurevars(train_function).nonlocals.get("one_step_on_data")
+    step: Any = inspect.getclosurevars(train_function).nonlocals.get(STEP_FUNCTION)
     # Newer versions wrap it to replace `Optional`s, which `direct_call` is never used for.
     step = inspect.unwrap(step, stop=lambda wrapper: isinstance(wrapper, FUNCTION))
     return step if isinstance(step, FUNCTION) else None
@@ -610,7 +620,7 @@ def without_saving(
 
 def with_model(callback: keras.callbacks.Callback, model: Any) -> contextlib.AbstractContextManager:
     """Replaces a callback's model for a while. A subclass may do much more in `set_model`."""
-    return changed(callback, {"_model": model})
+    return changed(callback, {_CALLBACK_MODEL: model})
 
 
 def checkpoint_path(

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import tensorflow as tf
 
-from tf_syncdist.cluster.limits import usable_cores
+from tf_syncdist.cluster.limits import usable_cores, visible_cores
 
 INTRAOP_THREADS = "TF_NUM_INTRAOP_THREADS"
 _INTEROP_THREADS = "TF_NUM_INTEROP_THREADS"
@@ -20,13 +20,13 @@ def keep_to_quota() -> None:
     This holds if TensorFlow has not computed anything, and the user has not chosen a number.
     """
     cores = usable_cores()
-    if cores < len(os.sched_getaffinity(0)):
+    if cores < visible_cores():
         os.environ.setdefault(INTRAOP_THREADS, str(cores))
 
 
 def operation_threads() -> int:
     """Returns how many operations TensorFlow can execute at the same time."""
-    return _requested_operation_threads() or len(os.sched_getaffinity(0))
+    return _requested_operation_threads() or visible_cores()
 
 
 def allow_concurrent_operations() -> None:
@@ -50,7 +50,7 @@ def cuts_operations() -> bool:
     asked = tf.config.threading.get_intra_op_parallelism_threads()
     told = os.environ.get(INTRAOP_THREADS, "")
     asked = asked or (int(told) if told.isdecimal() else 0)
-    return (asked or len(os.sched_getaffinity(0))) > 1 and not tf.config.list_logical_devices("GPU")
+    return (asked or visible_cores()) > 1 and not tf.config.list_logical_devices("GPU")
 
 
 def are_gpus(devices: Iterable[str]) -> bool:

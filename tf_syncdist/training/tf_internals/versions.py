@@ -81,7 +81,7 @@ def _names_in(module: str) -> set[str]:
     while remaining:
         value = remaining.pop()
         if isinstance(value, types.CodeType):
-            found.update(value.co_names)
+            found.update(value.co_names, value.co_freevars)
             remaining += value.co_consts
         elif isinstance(value, tuple):
             remaining += value
