@@ -7,12 +7,12 @@ from collections.abc import Mapping
 
 MAX_GATE_CPU_SECONDS, MAX_SHARD_CPU_SECONDS = 1600, 700
 # .ci/run reads this line, and .github/workflows/ci.yml lists the shards.
-SHARD_COUNT = 20
+SHARD_COUNT = 21
 GATE = "gate"
 SHARDS = [str(number) for number in range(1, SHARD_COUNT + 1)]
 
 # Files of at most this many CPU seconds are unit tests or small jobs, and belong to the gate.
-_MAX_SMALL_CPU_SECONDS = 16
+_MAX_SMALL_CPU_SECONDS = 15
 _IN_GATE = (
     "tests/simulated/",
     # Compatibility with released versions.
@@ -31,6 +31,8 @@ _IN_GATE = (
     "tests/training/checkpoints/test_preemption.py",
     "tests/cluster/test_fault_table.py",
     "tests/functions/test_notebook.py",
+    # All strategies with the defaults for GPUs.
+    "tests/gpu/test_every_strategy.py",
 )
 # These are in the last shard, for which .ci/run installs the optional extras.
 _NEED_EXTRAS = (

@@ -81,6 +81,14 @@ def _answer(client: socket.socket, number: int) -> None:
         client.send(b"%d" % number)
 
 
+def _simulate_gpus(count: int) -> None:
+    sys.path.append(str(Path(__file__).parents[1] / "gpu" / "simulator"))
+    import simulated_gpu
+
+    simulated_gpu.install(count)
+    os.environ["TF_SYNCDIST_OWN_GPUS"] = "1"
+
+
 def _run_script(request: dict[str, Any], outputs: list[int]) -> None:
     """Turns a fork of the server into what `python SCRIPT ARGUMENTS` would be."""
     import numpy as np
@@ -93,6 +101,8 @@ def _run_script(request: dict[str, Any], outputs: list[int]) -> None:
         os.close(fd)
     os.chdir(request["directory"])
     os.environ.update(request["environment"])
+    if count := int(os.environ.get("TF_SYNCDIST_TEST_GPUS", 0)):
+        _simulate_gpus(count)
     # Python reseeds only its own generator after a fork.
     np.random.seed()
     common_seed.begin()  # As an import of the package would.
