@@ -20,6 +20,7 @@ from tf_syncdist.training.job import options
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.keras_hooks import keras_call, legacy_keras
+from tf_syncdist.training.keras_hooks.compiled_inference import compile_if_requested
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.model_mixing.learners import Learners, LearnerStep, LearnerTracer, Mixer
@@ -188,7 +189,7 @@ class MixingStrategy(KerasStrategy):
         """
         kwargs = kwargs or {}
         if self._is_alone or self._tracer.site is not None or keras_call.is_local():
-            return super().run(fn, args, kwargs, options)
+            return super().run(compile_if_requested(fn, fn, self._worker), args, kwargs, options)
         legacy_keras.check(fn)
         if adapter.is_tf_function(fn) or tf.executing_eagerly():
             return self._lifted(fn)(*args, **kwargs)

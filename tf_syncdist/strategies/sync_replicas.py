@@ -43,6 +43,7 @@ from tf_syncdist.training.elastic.pieces import PiecesOfBatch
 from tf_syncdist.training.job import joining, options
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.keras_hooks import compiled_steps, keras_call, legacy_keras, patches
+from tf_syncdist.training.keras_hooks.compiled_inference import compile_if_requested
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.losses import loss_hooks, planning
 from tf_syncdist.training.losses.replica_weighting import ReplicaWeighting
@@ -462,6 +463,7 @@ class SyncReplicasStrategy(KerasStrategy):
                     step = self._converted(fn, args)
                 else:
                     step = loss_hooks.with_plan(self._tracer, adapter.convert(fn))
+                    step = compile_if_requested(fn, step, self._worker)
                 return super().run(step, args, kwargs, options)
             legacy_keras.check(fn)
             if adapter.is_tf_function(fn):

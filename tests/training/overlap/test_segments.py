@@ -68,7 +68,8 @@ class PositiveRows(L.Layer):
     ],
     ids=["state", "loop", "data_dependent_size"],
 )
-def test_gradients_and_state_are_those_of_one_function(middle, min_segments):
+@pytest.mark.parametrize("on_gpu", [False, True])
+def test_gradients_and_state_are_those_of_one_function(middle, min_segments, on_gpu):
     keras.utils.set_random_seed(0)
     before, after = ([L.Dense(WIDTH, "tanh") for _ in range(3)] for _ in range(2))
     layers = [L.Embedding(20, WIDTH), *before, *middle(), *after]
@@ -84,7 +85,7 @@ def test_gradients_and_state_are_those_of_one_function(middle, min_segments):
 
     spec = tf.TensorSpec((None, 3), tf.int32)
     whole = tf.function(backward, jit_compile=True).get_concrete_function(spec)
-    split = tf.function(lambda ids: call_in_segments(whole, [ids], pairs), autograph=False)
+    split = tf.function(lambda ids: call_in_segments(whole, [ids], pairs, on_gpu), autograph=False)
     split = split.get_concrete_function(spec)
     calls = [op for op in split.graph.get_operations() if op.type.endswith("PartitionedCall")]
     assert len(calls) >= min_segments

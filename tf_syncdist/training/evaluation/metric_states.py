@@ -1,5 +1,6 @@
 """Decides whether a model can be evaluated in shards, and merges the shards' metric states."""
 
+import functools
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -86,8 +87,10 @@ class MetricStates:
             return "custom metrics or a custom `test_step` cannot be analyzed with run_eagerly=True"
         # The loss analysis of the step is cached with this function.
         model.make_test_function()
+        # The strategy would try to compile `test_step` itself, but this trace is never executed.
+        test_step = functools.partial(model.test_step)
         step = tf.function(
-            lambda data: self._strategy.run(model.test_step, args=(data,)), autograph=False
+            lambda data: self._strategy.run(test_step, args=(data,)), autograph=False
         )
         try:
             traced = step.get_concrete_function(batch)

@@ -37,6 +37,8 @@ _OPERATION = re.compile(r"(\w+) \(No registered")
 
 # The models for which XLA was requested, and whether the trial compilation has been run.
 _asked: weakref.WeakKeyDictionary[keras.Model, bool] = weakref.WeakKeyDictionary()
+# The same models, including those whose training step cannot be compiled.
+_requested: weakref.WeakSet[keras.Model] = weakref.WeakSet()
 
 
 def compiles(model: Any) -> bool:
@@ -49,6 +51,11 @@ def compiles(model: Any) -> bool:
     return model in _asked
 
 
+def was_requested(model: Any) -> bool:
+    """Returns whether XLA was requested for a replicated model whose layers all support it."""
+    return (compiles(model) or model in _requested) and adapter.model_supports_jit(model)
+
+
 def _is_replicated(strategy: Any) -> bool:
     """Returns whether a step communicates, so that Keras cannot compile all of it."""
     has_devices = len(strategy.extended.worker_devices) > 1 and strategy.num_replicas_in_sync > 1
@@ -59,11 +66,15 @@ def give_up(model: keras.Model, worker: Worker, why: str) -> None:
     """Disables XLA for a model, and logs the reason `why` unless it is empty."""
     _asked.pop(model, None)
     if why:
-        worker.say_once(
-            f"the steps are not compiled by XLA, because {why}. That affects only the speed; "
-            "`jit_compile=False` avoids this message",
-            is_common=False,
-        )
+        log_uncompiled(worker, "the steps", why)
+
+
+def log_uncompiled(worker: Worker, steps: str, why: str) -> None:
+    worker.say_once(
+        f"{steps} are not compiled by XLA, because {why}. That affects only the speed; "
+        "`jit_compile=False` avoids this message",
+        is_common=False,
+    )
 
 
 def _compiles_by_default(model: keras.Model, strategy: Any) -> bool:
@@ -80,6 +91,7 @@ def compile_model(original: Callable, model: keras.Model, /, *args: Any, **kwarg
         original(model, *args, **kwargs)
     strategy = model.distribute_strategy
     _asked.pop(model, None)
+    _requested.discard(model)
     bound = inspect.signature(original).bind(model, *args, **kwargs)
     given = bound.arguments.get("jit_compile", "auto")
     if model.run_eagerly or adapter.is_op_determinism_enabled():
@@ -96,6 +108,7 @@ def _take_over(model: keras.Model) -> None:
     """Turns off Keras' own XLA compilation, and marks the model for compilation by this module."""
     model.jit_compile = False
     _asked[model] = False
+    _requested.add(model)
 
 
 def compiled(
@@ -122,7 +135,8 @@ def compiled(
         arguments = (data, _total_counts(weighting, data))
         if overlaps and divided.gradient_bytes > MAX_UNDIVIDED_BYTES:
             tensors = filter(tf.is_tensor, tf.nest.flatten(arguments))
-            logs, gradients = call_in_segments(traced, list(tensors), divided.gradients)
+            on_gpu = are_gpus(model.distribute_strategy.extended.worker_devices)
+            logs, gradients = call_in_segments(traced, list(tensors), divided.gradients, on_gpu)
         else:
             logs, gradients = traced(*arguments)
         divided.update(gradients)
@@ -257,24 +271,31 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
         # cannot reach it from the last one.
         if (tf.get_static_value(replica) + 1) % len(devices):
             return
-        example = tf.nest.map_structure(_example, spec)
-        function = tf.function(step.backward, autograph=False, jit_compile=True)
-        make = function.experimental_get_compiler_ir(example)
-        with warnings.catch_warnings():
-            # Without a name TensorFlow draws a random number to find one, which later seeds depend
-            # on.
-            warnings.filterwarnings("ignore", "device_name is being deprecated")
-            make(stage="hlo", device_name=devices[-1])
+        try_compiling(step.backward, spec, devices[-1])
 
     try:
         # With several devices, TensorFlow would log that eager steps are slow.
         with strategy.scope(), adapter.changed(tf.get_logger(), {"log": lambda *_: None}):
             strategy.extended.call_for_each_replica(lower)
-    except NotDivisibleError as e:
-        return str(e)
     except Exception as e:  # noqa: BLE001 - a mistake of the program's shows in the step itself
-        return _in_short(str(e))
+        return reason_of(e)
     return ""
+
+
+def try_compiling(step: Callable, spec: Any, device: str) -> None:
+    """Lowers `step` for a batch like `spec` without executing it; raises if XLA cannot."""
+    example = tf.nest.map_structure(_example, spec)
+    function = tf.function(step, autograph=False, jit_compile=True)
+    make = function.experimental_get_compiler_ir(example)
+    with warnings.catch_warnings():
+        # Without a name TensorFlow draws a random number to find one, which later seeds depend on.
+        warnings.filterwarnings("ignore", "device_name is being deprecated")
+        make(stage="hlo", device_name=device)
+
+
+def reason_of(error: Exception) -> str:
+    """Returns why a trial compilation has failed, for `log_uncompiled`."""
+    return str(error) if isinstance(error, NotDivisibleError) else _in_short(str(error))
 
 
 def _example(spec: Any) -> tf.Tensor | None:

@@ -2,7 +2,8 @@
 
 The chief may be lost or catching up at the best epoch, and a resumed script may have removed or
 overwritten the file. All workers make the same decisions, and keep the variables of the last
-positive one. Reading them copies nothing until the next update.
+positive one. On a CPU, reading them copies nothing until the next update. A GPU's variables are
+copied to the host, because a second model and optimizer might not fit on the device.
 """
 
 import contextlib

@@ -161,8 +161,9 @@ def run_in_graph(
             return skipped()
         return tf.cond(tf.equal(mode, Mode.REPLAY), lambda: skipped(replay), skipped)
 
+    with runs.transfers.on_host():
+        computes = tf.equal(mode, Mode.COMPUTE) | tf.equal(mode, Mode.CONTINUE)
     # tf.switch_case would send a batch that is on a GPU through the host.
-    computes = tf.equal(mode, Mode.COMPUTE) | tf.equal(mode, Mode.CONTINUE)
     return tf.cond(computes, computed, not_computed)
 
 

@@ -24,6 +24,7 @@ from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.training.step import table_rows
 from tf_syncdist.training.step.batch_statistics import BatchStatistics
 from tf_syncdist.training.step.context import StepContext
+from tf_syncdist.training.step.host_transfers import HostTransfers
 from tf_syncdist.training.step.traced_step import TracedStep, TrainingFound, apply_updates
 from tf_syncdist.training.step.update import UpdateSequence
 from tf_syncdist.training.tf_internals import adapter, number_variables
@@ -103,6 +104,11 @@ class StepTracer:
     def _active_controller(self) -> RunController:
         assert self.controller is not None
         return self.controller
+
+    @property
+    def transfers(self) -> HostTransfers:
+        """Places the transfers of the graph that is being traced."""
+        return HostTransfers(self.strategy.extended.worker_devices[0])
 
     @property
     def all_reduces_gradients(self) -> bool:
@@ -243,6 +249,8 @@ class StepTracer:
             raise TrainingFound
         wire = [self._as_sent(value) for value in self.updates.restore_sparsity(values)]
         wire = [v if v.shape.is_fully_defined() else tf.convert_to_tensor(v) for v in wire]
+        if site.schedule is not None and not site.replaying:
+            wire = self.transfers.to_host(wire)
         # Only an optimizer gets sparse results, and only in a traced step. An eager step is
         # replayed with dense ones, which might round differently.
         allows_sparse = self.updates.reduces_gradients and site.root.building_function
@@ -445,7 +453,8 @@ class StepTracer:
             site.last_exchange = None
             return emit()
 
-        with tf.control_dependencies([] if previous is None else previous.awaited()):
+        awaited = [] if previous is None else previous.awaited()
+        with tf.control_dependencies(awaited), self.transfers.on_host():
             parts = tf.cond(
                 site.schedule > 0,
                 lambda: branch(layered),
@@ -521,8 +530,12 @@ class StepTracer:
         if is_first and site.deferral is not None and not site.replaying:
             # The aggregator must learn that the previous step is complete before this one sends.
             inputs = [*inputs, site.schedule]
+
+        def call() -> list[tf.Tensor]:
+            return adapter.call_python(function, inputs, likes, graph_effects.EXCHANGE_NAME)
+
         with tf.control_dependencies([] if previous is None else previous.awaited()):
-            results = adapter.call_python(function, inputs, likes, graph_effects.EXCHANGE_NAME)
+            results = self.transfers.from_host(call) if site.replaying and likes else call()
         site.last_exchange = graph_effects.Emitted(results[0].op if likes else results, site.root)
         return results if likes else []
 

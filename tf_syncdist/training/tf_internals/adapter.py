@@ -393,6 +393,11 @@ def call_python(
     return made
 
 
+def never_inlined(fn: Callable) -> Any:
+    """Returns a `tf.function` that stays one operation; only a private attribute says so."""
+    return tf.function(fn, autograph=False, experimental_attributes={"_noinline": True})
+
+
 def python_function(token: str) -> Callable | None:
     """Returns the Python function that operations call under a token."""
     registered = getattr(_FUNCTIONS, _BY_TOKEN).get(token)

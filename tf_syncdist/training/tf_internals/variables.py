@@ -204,7 +204,8 @@ def specs(variables: Iterable[tf.Variable], names: dict[int, str]) -> list[Spec]
 def read(variables: Iterable[tf.Variable]) -> list[np.ndarray]:
     """Returns the values of this worker's first copies, which stay as they are.
 
-    Nothing is copied here. TensorFlow copies a variable that is written while its value is held.
+    A GPU's variables are copied to the host. On a CPU nothing is copied here: TensorFlow copies a
+    variable that is written while its value is held.
     """
     return [_value(v) for v in variables]
 
