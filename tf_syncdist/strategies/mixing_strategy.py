@@ -11,12 +11,14 @@ from tf_syncdist.cutoff import FullSync, serialize
 from tf_syncdist.propagation import FifoPropagation
 from tf_syncdist.propagation import serialize as serialize_propagation
 from tf_syncdist.strategies.base import KerasStrategy
+from tf_syncdist.training.checkpoints.checkpointer import Setting
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.batches import rows
 from tf_syncdist.training.data.input_plan import Reading
 from tf_syncdist.training.data.iterators import WorkerDataset
 from tf_syncdist.training.data.learner_input import learner_batches
 from tf_syncdist.training.job import options
+from tf_syncdist.training.job.fit_lifecycle import FitStart, StartKind
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.keras_hooks import keras_call, legacy_keras
@@ -40,6 +42,24 @@ class MixingFitHooks(FitHooks):
     @property
     def batches_per_step(self) -> int:
         return self._strategy.num_learners
+
+    @property
+    def setting(self) -> Setting:
+        return Setting(self.worker, has_learners=self._strategy.num_learners > 1)
+
+    def on_rejoin(self, call: KerasCall, start: FitStart) -> None:
+        if lost := self._lost_by_rejoining(call, start):
+            self.worker.say_once(
+                f"worker {self._index} restarts its learners from the job's model, {lost}",
+                is_common=False,
+            )
+
+    def _lost_by_rejoining(self, call: KerasCall, start: FitStart) -> str:
+        """Describes what else a late worker loses; empty if the worker has missed nothing."""
+        lost = "with a peer's optimizer state"
+        if start.kind is StartKind.COMPLETED and self._index == 0:
+            lost += "; unless it rejoins during a `fit`, any central momentum restarts from zero"
+        return lost
 
     def why_rows_move(self) -> str:
         if self._strategy.num_learners == 1:

@@ -12,7 +12,7 @@ from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport
 from tf_syncdist.strategies.mixing_strategy import MixingFitHooks, MixingStrategy
 from tf_syncdist.training.graph_analysis import graph_effects
 from tf_syncdist.training.job import options
-from tf_syncdist.training.job.fit_lifecycle import AsyncLifecycle
+from tf_syncdist.training.job.fit_lifecycle import AsyncLifecycle, FitStart
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.job.script_collectives import ScriptCollectives
@@ -42,6 +42,12 @@ class _NonblockingFitHooks(MixingFitHooks):
             raise missed.error()
         # Other workers may have trained since this worker's last step.
         self._strategy.synchronize()
+
+    def _lost_by_rejoining(self, call: KerasCall, start: FitStart) -> str:
+        # The worker that hosts the aggregator also counts as late in the first epoch of a new job.
+        has_missed_epochs = start.epoch > call.arguments.get("initial_epoch", 0)
+        is_restarted = self.worker.session.came_again is not None
+        return "and has lost its optimizer state" if has_missed_epochs or is_restarted else ""
 
     def may_save(self, is_epoch_end: bool) -> bool:
         return self.worker.controller.missed is None

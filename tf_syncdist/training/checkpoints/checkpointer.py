@@ -115,6 +115,7 @@ class Setting:
         writes: Without a `worker`, whether this process reads and writes the files.
         has_error_feedback: Whether workers hold parts of earlier gradients, which are not saved.
         count_steps: Returns how many steps this process has taken as a single worker.
+        has_learners: Whether several models are trained, of which only the average is saved.
     """
 
     worker: Worker | None = None
@@ -124,6 +125,7 @@ class Setting:
     writes: bool = True
     has_error_feedback: bool = False
     count_steps: Callable[[], int] = int
+    has_learners: bool = False
 
 
 class Checkpointer:

@@ -16,7 +16,7 @@ from tf_syncdist.training.data.py_datasets import OrderedPyDataset
 from tf_syncdist.training.evaluation.validation import Validation, has_batch_hooks
 from tf_syncdist.training.fingerprints.call_fingerprint import record_call_without_backup
 from tf_syncdist.training.job import fit_start
-from tf_syncdist.training.job.fit_lifecycle import Fit, StartKind
+from tf_syncdist.training.job.fit_lifecycle import Fit, FitStart, StartKind
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.keras_hooks import (
@@ -58,6 +58,8 @@ class StrategyHooks(Protocol):
     def order_of(self, inputs: Inputs, fit: Fit, stored: StoredOrder | None) -> InputOrder: ...
 
     def why_not_compiled(self, model: Any, batch: Any) -> str: ...
+
+    def on_rejoin(self, call: KerasCall, start: FitStart) -> None: ...
 
     def begin_epoch(self, epoch: int) -> None: ...
 
@@ -107,6 +109,8 @@ class FitDriver:
             self._result.is_training = fit.start.kind is not StartKind.COMPLETED
             self._result.callbacks.lacks_state = fit.start.is_late and not call.is_legacy
             private_copies.begin_fit(is_with_worker_0=fit.leader == 0 and not fit.start.is_late)
+            if fit.start.is_late:
+                self._hooks.on_rejoin(call, fit.start)
             self._load_backup(stack)
             if worker.member is None and self.resumable is None:
                 yield

@@ -15,7 +15,7 @@ from tf_syncdist.training.data.batches import rotation, rows
 from tf_syncdist.training.data.loader_shield import shielding_loaders
 from tf_syncdist.training.data.order.input_order import InputOrder, Inputs, StoredOrder
 from tf_syncdist.training.evaluation.validation import Validation
-from tf_syncdist.training.job.fit_lifecycle import Fit, StartKind
+from tf_syncdist.training.job.fit_lifecycle import Fit, FitStart, StartKind
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.keras_hooks import call_errors, compiled_steps, keras_call, progress
 from tf_syncdist.training.keras_hooks.fit_driver import FitDriver
@@ -109,6 +109,9 @@ class FitHooks:
     def before_training(self) -> None:
         """Called before `fit` or `train_on_batch` in a job of several workers."""
         self.worker.recover()
+
+    def on_rejoin(self, call: KerasCall, start: FitStart) -> None:
+        """Called when `fit` finds that the job has begun the call without this worker."""
 
     def before_reading_model(self) -> None:
         """Called before all weights of a model are read, as by `save`."""

@@ -27,6 +27,16 @@ from tf_syncdist.training.tf_internals import adapter, epoch_iterators, variable
 
 _descriptions = weakref.WeakKeyDictionary[Any, str]()
 
+_LEARNERS_RESTART = (
+    "all learners restart from the backup's model and optimizer state, and any central momentum "
+    "from zero, so the result differs from an uninterrupted job's"
+)
+_ONLY_CHIEF_RESUMES = (
+    "with an asynchronous strategy, only the chief resumes. The other workers repeat all epochs "
+    "with a new optimizer state. After the script's first `fit`, the backup's weights are used "
+    "only if the chief takes the first step"
+)
+
 
 class BackupCallback(keras.callbacks.Callback):
     """The base class by which the hooks recognize the public `BackupAndRestore`.
@@ -157,6 +167,8 @@ class ResumableFit(keras.callbacks.Callback):
         if restored.epoch < self._epochs and (worker is None or worker.is_chief):
             if doubt := self._why_inexact(restored.step, restored.num_workers):
                 say(doubt)
+            if worker is not None and self._setting.has_learners:
+                say(_LEARNERS_RESTART if worker.is_synchronous else _ONLY_CHIEF_RESUMES)
             if restored.epoch > checkpointer.first_epoch:
                 self._warn_of_unsaved_callbacks()
 
