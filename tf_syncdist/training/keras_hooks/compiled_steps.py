@@ -24,8 +24,8 @@ from tf_syncdist.training.losses.replica_weighting import ReplicaWeighting
 from tf_syncdist.training.overlap.segmented_call import call_in_segments
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.datasets import composite_inputs
-from tf_syncdist.training.tf_internals.devices import are_gpus
-from tf_syncdist.training.tf_internals.variables import optimizers_of
+from tf_syncdist.training.tf_internals.devices import are_gpus, local_devices
+from tf_syncdist.training.tf_internals.variables import is_loss_scale, optimizers_of
 
 # Replaces unknown dimensions in the trial compilation, whose success does not depend on sizes.
 _SOME_SIZE = 64
@@ -59,7 +59,12 @@ def was_requested(model: Any) -> bool:
 def _is_replicated(strategy: Any) -> bool:
     """Returns whether a step communicates, so that Keras cannot compile all of it."""
     has_devices = len(strategy.extended.worker_devices) > 1 and strategy.num_replicas_in_sync > 1
-    return strategy.num_workers > 1 or has_devices
+    return strategy.num_workers > 1 or has_devices or _has_learners_on_other_devices(strategy)
+
+
+def _has_learners_on_other_devices(strategy: Any) -> bool:
+    """Returns whether a strategy that averages models trains on more than its first device."""
+    return len(local_devices()) > len(strategy.extended.worker_devices)
 
 
 def give_up(model: keras.Model, worker: Worker, why: str) -> None:
@@ -271,7 +276,12 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
         # cannot reach it from the last one.
         if (tf.get_static_value(replica) + 1) % len(devices):
             return
-        try_compiling(step.backward, spec, devices[-1])
+        if _has_learners_on_other_devices(strategy):
+            with adapter.recording_gradients():
+                traced = try_compiling(step.backward, spec, devices[-1])
+            _check_learners_have_copies(traced, step, strategy)
+        else:
+            try_compiling(step.backward, spec, devices[-1])
 
     try:
         # With several devices, TensorFlow would log that eager steps are slow.
@@ -282,8 +292,19 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
     return ""
 
 
-def try_compiling(step: Callable, spec: Any, device: str) -> None:
-    """Lowers `step` for a batch like `spec` without executing it; raises if XLA cannot."""
+def _check_learners_have_copies(traced: Any, step: DividedStep, strategy: Any) -> None:
+    """Raises if a step uses a variable that learners share. XLA cannot reach another device."""
+    writes = graph_effects.count_writes(traced)
+    trained = {id(adapter.components(variable)[0]) for variable, _ in step.gradients}
+    for variable in traced.graph.variables:
+        is_written = writes[id(variable)] or id(variable) in trained or is_loss_scale(variable)
+        if not (is_written and strategy.extended.tracer.registry.knows(variable)):
+            name = variable.name.split(":")[0]
+            raise NotDivisibleError(f"learners on several devices share the variable {name!r}")
+
+
+def try_compiling(step: Callable, spec: Any, device: str) -> Any:
+    """Lowers `step` for a batch like `spec`, and returns its trace; raises if XLA cannot."""
     example = tf.nest.map_structure(_example, spec)
     function = tf.function(step, autograph=False, jit_compile=True)
     make = function.experimental_get_compiler_ir(example)
@@ -291,6 +312,7 @@ def try_compiling(step: Callable, spec: Any, device: str) -> None:
         # Without a name TensorFlow draws a random number to find one, which later seeds depend on.
         warnings.filterwarnings("ignore", "device_name is being deprecated")
         make(stage="hlo", device_name=device)
+    return function.get_concrete_function(example)
 
 
 def reason_of(error: Exception) -> str:

@@ -9,6 +9,7 @@ state that training writes, such as batch normalization statistics. For metrics,
 random generators, the first learner uses the user's own variable.
 """
 
+import contextlib
 import functools
 import math
 import weakref
@@ -147,6 +148,18 @@ class Learners:
 
     def device_of(self, learner: int) -> str:
         return self._devices[learner % len(self._devices)]
+
+    def on_any_device(self) -> contextlib.AbstractContextManager:
+        """Returns a context for tracing a step that runs on the device from which it is called.
+
+        TensorFlow would pin the step's operations to the strategy's only replica, the first device.
+        """
+        if len(self._devices) == 1:
+            return contextlib.nullcontext()
+        first = tf.DeviceSpec.from_string(self._devices[0])
+        suffix = f"{first.device_type}:{first.device_index}"
+        graph = tf.compat.v1.get_default_graph()
+        return graph.device(lambda op: "" if op.device.endswith(suffix) else op.device)
 
     def prepare(self, step: LearnerStep) -> None:
         """Creates any missing per-replica copies of the variables that a step writes."""
@@ -318,7 +331,7 @@ class LearnerTracer(StepTracer):
             remaining = iter(tensors)
             filled = [next(remaining) if _is_tensor(v) else v for v in flat]
             args, kwargs = tf.nest.pack_sequence_as(given, filled, expand_composites=True)
-            with self.at(site):
+            with self.at(site), self.learners.on_any_device():
                 return call(args, kwargs)
 
         function = tf.function(compute, autograph=False).get_concrete_function(*specs)

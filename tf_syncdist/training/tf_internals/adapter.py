@@ -451,6 +451,18 @@ def is_watched_by_another(tape: tf.GradientTape) -> bool:
     return _is_recorded() and not getattr(tape, _IS_RECORDING)
 
 
+@contextlib.contextmanager
+def recording_gradients() -> Iterator[None]:
+    """Lets gradient tapes record within `tf.init_scope`, which no public function can do."""
+    was_stopped = _private(EAGER_BINDINGS, "TFE_Py_TapeSetIsStopped")()
+    _private(EAGER_BINDINGS, "TFE_Py_TapeSetRestartOnThread")()
+    try:
+        yield
+    finally:
+        if was_stopped:
+            _private(EAGER_BINDINGS, "TFE_Py_TapeSetStopOnThread")()
+
+
 def is_mapping() -> bool:
     """Returns whether the caller runs inside of `tf.map_fn` or `tf.vectorized_map`."""
     frames = traceback.walk_stack(inspect.currentframe())
