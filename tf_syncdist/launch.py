@@ -30,6 +30,7 @@ from collections.abc import Callable, Sequence
 from absl import app, flags
 
 from tf_syncdist.cluster.launcher import arguments, launcher
+from tf_syncdist.cluster.operating_system import exit_unless_linux
 from tf_syncdist.cluster.remote import remote_job
 
 flags.DEFINE_string(
@@ -159,6 +160,7 @@ def _reject_host_flags() -> None:
 
 def main(argv: Sequence[str]) -> int:
     """Launches the training script in `argv[1:]`; returns the job's exit status."""
+    exit_unless_linux("launch")
     try:
         if flags.FLAGS.hosts is None and flags.FLAGS.hostfile is None:
             _reject_host_flags()

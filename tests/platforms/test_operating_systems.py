@@ -28,6 +28,7 @@ def test_macos_trains_in_one_process_and_rejects_jobs() -> None:
     "command, argument",
     [
         ("aggregator", "--port=0"),
+        ("launch", SCRIPT),
         ("verify", SCRIPT),
     ],
 )
