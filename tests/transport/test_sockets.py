@@ -235,6 +235,12 @@ def test_nothing_overtakes_the_rest_of_a_message(
     # What is left leaves also if nothing comes after it.
     link.send(gradient)
     assert bytes(theirs.receive()) == gradient
+    # A postponed message precedes a large slice, even one that is no longer needed.
+    large = messages.encode(header, bytes(2**18))
+    for is_vain in (True, False):
+        link.postpone(small, is_awaited=False)
+        link.send(connection.SliceMessage(large, Urgency(0, 0, 0), 0, "", lambda v=is_vain: v))
+    assert [bytes(theirs.receive()) for _ in range(3)] == [small, small, large]
     link._put(link._in_order, None)
     sender.join(30)
     assert theirs.receive() is None and over_grpc == [b""]

@@ -29,7 +29,7 @@ class SliceMessage(NamedTuple):
     """A slice that is to be sent, with the size of its values and its name in the timeline.
 
     When it is its turn, `is_vain` tells whether nobody wants it any more. `data` is the message, or
-    makes it only then.
+    makes it only then. `preamble` has frames that precede it in the same write to a socket.
     """
 
     data: Sent | Callable[[], Sent | None]
@@ -37,6 +37,7 @@ class SliceMessage(NamedTuple):
     nbytes: int
     name: str
     is_vain: Callable[[], bool] = lambda: False
+    preamble: bytes = b""
 
 
 Outgoing = Sent | SliceMessage
@@ -143,9 +144,14 @@ class Connection:
 
     def send(self, message: Outgoing) -> None:
         """Queues a message; never blocks."""
-        given, self._postponed = [*self._postponed, message], []
-        if not self._send_now(*given):
-            self._put(self._in_order, *given)
+        postponed, self._postponed = self._postponed, []
+        if self._send_now(*postponed, message):
+            return
+        if postponed and self._sockets is not None and isinstance(message, SliceMessage):
+            # One write wakes the aggregator only once.
+            self._put(self._in_order, message._replace(preamble=b"".join(postponed)))
+        else:
+            self._put(self._in_order, *postponed, message)
 
     def send_ahead(self, message: bytes) -> None:
         """Sends a message before everything that is queued; never blocks."""
@@ -279,6 +285,10 @@ class Connection:
             yield self._key
         while (message := self._next()) is not None:
             data, began = data_of(message), time.monotonic()
+            preamble = message.preamble if isinstance(message, SliceMessage) else b""
+            if data is None and preamble:
+                # The slice is no longer needed, but the messages before it are.
+                message = data = b""
             if data is not None:
                 self._sends.take(len(data))
                 if self._sockets is None:
@@ -286,7 +296,7 @@ class Connection:
                 else:
                     try:
                         with self._sending:
-                            self._sockets[0].send(data)
+                            self._sockets[0].send(preamble, data)
                     except OSError:
                         # The thread that reads comes to know why.
                         self._close_sockets()

@@ -204,7 +204,7 @@ class MessageSocket:
 
     def receive_header(self, cls: type[Header]) -> Header:
         """Returns the header of the next frame, which must be small, as a message of type `cls`."""
-        frame = self.receive(most_bytes=SMALL_BYTES)
+        frame = self.receive(None, SMALL_BYTES)
         if not isinstance(frame, memoryview):
             raise ConnectionResetError("the peer has closed the connection")
         header_bytes, _ = LENGTHS.unpack_from(frame)
