@@ -37,6 +37,8 @@ def test_memory_threads_and_jobs_go_with_a_shard() -> None:
     policy = cutoff.serialize(cutoff.OrderStatistics())
     config = SessionConfig(("machine0:1",), 0, 2, policy, standbys=standbys)
     shards = Shards(lambda hello: Job(Shard(hello)))
+    # Segments that earlier tests have left as garbage must not count toward the baseline.
+    gc.collect()
     before, threads = shared_bytes(), threading.active_count()
     for life in range(4):
         for worker in range(2):
