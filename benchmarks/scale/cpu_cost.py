@@ -33,7 +33,7 @@ _HOST = "127.0.0.2"
 _LAYERS = 50
 _FEW_SHARDS, _FEW_WORKERS = 2, 4
 _WARM_UP_STEPS, _STEPS, _IDLE_SECONDS = 2, 5, 4.0
-# One worker in so many is a backup worker, as in Chen et al.'s 96 + 4.
+# The ratio of all workers to backup workers, as in Chen et al.'s 96 + 4.
 _WORKERS_PER_BACKUP = 25
 
 

@@ -1,7 +1,7 @@
 """Chooses the workers that inform all shards about a round on behalf of its other contributors.
 
-Shards have no connections to each other. If every worker told every shard whom the coordinator has
-chosen, and at once that the round has completed, those messages would outnumber the gradients.
+Shards have no connections to each other. If every worker sent every shard the coordinator's choice
+and a separate end-of-step report, control messages would outnumber the gradient slices.
 See "Messages of a round" in docs/architecture.md.
 """
 
