@@ -17,8 +17,14 @@ if task.ARGUMENTS.get("hosts"):
 AutoShares.agree = lambda self, epoch, *_, **__: ((), (3, 1), (1, 3))[epoch]
 strategy = task.sync_replicas(**task.ARGUMENTS.get("options", {}), bucket_bytes=None)
 
+LAST_LAYERS = {
+    "static": lambda x: x * (1.0 if isinstance(keras.ops.shape(x)[0], int) else 0.5),
+    "dynamic": lambda x: keras.ops.reshape(x, (keras.ops.shape(x)[0], 1)),
+}
 with strategy.scope():
     model = keras.Sequential([keras.Input((256,)), *map(keras.layers.Dense, [256] * 9 + [1])])
+    if size := task.ARGUMENTS.get("size"):
+        model.add(keras.layers.Lambda(LAST_LAYERS[size], output_shape=(1,)))
     model.compile(keras.optimizers.AdamW(), "mse", jit_compile=task.ARGUMENTS.get("xla", False))
 
 traces, run = [], strategy.run
@@ -29,7 +35,10 @@ for _ in range(2):
 
 definition = traces[0].as_graph_def()
 functions = {f.signature.name: f for f in definition.library.function}
-updates = [f for f in functions.values() if any(n.op == "ResourceApplyAdam" for n in f.node_def)]
+of_all_traces = {f.signature.name: f for g in traces for f in g.as_graph_def().library.function}
+updates = [
+    f for f in of_all_traces.values() if any(n.op == "ResourceApplyAdam" for n in f.node_def)
+]
 kinds = collections.Counter(node.op for f in updates for node in f.node_def)
 task.write(
     strategy.worker_index,

@@ -14,13 +14,16 @@ JOBS = {
     "new_shares": job(examples=24, options={"worker_shares": "auto"}),
     "uneven_parts": job(workers=3, batch_size=7, backup_workers=1),
     "whole_batches": job(backup_workers=1),
+    "dynamic_size": job(size="dynamic"),
+    "static_size": job(size="static"),
+    "static_size_hosts": job(size="static", hosts=True),
     "elastic": job(options={"elastic": True}),
 }
 pytestmark = [pytest.mark.timeout(560), pytest.mark.parametrize("name", JOBS)]
 
 
-def test_two_fit_calls_trace_the_step_once(jobs, name):
-    assert jobs[name].common("traces") == 1
+def test_two_fit_calls_trace_the_step_once_unless_it_reads_the_size(jobs, name):
+    assert jobs[name].common("traces") == (2 if name.startswith("static_size") else 1)
     assert jobs[name].common("weights_sha256")
 
 

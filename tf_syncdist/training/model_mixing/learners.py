@@ -238,10 +238,16 @@ class _LearnerUpdates(UpdateSequence):
     """A learner applies its own gradients at once, and its step is never replayed."""
 
     def _schedule(
-        self, optimizer: Any, variables: list, gradients: list, learning_rate: Any, apply: Callable
+        self,
+        optimizer: Any,
+        variables: list,
+        gradients: list,
+        learning_rate: Any,
+        apply: Callable,
+        variant: tuple,
     ) -> Any:
         if self._context.site is None:
-            return super()._schedule(optimizer, variables, gradients, learning_rate, apply)
+            return super()._schedule(optimizer, variables, gradients, learning_rate, apply, variant)
         self._context.site.updates.append((optimizer, variables))
         return apply(gradients, learning_rate)
 

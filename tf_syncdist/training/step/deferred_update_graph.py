@@ -25,6 +25,7 @@ from tf_syncdist.training.graph_analysis import graph_effects
 from tf_syncdist.training.runtime.controller import Mode, RunController
 from tf_syncdist.training.step import table_rows
 from tf_syncdist.training.step.host_transfers import HostTransfers
+from tf_syncdist.training.step.traced_updates import TracedUpdate
 from tf_syncdist.training.tf_internals import adapter, guarded_calls
 from tf_syncdist.training.tf_internals.devices import operation_threads
 from tf_syncdist.training.tf_internals.guarded_calls import GuardedCalls
@@ -144,17 +145,14 @@ class DeferredUpdate:
         optimizer: Any,
         variables: Sequence[tf.Variable],
         learning_rate: tf.Tensor,
-        apply: Callable[[list, Any, Sequence[int]], Any],
+        update: TracedUpdate,
     ) -> None:
-        """Sends the gradients, now that their variables are known.
-
-        `apply` updates some of the variables with their reduced gradients.
-        """
+        """Sends the gradients, now that their variables are known."""
         graph = tf.compat.v1.get_default_graph()
         if self.plan is None:
             specs = table_rows.specs_of(self._wire)
             self.plan = self._controller.plan(specs, _first_uses(graph, variables))
-            self._optimizer, self._apply = optimizer, apply
+            self._optimizer, self._update = optimizer, update
             # The update is passed the values that these have in this step.
             given = ("iteration", "learning_rate")
             slots = [v for v in optimizer.variables if v.path.rsplit("/")[-1] not in given]
@@ -308,7 +306,7 @@ class DeferredUpdate:
             optimizer = self._optimizer
             with self._strategy.scope():
                 with keras.StatelessScope([(optimizer.iterations, step)]) as given:
-                    self._apply(gradients, learning_rate, tensors)
+                    self._update.apply(gradients, learning_rate, tensors)
                 # The scope keeps back what an optimizer of the user's assigns to Keras' variables.
                 for variable in optimizer.variables:
                     value = given.get_current_value(variable)
@@ -316,7 +314,9 @@ class DeferredUpdate:
                         variable.assign(value)
 
         likes = table_rows.part_specs(self._specs(tensors))
-        return adapter.never_inlined(update).get_concrete_function(likes, *self._settings)
+        key = tuple((t, self.plan.specs[t], self._dtypes[t], self._stay_sparse[t]) for t in tensors)
+        function = self._update.functions.setdefault(key, adapter.never_inlined(update))
+        return function.get_concrete_function(likes, *self._settings)
 
 
 def _as_function(function: Callable[[], Any], likes: Sequence[tf.TensorSpec]) -> Any:

@@ -11,6 +11,7 @@ from tf_syncdist.training.graph_analysis import graph_effects
 from tf_syncdist.training.graph_analysis.update_rules import UpdateRule
 from tf_syncdist.training.step import table_rows
 from tf_syncdist.training.step.deferred_update_graph import DeferredUpdate
+from tf_syncdist.training.step.traced_updates import TracedUpdate
 from tf_syncdist.training.tf_internals import adapter
 
 Updates = list[tuple[Any, list[tf.Variable]]]
@@ -113,7 +114,7 @@ class TracedStep:
         self.rules: dict[int, UpdateRule] = {}
         self.older_optimizers: list[object] = []
         self.scalers: dict[int, object] = {}
-        self.shared_updates: dict[tuple[int, ...], Callable] = {}
+        self.shared_updates: dict[tuple[int, ...], TracedUpdate] = {}
         if self.deferral is not None:
             self.deferral.begin_trace()
         self._begin(replaying=False)

@@ -35,6 +35,7 @@ from tf_syncdist.training.step import (
 from tf_syncdist.training.step.context import StepContext, ThreadState
 from tf_syncdist.training.step.deferred_update_graph import AllReduceEmitter
 from tf_syncdist.training.step.stock_optimizers import is_builtin
+from tf_syncdist.training.step.traced_updates import TracedUpdates
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.replacing import replaced_here
 
@@ -94,6 +95,7 @@ class UpdateSequence:
         self._host = host
         self._context = host.context
         self._progress = _Progress()
+        self._traced_updates = TracedUpdates()
         self._overwritten: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         # The variables whose last computed gradient in an eager step was sparse, by their `id`.
         self._eager_tables: set[int] = set()
@@ -260,14 +262,24 @@ class UpdateSequence:
                     pairs = fused_updates.update(strategy, optimizer, pairs, learning_rate)
                 return keras_update(strategy, pairs, learning_rate)
 
-            return self._schedule(optimizer, variables, gradients, learning_rate, apply)
+            variant = (clips, decays, has_unique_rows)
+            return self._schedule(optimizer, variables, gradients, learning_rate, apply, variant)
 
         return update
 
     def _schedule(
-        self, optimizer: Any, variables: list, gradients: list, learning_rate: Any, apply: Callable
+        self,
+        optimizer: Any,
+        variables: list,
+        gradients: list,
+        learning_rate: Any,
+        apply: Callable,
+        variant: tuple,
     ) -> Any:
-        """Records an optimizer update, and adds it to the graph or defers it to the next step."""
+        """Records an optimizer update, and adds it to the graph or defers it to the next step.
+
+        `variant` holds the settings of `apply`, without which its trace could not be reused.
+        """
         traced_step = self._context.site
         self._host.count_if_alone()
         if traced_step is None:
@@ -284,15 +296,17 @@ class UpdateSequence:
         rate = tf.convert_to_tensor(learning_rate)
         if traced_step.deferral is not None and traced_step.replaying:
             return traced_step.deferral.emit_replay(rate)
-        if traced_step.deferral is not None and traced_step.deferral.takes(gradients):
-            tracer = self._host
-            return traced_step.deferral.push(tracer, traced_step, optimizer, variables, rate, apply)
         # The n-th update of a replay calls the function that was traced for the computed step.
         key = (traced_step.num_updates, id(optimizer), *map(id, variables))
         traced_step.num_updates += 1
         if key not in traced_step.shared_updates:
-            traced_step.shared_updates[key] = self._as_function(apply, variables)
-        return traced_step.shared_updates[key](gradients, rate)
+            found = self._traced_updates.get(optimizer, (key, variant), apply)
+            traced_step.shared_updates[key] = found
+        update, deferral = traced_step.shared_updates[key], traced_step.deferral
+        if deferral is not None and deferral.takes(gradients):
+            return deferral.push(self._host, traced_step, optimizer, variables, rate, update)
+        whole = update.functions.setdefault("whole", self._as_function(update.apply, variables))
+        return whole(gradients, rate)
 
     def _as_function(self, apply: Callable, variables: Sequence[tf.Variable]) -> Callable:
         # All arguments of a function that is not inlined would pass through one device.

@@ -1,12 +1,14 @@
 """Detects whether a script's code can notice that a trace has an unknown batch size.
 
 Keras and TensorFlow compute the same with and without static sizes. A script may not: it can use
-`x.shape[0] or 32`, for example, or skip a layer if `x.shape[0] is None`.
+`x.shape[0] or 32`, for example, or skip a layer if `x.shape[0] is None`. `keras.ops.shape`
+returns a tensor in place of an integer, which a script notices only if it tests the type.
 """
 
 import contextlib
 import functools
 import inspect
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -14,13 +16,25 @@ import tensorflow as tf
 
 from tf_syncdist.training.tf_internals import adapter, op_hooks
 from tf_syncdist.training.tf_internals.replacing import replaced_here
+from tf_syncdist.training.tf_internals.type_tests import TypeTestWatch
 
-_LIBRARIES = ("keras.", "tensorflow.", "tf_syncdist.")
+_LIBRARIES = ("keras.", "keras_hub.", "tensorflow.", "tf_syncdist.")
+# The libraries call these packages while they trace.
+_DEPENDENCIES = sys.stdlib_module_names | {
+    "absl",
+    "google",
+    "ml_dtypes",
+    "numpy",
+    "optree",
+    "typing_extensions",
+    "wrapt",
+}
 # These modules read a shape on behalf of their caller.
 _FORWARDERS = (
     __name__,
     replaced_here.__module__,
     tf.TensorShape.__module__,
+    tf.get_static_value.__module__,
     adapter.AUTOGRAPH_PACKAGE,
     adapter.LEGACY_BACKEND,
 )
@@ -41,6 +55,10 @@ def watched(on_read: Callable[[], None]) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for owner, name, hook in hooks:
             stack.enter_context(replaced_here(owner, name, functools.partial(hook, on_read)))
+        watch = TypeTestWatch(_is_script, on_read)
+        stack.callback(watch.stop)
+        list_sizes = functools.partial(_list_sizes, watch)
+        stack.enter_context(replaced_here(tf.TensorShape, "as_list", list_sizes))
         stack.enter_context(op_hooks.in_graphs(functools.partial(_create_operation, on_read)))
         yield
 
@@ -49,6 +67,13 @@ def _read_all(on_read: Callable, original: Callable, shape: tf.TensorShape, *arg
     if shape.rank and None in _sizes_of(shape) and _is_called_by_script():
         on_read()
     return original(shape, *args)
+
+
+def _list_sizes(watch: TypeTestWatch, original: Callable, shape: tf.TensorShape) -> list:
+    sizes = original(shape)
+    if None in sizes and _is_called_by_script(through="shape"):
+        watch.start()
+    return sizes
 
 
 def _read_one(on_read: Callable, original: Callable, shape: tf.TensorShape, index: Any) -> Any:
@@ -84,11 +109,18 @@ def _create_operation(
     return operation
 
 
-def _is_called_by_script() -> bool:
+def _is_script(module: str) -> bool:
+    package = module.partition(".")[0]
+    return f"{package}." not in _LIBRARIES and package not in _DEPENDENCIES
+
+
+def _is_called_by_script(through: str = "") -> bool:
+    """Returns whether the script is the caller, directly or `through` a function of Keras."""
     frame = inspect.currentframe()
     while frame is not None:
         module = frame.f_globals.get("__name__", "")
-        if not module.startswith(_FORWARDERS):
+        is_named = frame.f_code.co_name == through and module.startswith("keras.")
+        if not (is_named or module.startswith(_FORWARDERS)):
             return not module.startswith(_LIBRARIES)
         frame = frame.f_back
     return True

@@ -1,0 +1,45 @@
+"""Lets a retraced step reuse the update functions of its earlier traces."""
+
+import dataclasses
+import numbers
+import weakref
+from collections.abc import Callable, Hashable
+from typing import Any
+
+from tf_syncdist.training.step.stock_optimizers import is_builtin
+
+
+@dataclasses.dataclass(eq=False)
+class TracedUpdate:
+    """An optimizer's update of certain variables.
+
+    Attributes:
+        apply: Emits the update, given the reduced gradients, the learning rate and, optionally, the
+            indices of the variables that these gradients are for.
+        functions: The `tf.function`s that call `apply`, by the part of the update that they make.
+    """
+
+    apply: Callable
+    functions: dict[Hashable, Any] = dataclasses.field(default_factory=dict)
+
+
+class TracedUpdates:
+    """The updates of all traced steps that are still in use."""
+
+    def __init__(self) -> None:
+        self._updates: weakref.WeakValueDictionary[Hashable, TracedUpdate]
+        self._updates = weakref.WeakValueDictionary()
+
+    def get(self, optimizer: Any, key: Hashable, apply: Callable) -> TracedUpdate:
+        """Returns an update that is equivalent to `apply`.
+
+        `key` must identify all that `apply` depends on, other than the optimizer's attributes.
+        """
+        if not is_builtin(optimizer):
+            # Its code may depend on any Python state, which a retrace has to read again.
+            return TracedUpdate(apply)
+        attributes = tuple(
+            value if isinstance(value, numbers.Number) else id(value)
+            for value in vars(optimizer).values()
+        )
+        return self._updates.setdefault((key, attributes), TracedUpdate(apply))
