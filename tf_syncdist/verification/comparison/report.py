@@ -35,7 +35,7 @@ def render(findings: Findings, num_workers: int) -> str:
     if counts[SAME]:
         paragraphs.append(
             _wrapped(
-                "All runs got the same batches, so the order and sharding of the input were not "
+                "All runs got the same batches, so the order and division of the input were not "
                 "compared, nor were later steps.",
                 "",
             )
