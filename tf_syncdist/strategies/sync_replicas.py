@@ -546,6 +546,7 @@ class SyncReplicasStrategy(KerasStrategy):
             adapter.convert(step),
             loss_hooks.with_unknown_batch_size(like) if hides_size and not attempt else like,
             count,
+            (call.global_batch_size or call.batch_size) if call.trains else None,
         )
         if attempt and (planned.needs_static_size or not planned.is_analyzed):
             raise StaticSizeNeededError

@@ -34,7 +34,7 @@ def analyze(strategy, monkeypatch):
             model.compile("sgd", loss, **options)
             model.make_train_function()
         with tf.Graph().as_default():
-            planned = planning.plan_of(tracer, model, "train", model.train_step, batch, 2)
+            planned = planning.plan_of(tracer, model, "train", model.train_step, batch, 2, 12)
         return planned.plan, [*warnings, *filter(None, [planned.warning])]
 
     return plan
@@ -348,3 +348,20 @@ def test_a_step_that_fixes_its_batch_size_gets_a_warning(analyze):
 
     _, (warning,) = analyze(own_step(loss))
     assert "EnsureShape" in warning and "fixes the batch size" in warning
+
+
+@pytest.mark.parametrize(
+    ("function", "differs"),
+    [
+        (lambda x: tf.tanh(x) if x.shape[0] == 12 else x, True),
+        (lambda x: tf.tanh(x) if ops.shape(x)[0] > 10 else x, True),
+        (lambda x: x * (2.0 if x.shape[0] == 12 else 1.0), True),
+        (lambda x: x * (2.0 if x.shape[0] >= 12 else 1.0), True),
+        (lambda x: tf.tanh(x) if x.shape[0] > 1 else x, False),
+        (lambda x: tf.reshape(x, [x.shape[0], 3]) / float(x.shape[0]), False),
+        (lambda x: x + tf.zeros([x.shape[0], 100])[:, :3], False),
+    ],
+)
+def test_a_branch_that_depends_on_the_replicas_batch_size_is_announced(analyze, function, differs):
+    _, warnings = analyze(dense(lambda: layers.Lambda(function, output_shape=(3,))), "mse")
+    assert ("another branch for a replica's 6 example(s)" in "".join(warnings)) == differs

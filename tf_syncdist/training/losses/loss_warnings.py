@@ -155,3 +155,11 @@ def _source_line(op: tf.Operation) -> str:
     of_program = [frame for frame in outside if not frame.filename.startswith(_KERAS)]
     candidates = of_program or outside
     return f" at {candidates[-1].filename}:{candidates[-1].lineno}" if candidates else ""
+
+
+def size_branch(own_size: int, global_size: int) -> str:
+    return (
+        "the result may differ from that of one process, because the step's Python code takes "
+        f"another branch for a replica's {own_size} example(s) than for the global batch of "
+        f"{global_size}. Remove the condition on the batch size, or make it hold for both sizes"
+    )

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -10,6 +11,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.training.graph_analysis.log_formulas import LogSources, sources_of
+from tf_syncdist.training.loss_analysis import size_branches
 from tf_syncdist.training.loss_analysis.assumptions import LayerAssumptions
 from tf_syncdist.training.loss_analysis.plan import LossPlan
 from tf_syncdist.training.loss_analysis.planner import PlannedStep, StepConditions, plan_step
@@ -18,7 +20,7 @@ from tf_syncdist.training.loss_analysis.values import Doubt, Obstacle
 from tf_syncdist.training.loss_analysis.varying_constants import VaryingConstants
 from tf_syncdist.training.losses import loss_warnings
 from tf_syncdist.training.losses.probe import StepProbe, TooLargeToGather
-from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals import adapter, size_reads
 from tf_syncdist.training.tf_internals.variables import optimizers_of
 
 # The batch sizes for a step that needs a static one.
@@ -57,7 +59,13 @@ class StepPlan:
 
 
 def plan_of(
-    tracer: Any, model: keras.Model, kind: str, step: Callable, batch: Any, replicas: int
+    tracer: Any,
+    model: keras.Model,
+    kind: str,
+    step: Callable,
+    batch: Any,
+    replicas: int,
+    global_size: int | None = None,
 ) -> StepPlan:
     """Returns the loss corrections that make a step match one process; cached by batch spec.
 
@@ -68,6 +76,7 @@ def plan_of(
         step: The model's step of that kind.
         batch: Tensors or specs like one replica's batch.
         replicas: The number of replicas that share a batch.
+        global_size: The number of examples in a full global batch, if it is known.
     """
     is_eager = tf.executing_eagerly() and bool(tracer.capabilities.runs_eagerly)
     arrays = [value for value in tf.nest.flatten(batch) if hasattr(value, "shape")]
@@ -80,6 +89,8 @@ def plan_of(
         planner = _Planner(tracer, model, kind, step, batch, replicas, is_eager, is_static)
         with tf.init_scope(), tracer.strategy.scope():
             known[key] = planner.choose()
+            if global_size and is_static and known[key].is_analyzed:
+                planner.warn_of_size_branches(global_size)
     return known[key]
 
 
@@ -143,6 +154,7 @@ class _Planner:
     _skips_models: bool = True
     _has_skipped_models: bool = False
     _last_probe: StepProbe | None = None
+    _reads_size: bool = False
 
     def choose(self) -> StepPlan:
         try:
@@ -172,6 +184,21 @@ class _Planner:
             log_sources=self._log_sources(),
             assumptions=planned.assumptions,
         )
+
+    def warn_of_size_branches(self, global_size: int) -> None:
+        """Warns if the step's Python code takes another branch for a replica's batch size."""
+        if not self._reads_size:
+            return
+        own_size = -(-global_size // int(self.replicas))
+        trace = functools.partial(self._trace, replicas=self.replicas, gathers=False)
+        # A step may reject some sizes. The real step reports that.
+        with contextlib.suppress(Exception):
+            # Keras and TensorFlow treat an axis of size 1 differently.
+            if size_branches.takes_other_branch(trace, max(own_size, 2), max(global_size, 2)):
+                self.tracer.say(loss_warnings.size_branch(own_size, global_size))
+
+    def _record_size_read(self) -> None:
+        self._reads_size = True
 
     @property
     def _is_custom(self) -> bool:
@@ -214,12 +241,14 @@ class _Planner:
     def _best(self, gathers: bool) -> tuple[PlannedStep, bool]:
         """Returns the best loss correction plan, and whether it assumes a dynamic batch size."""
         try:
-            dynamic = self._analyze(None, gathers)
+            with size_reads.watched(self._record_size_read):
+                dynamic = self._analyze(None, gathers)
         except TooLargeToGather:
             raise
         except Exception:
             if not self.is_static:
                 raise
+            self._reads_size = True
             return self._analyze(_STATIC_SIZES, gathers), False
         # Eager execution has static shapes, and so executes the operations of a static trace.
         needs_static = self.is_eager and bool(dynamic.plan.edits)
