@@ -4,6 +4,7 @@ Each is given the original function before the original's arguments. It calls th
 unless the model or optimizer belongs to a strategy of this package; only saving covers all models.
 """
 
+import contextlib
 import contextvars
 import functools
 import inspect
@@ -133,9 +134,19 @@ def make_inference_function(
     previous = getattr(model, name)
     result = original(model, *args, **kwargs)
     function, tracer = getattr(model, name), hooks.tracer
-    if function is not previous and not tracer.capabilities.updates_at_once:
-        setattr(model, name, AfterUpdate(function, model, tracer))
+    may_defer = not tracer.capabilities.updates_at_once
+    if function is not previous and (tracer.all_reduces_gradients or may_defer):
+        as_inference = functools.partial(_as_inference, name.replace("function", "on_batch"), model)
+        setattr(model, name, AfterUpdate(function, model, tracer, as_inference))
     return result
+
+
+def _as_inference(method: str, model: keras.Model) -> contextlib.AbstractContextManager:
+    """Returns a context that hides any training call in progress behind a call of `method`."""
+    call = keras_call.current()
+    if call is None or not call.trains:
+        return contextlib.nullcontext()
+    return keras_call.in_progress(KerasCall(method, model))
 
 
 def save(original: Callable, /, model: Any, filepath: Any, *args: Any, **kwargs: Any) -> Any:
