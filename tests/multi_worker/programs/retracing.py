@@ -89,12 +89,13 @@ def squeezed_loss():
     return fit(model, ARRAYS[0].astype("float32"), ARRAYS[1][0][:, 0], batch_size=8)
 
 
-def regression(function, data):
+def regression(function, data, after_batch=lambda model: None):
     with scope():
         custom = layers.Lambda(function, output_shape=(2,))
         model = keras.Sequential([keras.Input((3,)), layers.Dense(2), custom, layers.Dense(1)])
-        model.compile(keras.optimizers.SGD(1e-3), "mse")
-    return fit(model, data.batch(8))
+        model.compile(keras.optimizers.SGD(1e-3, momentum=0.9), "mse")
+    callback = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_: after_batch(model))
+    return fit(model, data.batch(8), callbacks=[callback])
 
 
 ROWS = tf.data.Dataset.from_tensor_slices((ARRAYS[0].astype("float32"), ARRAYS[1][0][:, 0]))
@@ -103,6 +104,25 @@ ROWS = tf.data.Dataset.from_tensor_slices((ARRAYS[0].astype("float32"), ARRAYS[1
 def branches_on_size():
     """In one process, only the short last batch skips the activation."""
     return regression(lambda x: x if x.shape[0] is None else tf.tanh(x), ROWS)
+
+
+def changed_momentum():
+    """In one process, only the short last batch gets the new value."""
+    return regression(tf.tanh, ROWS, lambda model: setattr(model.optimizer, "momentum", 0.1))
+
+
+def changed_closure():
+    settings = {"scale": 1.0}
+    return regression(lambda x: settings["scale"] * x, ROWS, lambda _: settings.update(scale=0.1))
+
+
+def chief_traces_prediction():
+    def predict(model):
+        if not STRATEGY or STRATEGY.is_chief:
+            model.make_predict_function()
+            model.predict_function([tf.ones([2, 3])])
+
+    return regression(tf.tanh, ROWS, predict)
 
 
 def gradient_needs_size():
@@ -157,6 +177,9 @@ beside_plain.main(
         "own_all_reduce": lambda: custom_loop(reduces_itself=True),
         "squeezed_loss": squeezed_loss,
         "branches_on_size": branches_on_size,
+        "changed_momentum": changed_momentum,
+        "changed_closure": changed_closure,
+        "chief_traces_prediction": chief_traces_prediction,
         "gradient_needs_size": gradient_needs_size,
         "independent_functions": independent_functions,
     }

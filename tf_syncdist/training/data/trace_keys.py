@@ -2,7 +2,7 @@
 
 Keras traces a step for the shapes of the first batch, and again with unknown sizes when they
 change. If they may change, `fit` begins with the second trace, and uses it for all batches unless
-the script depends on static sizes.
+the script depends on static sizes, or changes a Python value before Keras would trace again.
 
 Otherwise all workers must retrace together. A worker sees only its own part of the batch: if the
 last batch is one example short, one worker would retrace and the others would not. So each batch
@@ -46,6 +46,7 @@ class TraceKeys:
     Args:
         needs_static_size: Returns whether the batch size must be static for all batches, as some
             loss corrections require.
+        hash_values: Returns a hash of the Python values that a trace of the step would contain.
 
     Attributes:
         first_size: The size of the first global batch; `None` before that batch.
@@ -53,10 +54,20 @@ class TraceKeys:
             Otherwise, as in one process, the size is static for batches of the first size.
     """
 
-    def __init__(self, needs_static_size: Callable[[], bool]) -> None:
+    def __init__(
+        self, needs_static_size: Callable[[], bool], hash_values: Callable[[], int]
+    ) -> None:
         self._needs_static_size = needs_static_size
         self.first_size: int | None = None
         self.has_general_trace = False
+        self._hash_values = hash_values
+        # The hash after the general trace, until a batch has another size than the first.
+        self._traced_values: int | None = None
+        self._has_new_values = False
+
+    def record_general_trace(self, attempt: GeneralTrace) -> None:
+        self.has_general_trace = attempt.is_exact
+        self._traced_values = self._hash_values()
 
     def for_element(self, element: Any) -> Any:
         """Returns an element of the input of `fit` with its key, if it needs one."""
@@ -64,7 +75,7 @@ class TraceKeys:
             return self.for_batch(*_with_global_size(element))
         # Workers that get the global batch, as in an elastic job, retrace together anyway.
         if self.has_general_trace:
-            return rows.KeyedBatch(element, None, self.first_size)
+            return self._with_unknown_size(*_with_global_size(element))
         return element
 
     def for_batch(self, batch: Any, global_size: int) -> rows.KeyedBatch:
@@ -73,10 +84,18 @@ class TraceKeys:
             self.first_size = global_size
         is_general = self.has_general_trace or global_size != self.first_size
         if is_general and not self._needs_static_size():
-            return rows.KeyedBatch(batch, None, self.first_size)
+            return self._with_unknown_size(batch, global_size)
         # With backup workers, the parts of equal batches may differ in size by one example.
         own_size = rows.size_of_arrays(adapter.select_replica(0, batch))
         return rows.KeyedBatch(batch, (global_size, own_size))
+
+    def _with_unknown_size(self, batch: Any, global_size: int) -> rows.KeyedBatch:
+        is_other_size = global_size != self.first_size
+        if is_other_size and self._traced_values is not None:
+            # One process retraces now, and so sees a momentum that a callback has set, for example.
+            self._has_new_values = self._hash_values() != self._traced_values
+            self._traced_values = None
+        return rows.KeyedBatch(batch, None, self.first_size, is_other_size and self._has_new_values)
 
     def general_spec(self, first: Any) -> rows.KeyedBatch:
         """Returns the argument of the trace for all sizes, given the first element of the input."""

@@ -19,6 +19,7 @@ import tensorflow as tf
 from tf_syncdist.training.data.batches.rows import Part
 from tf_syncdist.training.data.iterators import FitIterator
 from tf_syncdist.training.data.trace_keys import GeneralTrace, TraceKeys
+from tf_syncdist.training.fingerprints import step_values
 from tf_syncdist.training.keras_hooks import keras_call
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.training.losses import planning
@@ -51,7 +52,8 @@ def make_train_function(
         step = adapter.step_function_of(model.train_function)
         if step is not None:
             is_static = functools.partial(planning.needs_static_size, model)
-            keys = TraceKeys(is_static) if hooks.keys_traces else None
+            hash_values = functools.partial(step_values.digest, model)
+            keys = TraceKeys(is_static, hash_values) if hooks.keys_traces else None
             model.train_function = _with_direct_calls(hooks, model.train_function, step, keys)
         if hooks.tests_layers:
             is_looped = model.steps_per_execution > 1
@@ -69,7 +71,7 @@ def _trace_for_all_sizes(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any
     # A step that needs a static size can raise anything. The static trace reports other errors.
     with contextlib.suppress(Exception), adapter.changed(hooks, {"general_trace": attempt}):
         step.get_concrete_function(keys.general_spec(first))
-        keys.has_general_trace = attempt.is_exact
+        keys.record_general_trace(attempt)
 
 
 def _with_direct_calls(

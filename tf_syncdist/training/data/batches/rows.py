@@ -45,11 +45,13 @@ class KeyedBatch(NamedTuple):
         static_sizes: The global batch size and this worker's; `None` if the step must be traced
             with an unknown batch size.
         first_size: In that case, the global batch size that is static in one process.
+        has_new_values: Whether the trace must read Python values that changed after the first step.
     """
 
     batch: Any
     static_sizes: tuple[int, int | None] | None
     first_size: int | None = None
+    has_new_values: bool = False
 
 
 def extent_of(size: Any) -> tf.Tensor:
