@@ -17,6 +17,7 @@ from typing import Any
 from absl import app, flags
 
 from benchmarks.hosts import cases
+from benchmarks.killed_worker import table as killed_table
 from benchmarks.overlap import table as overlap_table
 from benchmarks.peers import plot as peers_plot
 from benchmarks.peers import tables as peers_tables
@@ -166,7 +167,8 @@ def main(argv: Sequence[str]) -> None:
         "cutoffs": _cutoffs([row for row in rows if "decision_seconds" in row]),
         "papers": _papers([row for row in rows if "claim" in row and not row["is_check"]]),
         "paper_checks": _paper_checks([row for row in rows if row.get("is_check")]),
-        "stragglers": straggler_table.table(rows),
+        **straggler_table.tables(rows),
+        killed_table.BENCHMARK: killed_table.table(rows),
         host_table.BENCHMARK: host_table.table(rows),
         **accuracy_tables.tables(rows),
     }

@@ -1,16 +1,13 @@
-"""Measures how much a slow link lengthens a step of `fit`, with real layers, beside PyTorch DDP.
+"""Measures the step time of `fit` and of a tuned PyTorch DDP on the same links.
 
     python -m benchmarks.overlap --json_out=overlap.json
 
-Two hosts are network namespaces with one core each, so it needs root. In each of its turns, a
-system first trains on the unlimited link. The link is then limited so that the transfer of the
-gradients takes a multiple (--ratios) of that system's step time. The slowdown is the step time on
-the limited link divided by that on the unlimited one; a row has the medians over the turns. Perfect
-overlap gives max(1, ratio), and no overlap gives 1 + ratio. The default adapts its schedule to the
-link, so its unlimited steps are those of a second job, which never sees a limit.
+Two hosts are network namespaces with one core each, so it needs root. In each turn, all systems
+train at each rate of --mbps. Before the turns, DDP's bucket size is tuned for each rate, and the
+default adapts its schedule. benchmarks/README.md has the method.
 
-A system is `ddp`, which runs the same Keras layers on PyTorch with DDP's default buckets, or `ours`
-with any of these suffixes:
+A system is `ddp`, which runs the same Keras layers on PyTorch without TLS, or `ours`, which uses
+the launcher's TLS, with any of these suffixes:
 
     +xla                jit_compile=True
     +fifo, +priority    FifoPropagation(), PriorityPropagation()
@@ -21,115 +18,76 @@ with any of these suffixes:
 """
 
 import contextlib
+import importlib.util
 import itertools
-import json
+import math
 import pathlib
-import statistics
 import sys
-import tempfile
-import time
 from collections.abc import Sequence
-from typing import Any
 
 from absl import app, flags
 
-from benchmarks.common import quick
-from benchmarks.common.turns import TurnProcess
+from benchmarks.common import quick, summary
 from benchmarks.hosts import namespaces
 from benchmarks.overlap import table
+from benchmarks.overlap.jobs import Jobs
+from benchmarks.time_to_accuracy.results import Results, Row, select
 
-_MODELS = flags.DEFINE_list("models", "vgg,transformer,mobilenet,resnet50", "Also: mlp.")
-_SYSTEMS = flags.DEFINE_list("systems", "ours,ours+xla,ddp", "See above.")
-_RATIOS = flags.DEFINE_list("ratios", "0.3,0.85,3", "Transfer times, in unlimited steps.")
-_TURNS = flags.DEFINE_integer("turns", 3, "Turns of each system.", lower_bound=1)
-_STEPS = flags.DEFINE_integer("steps", 4, "Timed steps for each bandwidth.", lower_bound=1)
+_MODELS = flags.DEFINE_list("models", "transformer,vgg,mobilenet", "Also: resnet50, mlp.")
+_SYSTEMS = flags.DEFINE_list("systems", "ours,ddp", "See above.")
+_MBPS = flags.DEFINE_list("mbps", "0,100", "Link rates in whole Mb/s; 0 is unlimited.")
+flags.register_validator("mbps", lambda v: v and all(map(str.isdecimal, v)), "Use integers.")
+_BUCKETS = flags.DEFINE_multi_float(
+    "bucket_mb", [0.1, 0.5, 2, 25], "A bucket size that DDP tries.", lower_bound=0.001
+)
+_TURNS = flags.DEFINE_integer("turns", 5, "Turns of each system.", lower_bound=1)
+_STEPS = flags.DEFINE_integer("steps", 4, "Timed steps of a turn at each rate.", lower_bound=1)
 _CHECKOUT = flags.DEFINE_string("checkout", "", "Another checkout, for `ours+checkout`.")
 _TIMEOUT_SECONDS = flags.DEFINE_float("timeout_seconds", 3600, "Deadline for one model.")
-_JSON_OUT = flags.DEFINE_string("json_out", None, "File for the rows, if given.")
+_JSON_OUT = flags.DEFINE_string("json_out", None, "Result file; an existing one is resumed.")
 
 _SUFFIXES = {"xla", "fifo", "serial", "priority", "clipnorm", "scaled", "unknown", "checkout"}
+_TUNING_STEPS, _WARM_UP_TURNS = 2, 2
 
 
-class _Job:
-    """The two workers of one system."""
-
-    def __init__(self, workers: Sequence[TurnProcess], hosts: namespaces.Hosts) -> None:
-        self._workers, self._hosts = workers, hosts
-        self.megabytes = 0.0
-
-    def step_seconds(self, transfer_seconds: float = 0.0) -> float:
-        """Times steps on a link that needs `transfer_seconds` for the gradients; 0 is no limit."""
-        gbps = transfer_seconds and self.megabytes * 8e-3 / transfer_seconds
-        for host in range(len(self._workers)):
-            self._hosts.limit(host, gbps)
-        for worker in self._workers:
-            worker.send("train")
-        deadline = time.monotonic() + _TIMEOUT_SECONDS.value
-        answers = [worker.receive(deadline) for worker in self._workers]
-        self.megabytes = answers[0]["megabytes"]
-        return statistics.mean(answer["seconds"] for answer in answers)
+def _tune_ddp(jobs: Jobs, mbps: int) -> Row:
+    """Tries each bucket size twice, and returns the options of the fastest trial."""
+    seconds = dict.fromkeys(_BUCKETS.value, math.inf)
+    for size in [*seconds, *reversed(seconds)]:
+        trial = jobs.train("ddp", mbps, bucket_mb=size, steps=_TUNING_STEPS)
+        seconds[size] = min(seconds[size], trial["seconds"])
+    for size, best in seconds.items():
+        print(f"  buckets of {size:g} MB: {1000 * best:.0f} ms", file=sys.stderr)
+    return {"bucket_mb": min(seconds, key=seconds.__getitem__), "steps": _STEPS.value}
 
 
-def _start(
-    stack: contextlib.ExitStack, hosts: namespaces.Hosts, model: str, system: str, port: int
-) -> _Job:
-    directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="benchmark_")))
-    cluster = {"worker": [f"{address}:{port}" for address in hosts.addresses]}
-    arguments = [f"--model={model}", f"--system={system}", f"--steps={_STEPS.value}"]
-    arguments.append(f"--checkout={pathlib.Path(_CHECKOUT.value).resolve()}")
-    workers = []
-    for index in range(2):
-        config = {"cluster": cluster, "task": {"type": "worker", "index": index}}
-        worker = TurnProcess(
-            f"{system} worker {index}",
-            "benchmarks.overlap.worker",
-            [*arguments, f"--namespace={hosts.file_of(index)}"],
-            directory,
-            time.time() + _TIMEOUT_SECONDS.value,
-            {"TF_CONFIG": json.dumps(config)},
-        )
-        stack.callback(worker.kill)
-        workers.append(worker)
-    return _Job(workers, hosts)
+def _prepare(jobs: Jobs, system: str, mbps: int) -> Row:
+    """Warms up or tunes a system on a link, and returns the options for its turns."""
+    if system == "ddp":
+        return _tune_ddp(jobs, mbps)
+    for _ in range(_WARM_UP_TURNS):
+        jobs.train(system, mbps)
+    return {}
 
 
-def _adapts(system: str) -> bool:
-    return not {"ddp", "fifo", "serial", "priority"} & set(system.split("+"))
-
-
-def _measure(model: str) -> list[dict[str, Any]]:
-    unlimited: dict[str, list[float]] = {system: [] for system in _SYSTEMS.value}
-    slowdowns = {system: {ratio: [] for ratio in _RATIOS.value} for system in _SYSTEMS.value}
+def _measure(model: str, results: Results) -> None:
+    systems, missing = _SYSTEMS.value, []
+    for turn, mbps in itertools.product(range(_TURNS.value), map(int, _MBPS.value)):
+        key = {"benchmark": table.BENCHMARK, "model": model, "turn": turn, "mbps": mbps}
+        # All systems repeat an incomplete turn, because the table compares them within turns.
+        if not all(select(results.rows, **key, system=system) for system in systems):
+            missing += [key | {"system": system} for system in summary.in_turn(systems, turn)]
+    worker_flags = [f"--model={model}", f"--steps={_STEPS.value}"]
+    worker_flags.append(f"--checkout={pathlib.Path(_CHECKOUT.value).resolve()}")
     with contextlib.ExitStack() as stack:
-        hosts = stack.enter_context(namespaces.Hosts(2))
-        ports, jobs, references = itertools.count(5000, 100), {}, {}
-        for system in _SYSTEMS.value:
-            print(f"{model}: starting {system} ...", file=sys.stderr, flush=True)
-            references[system] = jobs[system] = _start(stack, hosts, model, system, next(ports))
-            # This turn traces and compiles.
-            references[system].step_seconds()
-            if _RATIOS.value and _adapts(system):
-                jobs[system] = _start(stack, hosts, model, system, next(ports))
-                jobs[system].step_seconds(jobs[system].step_seconds())
-        for turn in range(_TURNS.value):
-            print(f"{model}: turn {turn + 1} ...", file=sys.stderr, flush=True)
-            for system, job in jobs.items():
-                unlimited[system].append(seconds := references[system].step_seconds())
-                for ratio, found in slowdowns[system].items():
-                    found.append(job.step_seconds(float(ratio) * seconds) / seconds)
-    return [
-        {
-            "benchmark": "overlap",
-            "model": model,
-            "system": system,
-            "megabytes": job.megabytes,
-            "seconds": statistics.median(unlimited[system]),
-            "slowdowns": {r: statistics.median(found) for r, found in slowdowns[system].items()},
-            "seconds_by_turn": unlimited[system],
-            "slowdowns_by_turn": slowdowns[system],
-        }
-        for system, job in jobs.items()
-    ]
+        jobs, options = Jobs(stack, worker_flags, _TIMEOUT_SECONDS.value), {}
+        for system, mbps in dict.fromkeys((key["system"], key["mbps"]) for key in missing):
+            print(f"{model}, {table.link(mbps)}: preparing {system} ...", file=sys.stderr)
+            options[system, mbps] = _prepare(jobs, system, mbps)
+        for key in missing:
+            system, mbps = key["system"], key["mbps"]
+            row = jobs.train(system, mbps, **options[system, mbps])
+            results.put(key, row | options[system, mbps] | {"steps": _STEPS.value})
 
 
 def _check_flags() -> None:
@@ -141,21 +99,22 @@ def _check_flags() -> None:
             raise app.UsageError(f"--help lists the values of --systems. Received: {system}.")
         if "checkout" in suffixes and not _CHECKOUT.value:
             raise app.UsageError(f"{system} needs --checkout.")
+        if system == "ddp" and not importlib.util.find_spec("torch"):
+            raise app.UsageError("The system ddp needs torch. Install it, or pass --systems=ours.")
 
 
 def main(argv: Sequence[str]) -> None:
     if len(argv) > 1:
         raise app.UsageError(f"Expected only flags. Received: {argv[1:]}. Remove them.")
-    quick.shrink(models=["mlp"], systems=["ours"], ratios=["0.85"], turns=1, steps=1)
+    quick.shrink(models=["mlp"], systems=["ours"], mbps=["100"], turns=1, steps=1)
     _check_flags()
     if reason := namespaces.why_not():
         sys.exit(f"This benchmark needs network namespaces, but {reason}.")
-    rows: list[dict[str, Any]] = []
+    results = Results(_JSON_OUT.value)
+    results.require_settings(table.BENCHMARK, {"steps": _STEPS.value})
     for model in _MODELS.value:
-        rows += _measure(model)
-        if _JSON_OUT.value:
-            pathlib.Path(_JSON_OUT.value).write_text(json.dumps(rows, indent=2) + "\n")
-    print(table.table(rows))
+        _measure(model, results)
+    print(table.table(results.rows))
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
 """One worker of `benchmarks.overlap`: trains for one turn whenever it reads a line."""
 
 import faulthandler
+import functools
 import json
 import os
 import statistics
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from absl import app, flags
 
@@ -31,10 +32,12 @@ class _Turns:
         self._megabytes = sum(v.numpy().nbytes for v in model.trainable_variables) / 1e6
         self._ends: list[float] = []
 
-    def begin(self, *_) -> None:
-        if not sys.stdin.readline():
+    def begin(self, *_) -> dict:
+        """Waits for the next turn, and returns its options."""
+        if not (line := sys.stdin.readline()):
             os._exit(0)
         self._ends = []
+        return json.loads(line)
 
     def end_step(self, *_, **__) -> None:
         self._ends.append(time.perf_counter())
@@ -63,11 +66,8 @@ def _train_with_fit(options: set[str]) -> None:
         propagation=next((policies[name] for name in options & policies.keys()), None),
         # All hosts are on this machine, and would otherwise share memory.
         transport="tcp",
-        insecure=True,
         print_report=False,
-        # All systems start at once, and wait while the others take their turns.
         connect_timeout_seconds=600,
-        detection_seconds=60,
     )
     with strategy.scope():
         model, x, y = models.build(_MODEL.value)
@@ -97,15 +97,34 @@ def _train_with_ddp(address: str, index: int) -> None:
     torch.distributed.init_process_group("gloo", f"tcp://{address}", world_size=2, rank=index)
     model, *batch = models.build(_MODEL.value)
     x, y = (torch.tensor(array[index::2]) for array in batch)
-    parallel = torch.nn.parallel.DistributedDataParallel(model)
-    optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], fused=True)
-    turns = _Turns(model)
-    while True:
-        turns.begin()
-        for _ in range(_UNTIMED_STEPS + _STEPS.value):
+
+    @functools.cache
+    def step_function(bucket_mb: float) -> Callable[[], None]:
+        # DDP's hooks stay on the parameters, so each bucket size needs its own model.
+        parallel = torch.nn.parallel.DistributedDataParallel(
+            models.build(_MODEL.value)[0],
+            bucket_cap_mb=bucket_mb,
+            gradient_as_bucket_view=True,
+            static_graph=True,
+        )
+        trainable = [p for p in parallel.parameters() if p.requires_grad]
+        optimizer = torch.optim.Adam(trainable, fused=True)
+
+        def step() -> None:
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(parallel(x, training=True), y).backward()
             optimizer.step()
+
+        # With a static graph, DDP rebuilds its buckets in the third step, which must be untimed.
+        step()
+        return step
+
+    turns = _Turns(model)
+    while True:
+        options = turns.begin()
+        step = step_function(options["bucket_mb"])
+        for _ in range(_UNTIMED_STEPS + options["steps"]):
+            step()
             turns.end_step()
         turns.end()
 

@@ -1,40 +1,42 @@
-"""Measures how soon `fit` reaches a validation accuracy with stragglers, under each option.
+"""Measures how soon `fit` reaches a validation accuracy with stragglers or a slow link.
 
-    python -m benchmarks.stragglers --trace=unequal_sequences.npz --json_out=stragglers.json
+    python -m benchmarks.stragglers --json_out=stragglers.json
+    python -m benchmarks.stragglers --scenarios=slow_link --json_out=low_rank.json
 
 A CNN trains on Fashion-MNIST and validates every 20 steps. For a seed, all systems have the same
-initial weights, data order and learning rate. The time runs from the end of the first step,
-includes validation and any retracing, and is interpolated between epochs.
+initial weights, data order and learning rate. The time runs from the call of `fit`, includes all
+tracing and validation, and is interpolated between epochs. Each worker has its own host, a network
+namespace with the launcher's TLS, so the benchmark needs root or --one_host.
 
-In `neighbor`, nothing sleeps: each of two workers has a core, and a busy process shares worker 1's.
-The other scenarios have more workers than a small machine has cores. Their workers compute a narrow
-CNN, and also sleep in proportion to their examples, a third as long in validation.
+In `neighbor` and `slow_link`, nothing sleeps, and each of two workers has a core. The other
+scenarios have more workers than a small machine has cores. Their workers compute a narrow CNN, and
+also sleep in proportion to their examples, a third as long in validation.
 
-`throttled_host` and `pausing_hosts` suspend whole hosts, and measure throughput instead. They need
-root. benchmarks/README.md has their method.
+`throttled_host` and `pausing_hosts` suspend whole hosts, and measure throughput instead.
+benchmarks/README.md has the methods.
 """
 
 import importlib.util
 import itertools
-import json
 import os
 import sys
 from collections.abc import Sequence
 
 from absl import app, flags
 
-from benchmarks.common import processes, quick
+from benchmarks.common import quick, summary
 from benchmarks.hosts import namespaces
+from benchmarks.stragglers import jobs, table, worker
 from benchmarks.stragglers.hosts import cluster, trials
 from benchmarks.stragglers.hosts import table as host_table
 from benchmarks.stragglers.scenarios import LABELS, SCENARIOS
-from benchmarks.stragglers.table import table
 from benchmarks.time_to_accuracy.results import Results, select
 
 _NAMES = [*SCENARIOS, *trials.SCENARIOS]
-_SCENARIOS = flags.DEFINE_list("scenarios", _NAMES, "The scenarios to run.")
+_SCENARIOS = flags.DEFINE_list("scenarios", "neighbor,one_slow", f"Some of {_NAMES}.")
 _SYSTEMS = flags.DEFINE_list("systems", list(LABELS), "The systems to compare.")
 _SEEDS = flags.DEFINE_integer("seeds", 3, "The number of seeds.", lower_bound=1)
+_ONE_HOST = flags.DEFINE_bool("one_host", False, "Use shared memory instead of hosts with TLS.")
 _DATA_DIR = flags.DEFINE_string(
     "data_dir",
     None,
@@ -51,7 +53,15 @@ _PAUSED_SECONDS = flags.DEFINE_float(
 _JSON_OUT = flags.DEFINE_string("json_out", None, "Result file; an existing one is resumed.")
 flags.register_validator("scenarios", lambda v: {*v} <= {*_NAMES}, f"Some of {_NAMES}.")
 flags.register_validator("systems", lambda v: {*v} <= {*LABELS}, f"Some of {[*LABELS]}.")
-_SECONDS_PER_SYSTEM = 400
+_ENVIRONMENT = {
+    "CUDA_VISIBLE_DEVICES": "-1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "OMP_NUM_THREADS": "1",
+    "PYTHONHASHSEED": "0",
+    "TF_CPP_MIN_LOG_LEVEL": "2",
+    "TF_ENABLE_ONEDNN_OPTS": "1",
+    "TF_NUM_INTRAOP_THREADS": "1",
+}
 _HEALTHY_SECONDS, _SETTLING_SECONDS = 3.0, 15.0
 _DEBIAN_DATA_DIR = "/usr/share/datasets/fashion-mnist"
 
@@ -64,23 +74,6 @@ def _default_data_dir() -> str:
     keras.datasets.fashion_mnist.load_data()
     home = os.environ.get("KERAS_HOME") or os.path.expanduser("~/.keras")
     return os.path.join(home, "datasets", "fashion-mnist")
-
-
-def _run(name: str, seed: int, systems: list[str], workers: int, results: Results) -> None:
-    key = {"scenario": name, "seed": seed}
-    paths = {"data_dir": _DATA_DIR.value, "trace": _TRACE.value}
-    job = {**key, "systems": systems, **{k: v and os.path.abspath(v) for k, v in paths.items()}}
-    outcomes = processes.run_cluster(
-        f"{__package__}.worker",
-        [[f"--job={json.dumps(job)}"]] * workers,
-        _SECONDS_PER_SYSTEM * len(systems),
-    )
-    for system in systems:
-        # The job has a result as soon as its first worker has.
-        points = [min(each) for each in zip(*(o.result[system] for o in outcomes), strict=False)]
-        curve = [(step, time - points[0][1], accuracy) for step, time, accuracy in points]
-        results.put({"benchmark": "stragglers", "system": system, **key}, {"curve": curve})
-        print(f"{name}, seed {seed}, {system}: trained for {curve[-1][1]:.1f} s", file=sys.stderr)
 
 
 def _measure_hosts(names: list[str], wanted: set[str], results: Results) -> None:
@@ -99,29 +92,33 @@ def _measure_hosts(names: list[str], wanted: set[str], results: Results) -> None
 
 
 def _measure_workers(names: list[str], wanted: set[str], results: Results) -> None:
-    if _DATA_DIR.value is None:
-        flags.FLAGS[_DATA_DIR.name].value = _default_data_dir()
+    if _ONE_HOST.value and "slow_link" in names:
+        raise app.UsageError("The scenario `slow_link` needs two hosts. Remove --one_host.")
+    if not _ONE_HOST.value and (reason := namespaces.why_not()):
+        sys.exit(f"Hosts need network namespaces, but {reason}. For stragglers, pass --one_host.")
+    data_dir = _default_data_dir() if _DATA_DIR.value is None else _DATA_DIR.value
+    settings = {"one_host": _ONE_HOST.value, "has_data": bool(data_dir)}
+    results.require_settings(table.BENCHMARK, settings)
     if "trace" in names and not _TRACE.value:
         print("Skipping the scenario `trace`: it needs --trace.")
         names.remove("trace")
     for name, seed in itertools.product(names, range(_SEEDS.value)):
-        done = {row["system"] for row in select(results.rows, scenario=name, seed=seed)}
-        systems = [system for system in SCENARIOS[name].systems if system in wanted - done]
-        if "one_worker" in systems:
-            systems.remove("one_worker")
-            _run(name, seed, ["one_worker"], 1, results)
-        if systems:
-            _run(name, seed, systems, SCENARIOS[name].workers, results)
-    print(table(results.rows))
+        for system in summary.in_turn(SCENARIOS[name].systems, seed):
+            key = {"benchmark": table.BENCHMARK, "scenario": name, "system": system, "seed": seed}
+            if system in wanted and not select(results.rows, **key):
+                job = worker.Job(name, system, seed, data_dir, _TRACE.value, _ONE_HOST.value)
+                curve = jobs.run(job)
+                results.put(key, settings | {"curve": curve})
+                print(f"{name}, seed {seed}, {system}: {curve[-1][1]:.1f} s", file=sys.stderr)
+    print("\n\n".join(table.tables(results.rows).values()))
 
 
 def main(argv: Sequence[str]) -> None:
     if len(argv) > 1:
         raise app.UsageError(f"Only flags are accepted. Received: {argv[1:]}.")
-    quick.shrink(
-        scenarios=["one_slow"], systems=["shares", "ps"], seeds=1, data_dir="", paused_seconds=3.0
-    )
-    os.environ.update(TF_ENABLE_ONEDNN_OPTS="1", OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
+    quick.shrink(scenarios=["one_slow"], systems=["shares", "low_rank", "ps"], seeds=1)
+    quick.shrink(data_dir="", paused_seconds=3.0)
+    os.environ.update(_ENVIRONMENT)
     wanted, results = set(_SYSTEMS.value), Results(_JSON_OUT.value)
     if "ddp" in wanted and not importlib.util.find_spec("torch"):
         print("Skipping the comparison with DDP: torch is not installed.")

@@ -1,13 +1,14 @@
 """Trains one scenario's CNN with `fit`, until it reaches the target accuracy."""
 
 import time
+from collections.abc import Callable
 from typing import Any
 
 import keras
 import numpy as np
 import tensorflow as tf
 
-from benchmarks.stragglers.scenarios import MAX_EPOCHS, STEPS_PER_EPOCH, Scenario
+from benchmarks.stragglers.scenarios import STEPS_PER_EPOCH, Curve, Scenario
 from benchmarks.time_to_accuracy import keras_models, tasks
 
 _FORWARD_FRACTION = 1 / 3
@@ -30,11 +31,12 @@ class Pacer:
         self._step += 1
         self._started = self._started or time.monotonic()
 
-    def sleep(self, examples: float) -> None:
+    def sleep(self, examples: int, training: bool) -> None:
         scenario, index = self._scenario, self._step
         if self._follows_clock and self._started:
             index = int((time.monotonic() - self._started) / scenario.step_seconds)
         parts = examples * scenario.workers / scenario.batch_size
+        parts *= 1 if training else _FORWARD_FRACTION
         time.sleep(parts * scenario.step_seconds * self._slowdowns[index % len(self._slowdowns)])
 
 
@@ -45,7 +47,7 @@ class _Paced(keras.layers.Layer):
 
     def call(self, images: tf.Tensor, training: bool = False) -> tf.Tensor:
         def pace(values: np.ndarray) -> np.ndarray:
-            self._pacer.sleep(len(values) * (1 if training else _FORWARD_FRACTION))
+            self._pacer.sleep(len(values), training)
             return values
 
         paced = tf.numpy_function(pace, [images], images.dtype, stateful=False)
@@ -53,9 +55,14 @@ class _Paced(keras.layers.Layer):
 
 
 def train(
-    strategy: Any, scenario: Scenario, data: tasks.Data, seed: int, pacer: Pacer | None
-) -> list[tuple[int, float, float]]:
-    """Returns the steps, the time and the validation accuracy: at the start, and of each epoch."""
+    strategy: Any,
+    scenario: Scenario,
+    data: tasks.Data,
+    seed: int,
+    pacer: Pacer | None,
+    barrier: Callable[[], object],
+) -> Curve:
+    """Returns a point for the call of `fit`, for the first step, and for each epoch."""
     keras.utils.set_random_seed(seed)
     with strategy.scope():
         model = keras_models.build(scenario.task)
@@ -68,14 +75,13 @@ def train(
         tf.data.Dataset.from_tensor_slices(tuple(part)).batch(scenario.batch_size)
         for part in (data.train, data.validation)
     )
-    # The clock starts when both steps have been traced.
-    model.evaluate(validation.take(1), verbose=0)
-    curve: list[tuple[int, float, float]] = []
+    barrier()
+    curve = [(0, time.time(), 0.0)]
 
     def end_step(batch: int, logs: dict) -> None:
         if pacer is not None:
             pacer.end_step()
-        if not curve:
+        if len(curve) == 1:
             curve.append((1, time.time(), 0.0))
 
     def end_epoch(epoch: int, logs: dict) -> None:
@@ -85,7 +91,7 @@ def train(
     clock = keras.callbacks.LambdaCallback(on_train_batch_end=end_step, on_epoch_end=end_epoch)
     model.fit(
         examples,
-        epochs=MAX_EPOCHS,
+        epochs=scenario.max_epochs,
         steps_per_epoch=STEPS_PER_EPOCH,
         validation_data=validation,
         shuffle=False,

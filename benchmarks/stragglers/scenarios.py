@@ -10,7 +10,10 @@ from benchmarks.time_to_accuracy.pacing import Pace
 from tf_syncdist.cutoff import LearnedCutoff
 from tf_syncdist.simulation import laws
 
-STEPS_PER_EPOCH, MAX_EPOCHS, VALIDATION_EXAMPLES = 20, 15, 1536
+# Points of (steps, seconds, validation accuracy).
+Curve = list[tuple[int, float, float]]
+
+STEPS_PER_EPOCH, VALIDATION_EXAMPLES = 20, 1536
 _STEPS = 2000
 
 OPTIONS: dict[str, dict[str, Any]] = {
@@ -19,6 +22,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "elastic": {"elastic": True},
     "backup": {"backup_workers": 1},
     "learned": {"cutoff": LearnedCutoff()},
+    "low_rank": {"compression": "low_rank"},
 }
 LABELS = {
     "default": "default",
@@ -26,6 +30,7 @@ LABELS = {
     "elastic": "`elastic=True`",
     "backup": "`backup_workers=1`",
     "learned": "`LearnedCutoff()`",
+    "low_rank": '`compression="low_rank"`',
     "ps": "`backup_workers=1`, `ps` host",
     "one_worker": "one worker",
     "ddp": "PyTorch DDP",
@@ -45,16 +50,24 @@ class Scenario:
         batch_size: The global batch size.
         learning_rate: Adam's constant rate.
         target: The validation accuracy at which training stops.
+        max_epochs: The epochs after which the target counts as missed.
+        has_neighbor: Whether a busy process shares worker 1's core.
+        gbps: The rate of each host's link, or 0 for no limit.
+        table: The name of its table in `benchmarks.fill`.
     """
 
     label: str
     workers: int
     step_seconds: float
-    systems: tuple[str, ...] = tuple(OPTIONS)
+    systems: tuple[str, ...] = ("default", "shares", "elastic", "backup", "learned", "ddp")
     task: tasks.Task = tasks.NARROW["cnn"]
     batch_size: int = 128
     learning_rate: float = 0.005
     target: float = 0.8
+    max_epochs: int = 15
+    has_neighbor: bool = False
+    gbps: float = 0.0
+    table: str = "stragglers"
 
 
 SCENARIOS = {
@@ -67,6 +80,20 @@ SCENARIOS = {
         batch_size=384,
         learning_rate=0.002,
         target=0.85,
+        has_neighbor=True,
+    ),
+    "slow_link": Scenario(
+        "2 hosts at 150 Mb/s",
+        workers=2,
+        step_seconds=0.0,
+        systems=("default", "low_rank", "one_worker"),
+        task=dataclasses.replace(tasks.WIDE["cnn"], width=384),
+        batch_size=192,
+        learning_rate=0.002,
+        target=0.86,
+        max_epochs=20,
+        gbps=0.15,
+        table="low_rank",
     ),
     "one_slow": Scenario("one of 4 is three times slower", 4, 0.08),
     "heavy_tail": Scenario("Chen's heavy tail, 8 workers", 8, 0.12),

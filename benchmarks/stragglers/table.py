@@ -1,57 +1,58 @@
-"""Summarizes the straggler benchmark's rows as a Markdown table."""
+"""Summarizes the times to the target accuracy as Markdown tables."""
 
 import math
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
+from benchmarks.common import summary
 from benchmarks.stragglers.scenarios import LABELS, SCENARIOS
 from benchmarks.time_to_accuracy import scores
 from benchmarks.time_to_accuracy.results import Row, select
 
-_HEAD = ["scenario", "system", "s to target", "speed-up (range)", "ms per step", "steady speed-up"]
+BENCHMARK = "stragglers"
+_HEAD = ["scenario", "system", "s to target (range)", "speed-up (range)", "steps", "first step, s"]
 
 
-def table(rows: Sequence[Row]) -> str:
-    lines = [_HEAD, ["---"] * len(_HEAD)]
+def tables(rows: Sequence[Row]) -> dict[str, str]:
+    """Returns the tables that have rows, by their names in `benchmarks.fill`."""
+    bodies: dict[str, list[list[str]]] = {}
     for name, scenario in SCENARIOS.items():
-        measured, label = select(rows, benchmark="stragglers", scenario=name), scenario.label
+        measured, label = select(rows, benchmark=BENCHMARK, scenario=name), scenario.label
         for system in scenario.systems:
             if runs := select(measured, system=system):
-                seconds = statistics.median(map(_seconds, runs))
-                shown = f"{seconds:.1f}" if math.isfinite(seconds) else "not reached"
-                step = f"{1000 * statistics.median(map(_step_seconds, runs)):.0f}"
                 defaults = [] if system == "default" else select(measured, system="default")
-                gain = _speed_up(runs, defaults, _seconds)
-                steady_gain = _speed_up(runs, defaults, _steady_seconds)
-                lines.append([label, LABELS[system], shown, gain, step, steady_gain])
+                line = [label, LABELS[system], *_cells(runs, defaults)]
+                bodies.setdefault(scenario.table, []).append(line)
                 label = ""
-    return "\n".join("| " + " | ".join(line) + " |" for line in lines)
+    return {name: summary.markdown(_HEAD, body) for name, body in bodies.items()}
+
+
+def _cells(runs: Sequence[Row], defaults: Sequence[Row]) -> list[str]:
+    first_step_seconds = statistics.median(run["curve"][0][1] for run in runs)
+    cells = [
+        summary.median_and_range(map(_seconds, runs), ".1f"),
+        _speed_up(runs, defaults),
+        f"{statistics.median(map(_steps, runs)):.0f}",
+        f"{first_step_seconds:.1f}",
+    ]
+    return [cell.replace("inf", "not reached") for cell in cells]
 
 
 def _seconds(run: Row) -> float:
     return scores.seconds_to("cnn", SCENARIOS[run["scenario"]].target, run["curve"])
 
 
-def _step_seconds(run: Row) -> float:
-    """Returns the time per step, with validation, after the first epoch if there are several."""
-    curve = run["curve"]
-    (first, began, _), (last, ended, _) = curve[1 if len(curve) > 2 else 0], curve[-1]
-    return (ended - began) / (last - first)
+def _steps(run: Row) -> float:
+    return _seconds({**run, "curve": [(step, step, score) for step, _, score in run["curve"]]})
 
 
-def _steady_seconds(run: Row) -> float:
-    """Returns the time to the target at the pace of the later epochs, which rarely retrace."""
-    step_seconds = _step_seconds(run)
-    curve = [(step, step * step_seconds, accuracy) for step, _, accuracy in run["curve"]]
-    return _seconds({**run, "curve": curve})
-
-
-def _speed_up(runs: Sequence[Row], defaults: Sequence[Row], seconds: Callable[[Row], float]) -> str:
+def _speed_up(runs: Sequence[Row], defaults: Sequence[Row]) -> str:
+    """Compares runs of the same seed. A run that misses the target has a speed-up of 0."""
     ratios = [
-        seconds(default) / seconds(run)
+        _seconds(default) / _seconds(run)
         for run in runs
         for default in select(defaults, seed=run["seed"])
     ]
-    if not ratios:
-        return ""
-    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f}–{max(ratios):.2f})"
+    if not all(map(math.isfinite, ratios)):
+        return "the default missed the target"
+    return summary.median_and_range(ratios, ".2f")

@@ -1,25 +1,53 @@
-"""One worker of the straggler benchmark. It trains with several systems in turn."""
+"""One worker of a job that trains to a target accuracy."""
 
 import contextlib
+import faulthandler
+import functools
 import json
 import os
+import pathlib
 import subprocess
 import sys
-from collections.abc import Iterator
-from typing import Any
+from multiprocessing.synchronize import Barrier
+from typing import NamedTuple
 
 import numpy as np
-from absl import flags
 
-from benchmarks.common import worker
+from benchmarks.hosts import namespaces
 from benchmarks.stragglers import scenarios
 from benchmarks.time_to_accuracy import tasks
 
-_JOB = flags.DEFINE_string("job", None, "The settings, as JSON.", required=True)
+JOB_SECONDS = 900
 _SPIN = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(10**5))"
 
 
-def _data(directory: str | None, batch_size: int, seed: int) -> tasks.Data:
+class Job(NamedTuple):
+    """What to train. The last three fields are the benchmark's flags."""
+
+    scenario: str
+    system: str
+    seed: int
+    data_dir: str
+    trace: str | None
+    one_host: bool
+
+
+class Cluster(NamedTuple):
+    """Where a job runs. On one host, it has no namespaces."""
+
+    addresses: list[str]
+    namespace_files: list[str]
+    environment: dict[str, str]
+    folder: pathlib.Path
+
+    def log(self, index: int) -> pathlib.Path:
+        return self.folder / f"worker_{index}.log"
+
+    def result(self, index: int) -> pathlib.Path:
+        return self.folder / f"worker_{index}.json"
+
+
+def _data(directory: str, scenario: scenarios.Scenario, seed: int) -> tasks.Data:
     """Returns the examples in their order of use; without a directory, blank ones."""
     if directory:
         data = tasks.load_images(directory)
@@ -27,59 +55,62 @@ def _data(directory: str | None, batch_size: int, seed: int) -> tasks.Data:
         blank = tasks.Examples(np.zeros((512, 28, 28), "uint8"), np.zeros(512, "uint8"))
         data = tasks.Data(blank, blank, blank)
     # Backup workers read more than one batch per step.
-    count = 3 * scenarios.MAX_EPOCHS * scenarios.STEPS_PER_EPOCH * batch_size // 2
+    count = 3 * scenario.max_epochs * scenarios.STEPS_PER_EPOCH * scenario.batch_size // 2
     order = np.resize(np.random.default_rng(seed).permutation(len(data.train.y)), count)
     validation = data.validation.take(slice(scenarios.VALIDATION_EXAMPLES))
     return data._replace(train=data.train.take(order), validation=validation)
 
 
-@contextlib.contextmanager
-def _on_own_core(index: int) -> Iterator[None]:
-    """Pins this worker to a core, which worker 1 shares with a busy process."""
-    cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, {cores[index % len(cores)]})
-    with contextlib.ExitStack() as stack:
-        if index == 1:
-            stack.callback(
-                stack.enter_context(subprocess.Popen([sys.executable, "-c", _SPIN])).kill
-            )
-        yield
-
-
-def _train(job: dict[str, Any], system: str, config: dict[str, Any], data: tasks.Data) -> list:
-    # TensorFlow sizes its thread pools by the cores, so it is imported after the pinning.
+def _train(job: Job, cluster: Cluster, index: int, barrier: Barrier) -> scenarios.Curve:
+    # The benchmark's main process imports this module too, and needs no TensorFlow.
     import tensorflow as tf
 
     import tf_syncdist
     from benchmarks.stragglers import keras_job
 
-    name, seed, index = job["scenario"], job["seed"], config["task"]["index"]
-    scenario, pacer = scenarios.SCENARIOS[name], None
-    if system == "ddp":
+    scenario, pacer = scenarios.SCENARIOS[job.scenario], None
+    data = _data(job.data_dir, scenario, job.seed)
+    if scenario.step_seconds:
+        slowdowns = scenarios.slowdowns(job.scenario, job.seed, job.trace)[:, index]
+        pacer = keras_job.Pacer(scenario, slowdowns, follows_clock=job.scenario == "changing")
+    if job.system == "ddp":
         from benchmarks.stragglers import torch_job
 
-        return torch_job.train(config["cluster"]["worker"][0], index, scenario, data, seed)
-    if system == "one_worker":
-        return keras_job.train(tf.distribute.get_strategy(), scenario, data, seed, None)
-    if scenario.step_seconds:
-        slowdowns = scenarios.slowdowns(name, seed, job["trace"])[:, index]
-        pacer = keras_job.Pacer(scenario, slowdowns, follows_clock=name == "changing")
-    # All workers share few cores while they start, and none may be left out for that.
-    strategy = tf_syncdist.SyncReplicasStrategy(
-        **scenarios.OPTIONS[system], min_workers=scenario.workers, connect_timeout_seconds=240
-    )
+        return torch_job.train(cluster.addresses[0], index, scenario, data, job.seed, pacer)
+    wait = functools.partial(barrier.wait, JOB_SECONDS)
+    if job.system == "one_worker":
+        return keras_job.train(tf.distribute.get_strategy(), scenario, data, job.seed, None, wait)
+    options = dict(scenarios.OPTIONS[job.system])
+    if job.system == "elastic":
+        # The job would otherwise start without a worker that is slow to connect.
+        options["min_workers"] = scenario.workers
+    if not job.one_host:
+        # The hosts share this machine's memory, which "auto" would use.
+        options["transport"] = "tcp"
+    strategy = tf_syncdist.SyncReplicasStrategy(**options, connect_timeout_seconds=240)
     with contextlib.closing(strategy):
-        return keras_job.train(strategy, scenario, data, seed, pacer)
+        return keras_job.train(strategy, scenario, data, job.seed, pacer, wait)
 
 
-def _measure() -> dict[str, Any]:
-    job, config = json.loads(_JOB.value), json.loads(os.environ["TF_CONFIG"])
-    scenario = scenarios.SCENARIOS[job["scenario"]]
-    data = _data(job["data_dir"], scenario.batch_size, job["seed"])
-    is_paced = bool(scenario.step_seconds)
-    with contextlib.nullcontext() if is_paced else _on_own_core(config["task"]["index"]):
-        return {system: _train(job, system, config, data) for system in job["systems"]}
-
-
-if __name__ == "__main__":
-    worker.run(_measure)
+def run(job: Job, cluster: Cluster, index: int, barrier: Barrier) -> None:
+    """Moves this new process to its host and core, trains, and writes the learning curve."""
+    os.setsid()
+    with cluster.log(index).open("ab") as log:
+        for stream in (sys.stdout, sys.stderr):
+            os.dup2(log.fileno(), stream.fileno())
+    faulthandler.dump_traceback_later(JOB_SECONDS, exit=True)
+    config = {"cluster": {"worker": cluster.addresses}, "task": {"type": "worker", "index": index}}
+    os.environ.update(cluster.environment, TF_CONFIG=json.dumps(config))
+    if cluster.namespace_files:
+        namespaces.enter(cluster.namespace_files[index])
+    scenario = scenarios.SCENARIOS[job.scenario]
+    if not scenario.step_seconds:
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {cores[index % len(cores)]})
+    with contextlib.ExitStack() as stack:
+        if scenario.has_neighbor and index == 1:
+            neighbor = stack.enter_context(subprocess.Popen([sys.executable, "-c", _SPIN]))
+            stack.callback(neighbor.kill)
+        cluster.result(index).write_text(json.dumps(_train(job, cluster, index, barrier)))
+    # An early exit would close connections that a slower worker still uses.
+    barrier.wait(JOB_SECONDS)

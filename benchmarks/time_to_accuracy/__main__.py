@@ -1,6 +1,6 @@
 """Measures how soon real jobs reach a given accuracy, on slow links and with stragglers.
 
-    python -m benchmarks.time_to_accuracy --trace=trace.npz --json_out=tta.json --plot=tta.png
+    python -m benchmarks.time_to_accuracy --trace=trace.npz --json_out=tta.json
     python -m benchmarks.time_to_accuracy --json_out=tta.json --systems=low_rank --rerun
     python -m benchmarks.time_to_accuracy --json_out=tta.json --parts=  # Only prints the tables.
 
@@ -10,7 +10,6 @@ a custom loop. For a given seed, all systems have the same initial weights and b
 * slow_links: two workers, each with one core and a network namespace (needs root). The link rate
   makes a dense all-reduce take five times as long as Keras' forward and backward passes.
   `one_worker` is plain Keras with the whole global batch on one core.
-* larger_models: three of these systems, with models of twice the width and longer schedules.
 * equal_compute: the step times of low-rank compression and DDP's PowerSGD as in slow_links, with
   the faster framework padded by sleeping.
 * stragglers: workers compute true gradients of narrower models, then sleep until their step time
@@ -39,11 +38,10 @@ from absl import app, flags
 
 from benchmarks.common import processes, quick
 from benchmarks.hosts import namespaces
-from benchmarks.time_to_accuracy import jobs, plot, systems, tables, tasks, worker
+from benchmarks.time_to_accuracy import jobs, systems, tables, tasks, worker
 from benchmarks.time_to_accuracy.pacing import Pace
-from benchmarks.time_to_accuracy.results import Results, select
+from benchmarks.time_to_accuracy.results import Results
 from tf_syncdist.errors import TraceError
-from tf_syncdist.simulation import comparison
 
 
 def _define_subset(name: str, choices: list[str]) -> flags.FlagHolder:
@@ -83,7 +81,6 @@ _JSON_OUT = flags.DEFINE_string("json_out", None, "Result file; an existing one 
 _RERUN = flags.DEFINE_boolean(
     "rerun", False, "Discard the selected systems' results and tuning, for all seeds."
 )
-_PLOT = flags.DEFINE_string("plot", None, "Image file for the plot of larger_models.")
 
 
 def _selected_systems(part: str) -> list[systems.System]:
@@ -140,8 +137,8 @@ def _measure(plan: dict[str, list[systems.System]], results: Results) -> bool:
         # Systems take turns, so that a change in the machine's load affects all of them.
         for seed, system in itertools.product(map(int, _SEEDS.value), plan[part]):
             try:
-                if part in ("slow_links", "larger_models"):
-                    parts.slow_links(experiment, part, system, seed, _CANDIDATES.value)
+                if part == "slow_links":
+                    parts.slow_links(experiment, system, seed, _CANDIDATES.value)
                 elif part == "stragglers":
                     parts.stragglers(experiment, system, seed, _CANDIDATES.value)
                 else:
@@ -153,7 +150,7 @@ def _measure(plan: dict[str, list[systems.System]], results: Results) -> bool:
 
 
 def main(argv: Sequence[str]) -> None:
-    """Measures, prints the tables and draws the plot."""
+    """Measures, and prints the tables."""
     if len(argv) > 1:
         raise app.UsageError(f"Only flags are accepted. Received: {argv[1:]}.")
     quick.shrink(
@@ -166,9 +163,6 @@ def main(argv: Sequence[str]) -> None:
         num_workers=2,
         step_seconds=0.02,
     )
-    if _PLOT.value:
-        # Fails now, not after the measurement, if matplotlib is missing.
-        comparison.check()
     for number in (signal.SIGTERM, signal.SIGHUP):
         # Unwinding the stack removes the workers and the namespaces.
         signal.signal(number, lambda number, _: sys.exit(128 + number))
@@ -178,11 +172,6 @@ def main(argv: Sequence[str]) -> None:
     for name, table in tables.tables(results.rows).items():
         if table:
             print(f"\n{name}\n\n{table}")
-    if _PLOT.value:
-        if rows := select(results.rows, part="larger_models"):
-            plot.plot(rows, _PLOT.value)
-        else:
-            print("Skipping the plot: there are no results of larger_models.")
     if not succeeded:
         sys.exit(1)
 

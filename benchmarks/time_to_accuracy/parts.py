@@ -15,9 +15,7 @@ _TIMING_STEPS = 50
 _GRID_RATIO = 2
 
 
-def slow_links(
-    experiment: Experiment, part: str, system: System, seed: int, candidates: int
-) -> None:
+def slow_links(experiment: Experiment, system: System, seed: int, candidates: int) -> None:
     """Tunes the learning rate on unlimited links, then trains on slow links."""
     gbps = _link_gbps(experiment)
     # The table reports it.
@@ -26,9 +24,9 @@ def slow_links(
     best, is_at_edge = _tune(experiment, tuned, candidates, steps=experiment.task.steps, gbps=0)
     steps = _total_steps(experiment, system)
     row = experiment.run(
-        part, system, steps=steps, rate=best["rate"], seed=seed, gbps=gbps, with_curve=True
+        "slow_links", system, steps=steps, rate=best["rate"], seed=seed, gbps=gbps, with_curve=True
     )
-    _record(experiment, part, row, is_at_edge)
+    _record(experiment, "slow_links", row, is_at_edge)
 
 
 def equal_compute(experiment: Experiment, system: System, seed: int) -> None:

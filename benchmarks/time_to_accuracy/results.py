@@ -24,6 +24,15 @@ class Results:
         if self._path and self._path.exists():
             self.rows = json.loads(self._path.read_text())
 
+    def require_settings(self, benchmark: str, settings: Row) -> None:
+        """Exits if resuming would mix a benchmark's rows that have different settings."""
+        rows = select(self.rows, benchmark=benchmark)
+        if rows != select(rows, **settings):
+            raise SystemExit(
+                f"--json_out can only resume a measurement with the same settings, but "
+                f"{self._path} has others. Received: {settings}. Use a new file."
+            )
+
     def discard(self, **fields: Any) -> None:
         """Removes the matching rows. The file changes with the next `put`."""
         self.rows = [row for row in self.rows if not select([row], **fields)]

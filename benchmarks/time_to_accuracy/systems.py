@@ -31,16 +31,14 @@ class System:
 # Forward and backward passes only, without an update or communication.
 COMPUTE_ONLY = (System("compute", "Keras"), System("compute", "PyTorch", "torch"))
 
-_DENSE = System("dense", "dense")
-_ONE_WORKER = System("one_worker", "one worker", tuned_as="dense")
 _LOW_RANK = System("low_rank", "low rank", is_lossy=True)
 _POWER_SGD = System("ddp_powersgd", "PyTorch DDP, PowerSGD", "torch", is_lossy=True)
 
 # The first system of each part is its reference.
 PARTS = {
     "slow_links": (
-        _DENSE,
-        _ONE_WORKER,
+        System("dense", "dense"),
+        System("one_worker", "one worker", tuned_as="dense"),
         System("bfloat16", "bfloat16", tuned_as="dense"),
         System("priority", "priority scheduling", tuned_as="dense"),
         _LOW_RANK,
@@ -48,7 +46,6 @@ PARTS = {
         System("ddp", "PyTorch DDP", "torch", tuned_as="dense"),
         _POWER_SGD,
     ),
-    "larger_models": (_DENSE, _ONE_WORKER, _LOW_RANK),
     "equal_compute": (_POWER_SGD, _LOW_RANK),
     "stragglers": (
         System("full_sync", "full synchronization"),

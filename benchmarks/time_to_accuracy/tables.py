@@ -19,7 +19,6 @@ def tables(rows: Sequence[Row]) -> dict[str, str]:
     rows = select(rows, benchmark="time_to_accuracy")
     return {
         "slow_links": _accuracy(rows, "slow_links"),
-        "larger_models": _accuracy(rows, "larger_models"),
         "equal_compute": _equal_compute(rows),
         "straggler_accuracy": _accuracy(rows, "stragglers"),
     }

@@ -45,17 +45,12 @@ WIDE = {
     "cnn": Task("cnn", width=192, depth=3, batch_size=192, steps=150, learning_rate=0.006),
     "lm": Task("lm", width=128, depth=2, batch_size=32, steps=150, learning_rate=0.006, rank=16),
 }
-# Low-rank factors save more in larger matrices, and the delayed error matters less in longer jobs.
-LARGE = {
-    "cnn": Task("cnn", width=384, depth=3, batch_size=96, steps=400, learning_rate=0.003),
-    "lm": Task("lm", width=256, depth=2, batch_size=16, steps=400, learning_rate=0.003, rank=16),
-}
 # Small enough for two cores to compute the gradients of four paced workers.
 NARROW = {
     "cnn": Task("cnn", width=48, depth=2, batch_size=32, steps=120, learning_rate=0.02),
     "lm": Task("lm", width=32, depth=1, batch_size=6, steps=120, learning_rate=0.02),
 }
-BY_PART = {"slow_links": WIDE, "larger_models": LARGE, "equal_compute": WIDE, "stragglers": NARROW}
+BY_PART = {"slow_links": WIDE, "equal_compute": WIDE, "stragglers": NARROW}
 
 
 class Examples(NamedTuple):

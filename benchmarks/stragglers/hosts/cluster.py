@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from benchmarks.common import credentials
 from benchmarks.common.processes import ClusterFailedError
 from benchmarks.hosts import namespaces
 from benchmarks.stragglers.hosts.trials import BATCH_SIZE, WORKERS, Pause, Trial, pauses
 from benchmarks.time_to_accuracy.results import Row
-from tf_syncdist.cluster.remote import certificates
 from tf_syncdist.cluster.service_process import program
 
 _ROOT = Path(__file__).resolve().parents[3]
@@ -69,16 +69,13 @@ class _Cluster:
     def __init__(self, hosts: namespaces.Hosts, directory: Path, trials: Sequence[Trial]) -> None:
         self._hosts, self._directory = hosts, directory
         self._environment = {
-            "TF_SYNCDIST_TOKEN": certificates.token(),
+            **credentials.create(hosts.addresses, directory),
             "GLOO_SOCKET_IFNAME": namespaces.DEVICE,
             "CUDA_VISIBLE_DEVICES": "-1",
             "TF_CPP_MIN_LOG_LEVEL": "2",
             "TF_NUM_INTRAOP_THREADS": "1",
             "PYTHONUNBUFFERED": "1",
         }
-        for variable, data in certificates.make(hosts.addresses).items():
-            (directory / variable).write_bytes(data)
-            self._environment[variable] = str(directory / variable)
         command = [sys.executable, "-m", f"{__package__}.worker", str(directory)]
         self._workers = [
             self._start(host, [*command, str(host), json.dumps(trials)]) for host in range(WORKERS)

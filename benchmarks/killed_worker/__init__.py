@@ -1,0 +1,1 @@
+"""Measures what a killed worker costs an elastic `fit`."""

@@ -1,0 +1,66 @@
+"""The jobs of the overlap benchmark, which stay alive and train only when it is their turn."""
+
+import contextlib
+import itertools
+import json
+import pathlib
+import statistics
+import tempfile
+import time
+from collections.abc import Sequence
+
+from benchmarks.common import credentials
+from benchmarks.common.turns import TurnProcess
+from benchmarks.hosts import namespaces
+from benchmarks.time_to_accuracy.results import Row
+
+_HOSTS = 2
+
+
+class Jobs:
+    """One model's jobs on two hosts. Each starts at its first use, and ends with `stack`."""
+
+    def __init__(
+        self, stack: contextlib.ExitStack, worker_flags: Sequence[str], timeout_seconds: float
+    ) -> None:
+        self._stack, self._worker_flags = stack, worker_flags
+        self._give_up_at = time.time() + timeout_seconds
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="benchmark_"))
+        self._directory = pathlib.Path(directory)
+        self._hosts = stack.enter_context(namespaces.Hosts(_HOSTS))
+        self._environment = credentials.create(self._hosts.addresses, self._directory)
+        self._ports = itertools.count(5000, 100)
+        self._workers: dict[str, list[TurnProcess]] = {}
+
+    def train(self, system: str, mbps: float, **ddp_options: float) -> Row:
+        """Trains for one turn, and returns the mean step time and the size of the gradients."""
+        for host in range(_HOSTS):
+            self._hosts.limit(host, mbps / 1000)
+        # The default adapts its schedule to the link, so each link needs its own job.
+        adapts = not {"ddp", "fifo", "serial", "priority"} & set(system.split("+"))
+        name = f"{system} at {mbps:g} Mbps" if adapts else system
+        if name not in self._workers:
+            self._workers[name] = self._start(name, system)
+        for worker in self._workers[name]:
+            worker.send(json.dumps(ddp_options))
+        deadline = time.monotonic() + self._give_up_at - time.time()
+        answers = [worker.receive(deadline) for worker in self._workers[name]]
+        return answers[0] | {"seconds": statistics.mean(answer["seconds"] for answer in answers)}
+
+    def _start(self, name: str, system: str) -> list[TurnProcess]:
+        port, workers = next(self._ports), []
+        cluster = {"worker": [f"{address}:{port}" for address in self._hosts.addresses]}
+        for index in range(_HOSTS):
+            config = {"cluster": cluster, "task": {"type": "worker", "index": index}}
+            namespace = self._hosts.file_of(index)
+            worker = TurnProcess(
+                f"{name}, worker {index}",
+                "benchmarks.overlap.worker",
+                [*self._worker_flags, f"--system={system}", f"--namespace={namespace}"],
+                self._directory,
+                self._give_up_at,
+                self._environment | {"TF_CONFIG": json.dumps(config), "PYTHONHASHSEED": "0"},
+            )
+            self._stack.callback(worker.kill)
+            workers.append(worker)
+        return workers

@@ -1,0 +1,82 @@
+"""The tables of `stragglers`, `overlap` and `killed_worker`. tests/commands runs their jobs."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from .. import hosts  # noqa: F401 - makes `benchmarks` importable
+
+from benchmarks.common import summary  # isort: skip
+from benchmarks.overlap import table as overlap_table  # isort: skip
+from benchmarks.stragglers import table as straggler_table  # isort: skip
+
+
+def _run(*arguments: str) -> subprocess.CompletedProcess:
+    command, root = [sys.executable, "-m", *arguments], Path(__file__).parents[2]
+    return subprocess.run(command, cwd=root, text=True, capture_output=True, timeout=120)
+
+
+def _training(system: str, seed: int, seconds: float, accuracy: float = 0.86) -> dict:
+    key = {"benchmark": "stragglers", "scenario": "slow_link", "system": system, "seed": seed}
+    return {**key, "curve": [(1, 2.0, 0.0), (20, seconds, accuracy)]}
+
+
+@pytest.fixture
+def result_file(tmp_path: Path) -> Path:
+    common = {"benchmark": "killed_worker", "epochs": 10, "batch_size": 4096}
+    common |= {"undisturbed": {"seconds": 30}, "weight_difference": 1e-7}
+    jobs = [{"seconds": 36, "back_seconds": 12}, {"seconds": 37, "back_seconds": 14}]
+    jobs.append({"seconds": 55})
+    rows = [
+        {**common, "turn": turn, "killed": {**job, "longest_step_seconds": 1}}
+        for turn, job in enumerate(jobs)
+    ]
+    path = tmp_path / "rows.json"
+    path.write_text(json.dumps([*rows, _training("default", 0, 10)]))
+    return path
+
+
+def test_systems_alternate():
+    assert ["".join(summary.in_turn("abc", turn)) for turn in range(3)] == ["abc", "cba", "abc"]
+
+
+def test_a_seed_that_misses_the_target_counts():
+    rows = [_training("default", seed, 10 * (seed + 1)) for seed in range(3)]
+    rows += [_training("low_rank", 0, 5), _training("low_rank", 1, 4)]
+    rows.append(_training("low_rank", 2, 3, accuracy=0.5))
+    table = straggler_table.tables(rows)["low_rank"]
+    assert table.endswith("| 5.0 (4.0–not reached) | 2.00 (0.00–5.00) | 20 | 2.0 |")
+
+
+def test_there_is_no_speed_up_over_a_default_that_misses_the_target():
+    rows = [_training("default", 0, 10, accuracy=0.5), _training("low_rank", 0, 5)]
+    assert "| the default missed the target |" in straggler_table.tables(rows)["low_rank"]
+
+
+def test_step_times_are_compared_within_a_turn_and_link():
+    rows = []
+    for mbps, turn, ours, ddp in [(0, 0, 0.2, 0.1), (100, 0, 0.4, 0.6), (100, 1, 0.8, 1.2)]:
+        key = {"benchmark": "overlap", "model": "vgg", "megabytes": 5, "mbps": mbps, "turn": turn}
+        rows.append({**key, "system": "ours", "seconds": ours})
+        rows.append({**key, "system": "ddp", "seconds": ddp, "bucket_mb": 0.5})
+    expected = "| PyTorch DDP, 0.5 MB buckets | 900 (600–1200) | 1.50 (1.50–1.50) |"
+    assert overlap_table.table(rows).endswith(expected)
+
+
+def test_a_measurement_resumes_only_with_the_same_settings(result_file):
+    command = ("benchmarks.killed_worker", f"--json_out={result_file}")
+    assert "| time lost, s | 7.0 (6.0–25.0) |" in _run(*command).stdout
+    rejected = _run(*command, "--quick")
+    assert rejected.returncode and "Use a new file" in rejected.stderr
+
+
+def test_fill_writes_only_the_tables_that_have_rows(result_file):
+    page, names = result_file.with_name("page.md"), ("killed_worker", "low_rank", "stragglers")
+    page.write_text("".join(f"<!-- table: {n} -->\nold\n<!-- end of table -->\n" for n in names))
+    _run("benchmarks.fill", f"--rows={result_file}", str(page)).check_returncode()
+    text = page.read_text()
+    assert "| 14.0 (12.0–not before the end) |" in text and "| default | 10.0 (10.0–10.0) |" in text
+    assert "<!-- table: stragglers -->\nold\n" in text
