@@ -94,7 +94,7 @@ def regression(function, data, after_batch=lambda model: None):
         custom = layers.Lambda(function, output_shape=(2,))
         model = keras.Sequential([keras.Input((3,)), layers.Dense(2), custom, layers.Dense(1)])
         model.compile(keras.optimizers.SGD(1e-3, momentum=0.9), "mse")
-    callback = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_: after_batch(model))
+    callback = keras.callbacks.LambdaCallback(on_train_batch_end=lambda _, logs: after_batch(model))
     return fit(model, data.batch(8), callbacks=[callback])
 
 
