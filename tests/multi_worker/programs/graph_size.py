@@ -30,8 +30,19 @@ with strategy.scope():
 traces, run = [], strategy.run
 strategy.run = lambda *a, **k: traces.append(tf.compat.v1.get_default_graph()) or run(*a, **k)
 x = np.random.default_rng(0).normal(size=(task.ARGUMENTS["examples"], 256)).astype("float32")
+# The rate is in a variable, so changing it needs no retrace.
+warm_up = keras.callbacks.LambdaCallback(
+    on_train_batch_end=lambda _, logs: model.optimizer.learning_rate.assign_add(1e-6)
+)
 for _ in range(2):
-    model.fit(x, x[:, 0], batch_size=task.ARGUMENTS.get("batch_size", 8), epochs=3, verbose=0)
+    model.fit(
+        x,
+        x[:, 0],
+        batch_size=task.ARGUMENTS.get("batch_size", 8),
+        epochs=3,
+        verbose=0,
+        callbacks=[warm_up],
+    )
 
 definition = traces[0].as_graph_def()
 functions = {f.signature.name: f for f in definition.library.function}

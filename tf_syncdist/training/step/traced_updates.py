@@ -16,10 +16,12 @@ class TracedUpdate:
     Attributes:
         apply: Emits the update, given the reduced gradients, the learning rate and, optionally, the
             indices of the variables that these gradients are for.
+        attributes: The optimizer's attributes, which are held so that their IDs stay unique.
         functions: The `tf.function`s that call `apply`, by the part of the update that they make.
     """
 
     apply: Callable
+    attributes: tuple = ()
     functions: dict[Hashable, Any] = dataclasses.field(default_factory=dict)
 
 
@@ -38,8 +40,6 @@ class TracedUpdates:
         if not is_builtin(optimizer):
             # Its code may depend on any Python state, which a retrace has to read again.
             return TracedUpdate(apply)
-        attributes = tuple(
-            value if isinstance(value, numbers.Number) else id(value)
-            for value in vars(optimizer).values()
-        )
-        return self._updates.setdefault((key, attributes), TracedUpdate(apply))
+        attributes = tuple(vars(optimizer).values())
+        settings = tuple(one if isinstance(one, numbers.Number) else id(one) for one in attributes)
+        return self._updates.setdefault((key, settings), TracedUpdate(apply, attributes))
