@@ -1,6 +1,11 @@
 """A trace with an unknown batch size replaces the static one only if no script can notice."""
 
+import collections
+import gc
+import importlib.util
+import logging
 import sys
+import weakref
 
 import keras
 import pytest
@@ -87,6 +92,40 @@ def test_type_tests_inside_libraries_are_harmless():
     layer = Attention()
     layer(tf.zeros([2, 3, 1]))
     assert not reads_size(lambda x: tf.gradients(layer(x), x), autograph=False)
+
+
+class Finalized:
+    def __del__(self):
+        size_or_default(1)
+
+
+def leave_garbage():
+    cycle = collections.deque()
+    cycle.append(cycle)
+    reference = weakref.ref(cycle, size_or_default)
+    del cycle
+    return reference, [[] for _ in range(200_000)]
+
+
+INCIDENTAL = {
+    "garbage_collection": leave_garbage,
+    "destructor": lambda: Finalized(),
+    "finalizer": lambda: weakref.finalize(set(), size_or_default, 1),
+    # pytest has an import hook and a log handler.
+    "import_hook": lambda: importlib.util.find_spec("a_missing_module"),
+    "log_handler": lambda: logging.getLogger(__name__).error("a message"),
+}
+
+
+@pytest.mark.parametrize("name", INCIDENTAL)
+def test_code_that_only_happens_to_run_during_the_trace_is_ignored(name):
+    def step(x):
+        size = keras.ops.shape(x)[0]
+        INCIDENTAL[name]()
+        return size
+
+    assert not reads_size(step, autograph=False)
+    assert gc.isenabled()
 
 
 def test_a_profiler_keeps_running_and_causes_a_static_trace():

@@ -5,6 +5,7 @@ Neither `isinstance` nor `type` consults the value that it tests, so the code it
 
 import dis
 import functools
+import gc
 import inspect
 import itertools
 import sys
@@ -18,6 +19,9 @@ _NAMES = frozenset(
 )
 # A `match` on a class, and Python 3.10's `try`.
 _INSTRUCTIONS = ("MATCH_CLASS", "SETUP_FINALLY")
+# Hooks that these modules call cannot change the graph. Whether they run depends on the history of
+# the process, so they would make workers choose different traces.
+_HOOK_CALLERS = ("_frozen_importlib", "importlib", "logging", "warnings", "weakref")
 
 
 @functools.lru_cache(maxsize=1024)
@@ -36,7 +40,8 @@ def can_test_types(code: CodeType) -> bool:
 class TypeTestWatch:
     """Examines those functions of a script that run on this thread between `start` and `stop`.
 
-    The functions that are running when the watch is created are exempt.
+    The functions that are running when the watch is created are exempt. So are finalizers, import
+    hooks and log handlers.
 
     Args:
         is_script: Returns whether the module with a given name belongs to the script.
@@ -46,7 +51,7 @@ class TypeTestWatch:
     def __init__(self, is_script: Callable[[str], bool], on_test: Callable[[], None]) -> None:
         self._is_script, self._on_test = functools.cache(is_script), on_test
         self._outer_frames = set(_running_frames())
-        self._is_started = False
+        self._is_started = self._was_collecting = False
 
     def start(self) -> None:
         if self._is_started:
@@ -57,18 +62,29 @@ class TypeTestWatch:
             return
         for frame in set(_running_frames()) - self._outer_frames:
             self._examine(frame, "call", None)
-        self._is_started = True
+        # The collector would run the clean-up code of arbitrary objects on this thread.
+        self._is_started, self._was_collecting = True, gc.isenabled()
+        gc.disable()
         sys.setprofile(self._examine)
 
     def stop(self) -> None:
         self._outer_frames.clear()
         if self._is_started:
             sys.setprofile(None)
+        if self._was_collecting:
+            gc.enable()
 
     def _examine(self, frame: FrameType, event: str, _: Any) -> None:
         if event == "call" and self._is_script(frame.f_globals.get("__name__", "")):
-            if can_test_types(frame.f_code):
+            if can_test_types(frame.f_code) and not self._is_in_hook():
                 self._on_test()
+
+    def _is_in_hook(self) -> bool:
+        return any(
+            frame.f_code.co_name == "__del__"
+            or frame.f_globals.get("__name__", "").partition(".")[0] in _HOOK_CALLERS
+            for frame in set(_running_frames()) - self._outer_frames
+        )
 
 
 def _running_frames() -> list[FrameType]:
