@@ -116,6 +116,18 @@ def changed_closure():
     return regression(lambda x: settings["scale"] * x, ROWS, lambda _: settings.update(scale=0.1))
 
 
+class UnlistedSettings(dict):
+    def __iter__(self):
+        raise NotImplementedError
+
+    items = keys = values = __iter__
+
+
+def changed_unreadable():
+    settings = UnlistedSettings(scale=1.0)
+    return regression(lambda x: settings["scale"] * x, ROWS, lambda _: settings.update(scale=0.1))
+
+
 def chief_traces_prediction():
     def predict(model):
         if not STRATEGY or STRATEGY.is_chief:
@@ -179,6 +191,7 @@ beside_plain.main(
         "branches_on_size": branches_on_size,
         "changed_momentum": changed_momentum,
         "changed_closure": changed_closure,
+        "changed_unreadable": changed_unreadable,
         "chief_traces_prediction": chief_traces_prediction,
         "gradient_needs_size": gradient_needs_size,
         "independent_functions": independent_functions,

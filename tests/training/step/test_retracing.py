@@ -18,6 +18,7 @@ CASES = {
         "branches_on_size",
         "changed_momentum",
         "changed_closure",
+        "changed_unreadable",
         "chief_traces_prediction",
         "gradient_needs_size",
         "independent_functions",

@@ -46,7 +46,8 @@ class TraceKeys:
     Args:
         needs_static_size: Returns whether the batch size must be static for all batches, as some
             loss corrections require.
-        hash_values: Returns a hash of the Python values that a trace of the step would contain.
+        hash_values: Returns a hash of the Python values that a trace of the step would contain, or
+            `None` if they are unknown.
 
     Attributes:
         first_size: The size of the first global batch; `None` before that batch.
@@ -55,7 +56,7 @@ class TraceKeys:
     """
 
     def __init__(
-        self, needs_static_size: Callable[[], bool], hash_values: Callable[[], int]
+        self, needs_static_size: Callable[[], bool], hash_values: Callable[[], int | None]
     ) -> None:
         self._needs_static_size = needs_static_size
         self.first_size: int | None = None
@@ -68,6 +69,7 @@ class TraceKeys:
     def record_general_trace(self, attempt: GeneralTrace) -> None:
         self.has_general_trace = attempt.is_exact
         self._traced_values = self._hash_values()
+        self._has_new_values = self._traced_values is None
 
     def for_element(self, element: Any) -> Any:
         """Returns an element of the input of `fit` with its key, if it needs one."""

@@ -12,12 +12,15 @@ from tf_syncdist.training.fingerprints.python_values import ValueWalk
 from tf_syncdist.training.tf_internals import adapter, variables
 
 
-def digest(model: keras.Model) -> int:
-    """Returns a hash of the settings of layers, optimizers and losses, and of what they read."""
+def digest(model: keras.Model) -> int | None:
+    """Returns a hash of the settings of layers, optimizers and losses, and of what they read.
+
+    Returns `None` if one of these objects cannot be read.
+    """
     walk = _StepWalk()
     optimizers = variables.optimizers_of(model).values()
     settings = walk.digest([*adapter.all_layers(model), *optimizers, model.loss])
-    return stable_hash([settings, sorted(walk.values.items())])
+    return None if walk.unreadable else stable_hash([settings, sorted(walk.values.items())])
 
 
 class _StepWalk(ValueWalk):
