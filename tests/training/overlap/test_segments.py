@@ -103,3 +103,36 @@ def test_gradients_and_state_are_those_of_one_function(middle, min_segments, on_
             assert value is None
         else:
             np.testing.assert_allclose(value, expected, rtol=1e-3, atol=1e-3)
+
+
+@pytest.mark.parametrize("slopes, is_shared", [([0.1] * 8, True), (np.arange(8) / 10, False)])
+def test_only_equal_segments_share_a_compiled_function(slopes, is_shared):
+    keras.utils.set_random_seed(0)
+    blocks = [[L.Dense(WIDTH), L.LeakyReLU(float(slope)), L.Dropout(0.5)] for slope in slopes]
+    model = keras.Sequential([keras.Input((WIDTH,)), *tf.nest.flatten(blocks)])
+    variables, pairs = [v.value for v in model.trainable_variables], []
+
+    def backward(x):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum(model(x, training=True) ** 2)
+        gradients = tape.gradient(loss, variables)
+        pairs[:] = [(v, [g]) for v, g in zip(variables, gradients, strict=True)]
+        return gradients
+
+    spec = tf.TensorSpec((None, WIDTH))
+    whole = tf.function(backward, jit_compile=True).get_concrete_function(spec)
+    split = tf.function(lambda x: call_in_segments(whole, [x], pairs), autograph=False)
+    split = split.get_concrete_function(spec)
+    calls = [op for op in split.graph.get_operations() if op.type.endswith("PartitionedCall")]
+    functions = {op.get_attr("f").name for op in calls}
+    assert len(calls) == 15
+    # A forward and a backward block, the one with the loss, and the one without an input gradient.
+    assert len(functions) == (4 if is_shared else 15)
+
+    x, seeds = tf.random.normal((4, WIDTH)), model.non_trainable_variables
+    initial = [seed.numpy() for seed in seeds]
+    expected = [*whole(x), *whole(x)]
+    for seed, value in zip(seeds, initial, strict=True):
+        seed.assign(value)
+    for found, gradient in zip([*split(x), *split(x)], expected, strict=True):
+        np.testing.assert_allclose(found, gradient, rtol=1e-3, atol=1e-3)

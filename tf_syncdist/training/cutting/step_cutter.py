@@ -1,11 +1,11 @@
 """Indexes the graph of a traced step, and emits subsets of its operations as stages."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.training.cutting import shape_values
+from tf_syncdist.training.cutting import shape_values, stage_signature
 from tf_syncdist.training.tf_internals import graph_parts
 
 # Tensors that earlier stages have computed, keyed by their names in the traced graph.
@@ -29,8 +29,9 @@ class StepCutter:
         self.nodes = graph_parts.in_order(definition.node)
         self._library = definition.library
         self.functions = {f.signature.name: f for f in self._library.function}
-        captured = {tensor.name for tensor in self.graph.internal_captures}
-        self.arguments = [t.name for t in self.graph.inputs if t.name not in captured]
+        self._captured = {inner.name: outer for outer, inner in self.graph.captures}
+        self._compiled: dict[Hashable, Callable] = {}
+        self.arguments = [t.name for t in self.graph.inputs if t.name not in self._captured]
         # Skip the identity operation that TensorFlow adds to each output.
         self.returned = [tensor.op.inputs[0] for tensor in self.graph.outputs]
 
@@ -48,24 +49,40 @@ class StepCutter:
     ) -> Callable[[Mapping[str, tf.Tensor]], Known]:
         """Like `emit`, but returns a function of the known tensors that emits one call.
 
+        Compiled stages that differ only in their inputs and variables call the same function.
+
         Args:
             nodes: The operations of the stage.
             fetches: The names of its outputs.
             compiles: Whether XLA compiles it.
             encoded: The tensors that pass between stages in the form of `shape_values.encode`.
         """
-        used = {name for node in nodes for name in graph_parts.inputs_of(node)}.union(fetches)
+        inputs = stage_signature.inputs(nodes, fetches)
         original = self.graph.get_tensor_by_name
 
-        def stage(known: Known) -> Known:
+        def stage(values: list[tf.Tensor]) -> list[tf.Tensor]:
+            known = dict(zip(inputs, values, strict=True))
             shapes = {n: shape_values.decode(known[n], original(n)) for n in known if n in encoded}
             outputs = self.emit(nodes, known | shapes, fetches)
             for name, tensor in outputs.items():
                 tensor.set_shape(original(name).shape)
-            return outputs | {n: shape_values.encode(outputs[n]) for n in outputs if n in encoded}
+            return [
+                shape_values.encode(outputs[n]) if n in encoded else outputs[n] for n in fetches
+            ]
 
         function = tf.function(stage, autograph=False, jit_compile=compiles)
-        return lambda known: function({name: known[name] for name in known if name in used})
+        if compiles:
+            static_shapes = tuple(str(original(name).shape) for name in (*inputs, *fetches))
+            key = (stage_signature.signature(nodes, fetches, encoded), static_shapes)
+            function = self._compiled.setdefault(key, function)
+
+        def call(known: Mapping[str, tf.Tensor]) -> Known:
+            # Variables are arguments too, because equal stages use different ones.
+            capture = tf.compat.v1.get_default_graph().capture
+            values = [known[n] if n in known else capture(self._captured[n]) for n in inputs]
+            return dict(zip(fetches, function(values), strict=True))
+
+        return call
 
     def pack(self, returned: Iterable[tf.Tensor]) -> Any:
         """Returns the values of `self.returned` in the structure of the function's result."""

@@ -5,6 +5,9 @@ from typing import Any
 
 import tensorflow as tf
 
+# A copy omits this attribute, which may refer to nodes that are not copied.
+COLOCATION = "_class"
+
 
 def name_of(given: str) -> str:
     """Returns the full tensor name for a `NodeDef` input, adding ":0" if it has no output index."""
@@ -54,7 +57,7 @@ def emit(
         copied = definition.node.add()
         copied.CopyFrom(node)
         copied.input[:] = inputs_of(node)
-        copied.attr.pop("_class", None)  # Colocation may refer to nodes that are not copied.
+        copied.attr.pop(COLOCATION, None)
     here = tf.compat.v1.get_default_graph()
     known = {inner.name: outer for outer, inner in graph.captures} | dict(given)
     used = {name for node in definition.node for name in node.input}.union(fetches)
