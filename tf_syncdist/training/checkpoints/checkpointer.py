@@ -328,6 +328,8 @@ class Checkpointer:
     def _announce(self, restored: Checkpoint, epochs: int) -> None:
         say(f"{resume_messages.position(restored, epochs)} from {self._path}")
         backups, path = self._backups, self._directory.path
+        if restored.owner is None:
+            say(resume_messages.unknown_call(path))
         if changes := backups.match.changes:
             say(resume_messages.despite_changes(changes, path))
         elif self._worker is not None and not backups.is_retry:

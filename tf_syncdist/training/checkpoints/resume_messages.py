@@ -35,6 +35,14 @@ def unchecked(restored: Checkpoint, call: BackupOwner) -> str:
     )
 
 
+def unknown_call(directory: str) -> str:
+    return (
+        "this backup is from version 0.1.0 and does not record its `fit` call. If a later call of "
+        "the script wrote it, the result will be wrong: in that case, stop the job and delete "
+        f"{directory} to train afresh"
+    )
+
+
 def despite_changes(changes: Sequence[str], directory: str) -> str:
     return (
         f"using the backup although it is from another run ({_listed(changes)}), so the result "
