@@ -50,13 +50,13 @@ def uninterrupted(tmp_path_factory):
     ("commit", "version", "saved_steps"),
     [("d285cc4", 1, 8), ("64c94d3b", 2, 10), ("f4f9b42e", 2, 10)],
 )
-def test_a_released_directory_resumes(commit, version, saved_steps, uninterrupted, tmp_path, caplog):
+def test_a_released_directory_resumes(commit, version, saved_steps, uninterrupted, tmp_path, capsys):
     folder = shutil.copytree(Path(__file__).parent / "released" / commit, tmp_path / "backups")
     (file,) = folder.iterdir()
     assert f"tf_syncdist backup {version}".encode() in file.read_bytes()
     weights, steps = fit(folder)
     assert steps == 16 - saved_steps
-    assert caplog.text.count("does not record its `fit` call") == 1
+    assert capsys.readouterr().err.count("does not record its `fit` call") == 1
     for own, expected in zip(weights, uninterrupted, strict=True):
         np.testing.assert_allclose(own, expected, atol=1e-5)
     assert b"tf_syncdist backup 4" in max(folder.iterdir()).read_bytes()
