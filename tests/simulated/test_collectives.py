@@ -64,8 +64,9 @@ class ScriptHost(FitHost):
 class ScriptJob(FitJob):
     host_type = ScriptHost
 
-    def __init__(self, seed, layout, script):
-        super().__init__(seed, Settings((), compute_seconds=0.5, **LAYOUTS[layout]), None)
+    def __init__(self, seed, layout, script, **options):
+        settings = Settings((), compute_seconds=0.5, **LAYOUTS[layout], **options)
+        super().__init__(seed, settings, None)
         self.script = script
 
     def _direct(self):
@@ -75,8 +76,8 @@ class ScriptJob(FitJob):
         self.world.stop()
 
 
-def run(seed, layout, script):
-    result = ScriptJob(seed, layout, script).run()
+def run(seed, layout, script, **options):
+    result = ScriptJob(seed, layout, script, **options).run()
     assert not result.wrong, "\n".join(map(str, result.log[-40:]))
 
 
@@ -183,3 +184,23 @@ def test_a_restarted_worker_reports_a_result_that_is_gone(monkeypatch):
 
     run(0, "hosts", script)
     assert outcomes[:4] == [5000] * 4 and "does not have that call's result" in outcomes[4]
+
+
+@pytest.mark.parametrize("seed", range(20 * len(SEEDS)))
+@pytest.mark.parametrize("layout", ["one host", "hosts"])
+def test_a_restarted_aggregator_waits_for_the_results_that_its_worker_replays(layout, seed):
+    """The restarted worker's first call can overtake the survivor's upload of that result."""
+    values, pending = [], {(0, "after")}
+
+    def script(host, place):
+        if place == "before":
+            values.append(host.calls.broadcast(host.job.world.now, "script", None))
+        elif (host.index, place) in pending:
+            pending.clear()
+            host.job.network.slow[1] = 0.5
+            host.job.world.at(0.001, host.kill_service)
+            host.job.world.at(0.001, host.kill_worker)
+            host.job.world.sleep(1.0)
+
+    run(seed, layout, script, workers=2)
+    assert values == [values[0]] * 3

@@ -325,9 +325,10 @@ class Leadership(JobPart):
         if (payload := self._uploads[worker].add(header.chunk, data)) is None:
             return
         result = StoredResult(header, [payload])
-        if self._restore_late is None:
+        if self.lifecycle.recovery is not None:
             self._collective_results.setdefault(result.key, result)
-        else:
+            self.lifecycle.recovery.on_collective_result(worker)
+        elif self._restore_late is not None:
             self._restore_late(result)
 
     def forget_snapshot(self, worker: int) -> bool:
@@ -365,8 +366,8 @@ class Leadership(JobPart):
         for stored in self._collective_results.values():
             collectives.restore(stored)
         if not self.shard.config.can_fail_over:
-            # Such a recovery ends with the last handshake, before that worker's results arrive.
-            # They cannot stem from a split brain, because the job has only one aggregator.
+            # Such a recovery needs no quorum, so a worker that reconnects later may hold further
+            # results. They cannot stem from a split brain, because the job has only one aggregator.
             self._restore_late = collectives.restore
         self._release_payloads()
         self.lifecycle.on_recovered(self._rounds.runs_over)

@@ -79,6 +79,8 @@ class Recovery:
         self._requested: dict[ResultKey, int] = {}
         self._fetched: set[ResultKey] = set()
         self._overdue: set[tuple[int, ResultKey]] = set()
+        # How many results of collectives each worker has announced, but not yet uploaded.
+        self._missing_collectives: dict[int, int] = {}
         self._fetching_since: float | None = None
         self._proposal: _Proposal | None = None
         self._confirmed: set[int] = set()
@@ -97,6 +99,10 @@ class Recovery:
         if not hello.HasField("snapshot"):
             return
         self.snapshots[worker] = hello.snapshot
+        # Without these results, a call that a restarted worker replays would count as skipped by
+        # the others. In a failover, they precede the worker's confirmation anyway.
+        if not self._config.can_fail_over:
+            self._missing_collectives[worker] = hello.snapshot.stored_collectives
         self._reported_lost.update(hello.lost)
         self._last_arrival_at = now
         # A worker that reconnects again and again must not keep a minority waiting forever.
@@ -107,6 +113,7 @@ class Recovery:
     def remove(self, worker: int) -> None:
         """Drops a disconnected worker's snapshot, takeover vote and pending result requests."""
         self.snapshots.pop(worker, None)
+        self._missing_collectives.pop(worker, None)
         self._confirmed.discard(worker)
         self._disconnected.add(worker)
         self._requested = {key: w for key, w in self._requested.items() if w != worker}
@@ -134,6 +141,11 @@ class Recovery:
         self._fetched.add(key)
         return True
 
+    def on_collective_result(self, worker: int) -> None:
+        """Counts the complete upload of a result that the worker's snapshot has announced."""
+        if self._missing_collectives.get(worker):
+            self._missing_collectives[worker] -= 1
+
     # Decisions.
 
     def advance(self, term: int, now: float) -> tuple[list[Send], bool]:
@@ -148,7 +160,7 @@ class Recovery:
             self._drop_overdue_requests()
             self._fetching_since = now
         requests = self._request_results()
-        if not self._requested.keys() <= self._fetched:
+        if not self._requested.keys() <= self._fetched or any(self._missing_collectives.values()):
             return requests, False
         if self._config.can_fail_over and self._config.is_coordinator:
             requests += self._propose(self.next_term(term), now)
@@ -283,5 +295,6 @@ class Recovery:
         return requests
 
     def _drop_overdue_requests(self) -> None:
+        self._missing_collectives.clear()
         for key in self._requested.keys() - self._fetched:
             self._overdue.add((self._requested.pop(key), key))

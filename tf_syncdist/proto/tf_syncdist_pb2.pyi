@@ -386,7 +386,7 @@ class Partner(_message.Message):
     def __init__(self, worker: _Optional[int] = ..., address: _Optional[str] = ..., is_done: bool = ...) -> None: ...
 
 class WorkerSnapshot(_message.Message):
-    __slots__ = ("aggregator", "step", "state", "term", "is_void", "held", "contributed", "late", "replayed", "missed", "variables", "nonfinite", "center_version", "center_fit", "center_revision")
+    __slots__ = ("aggregator", "step", "state", "term", "is_void", "held", "contributed", "late", "replayed", "missed", "variables", "nonfinite", "center_version", "center_fit", "center_revision", "stored_collectives")
     AGGREGATOR_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -402,6 +402,7 @@ class WorkerSnapshot(_message.Message):
     CENTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     CENTER_FIT_FIELD_NUMBER: _ClassVar[int]
     CENTER_REVISION_FIELD_NUMBER: _ClassVar[int]
+    STORED_COLLECTIVES_FIELD_NUMBER: _ClassVar[int]
     aggregator: int
     step: int
     state: JobState
@@ -417,7 +418,8 @@ class WorkerSnapshot(_message.Message):
     center_version: int
     center_fit: int
     center_revision: int
-    def __init__(self, aggregator: _Optional[int] = ..., step: _Optional[int] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., term: _Optional[int] = ..., is_void: bool = ..., held: _Optional[_Iterable[_Union[HeldStep, _Mapping]]] = ..., contributed: _Optional[int] = ..., late: _Optional[int] = ..., replayed: _Optional[int] = ..., missed: _Optional[int] = ..., variables: _Optional[_Iterable[int]] = ..., nonfinite: _Optional[int] = ..., center_version: _Optional[int] = ..., center_fit: _Optional[int] = ..., center_revision: _Optional[int] = ...) -> None: ...
+    stored_collectives: int
+    def __init__(self, aggregator: _Optional[int] = ..., step: _Optional[int] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., term: _Optional[int] = ..., is_void: bool = ..., held: _Optional[_Iterable[_Union[HeldStep, _Mapping]]] = ..., contributed: _Optional[int] = ..., late: _Optional[int] = ..., replayed: _Optional[int] = ..., missed: _Optional[int] = ..., variables: _Optional[_Iterable[int]] = ..., nonfinite: _Optional[int] = ..., center_version: _Optional[int] = ..., center_fit: _Optional[int] = ..., center_revision: _Optional[int] = ..., stored_collectives: _Optional[int] = ...) -> None: ...
 
 class HeldStep(_message.Message):
     __slots__ = ("step", "done", "all_reduces", "slices")

@@ -189,6 +189,10 @@ class Collectives(SessionPart):
             self._unread.append(result)
         return True
 
+    def add_to_snapshot(self, shard: ShardLink, snapshot: pb.WorkerSnapshot) -> None:
+        if shard.is_first:
+            snapshot.stored_collectives = sum(1 for _ in self._results)
+
     def give_stored(self, shard: ShardLink) -> None:
         for header, buffers in self._results if shard.is_first else ():
             for frame in chunks.frames(pb.ToAggregator(stored_collective=header), buffers):
