@@ -50,7 +50,9 @@ def uninterrupted(tmp_path_factory):
     ("commit", "version", "saved_steps"),
     [("d285cc4", 1, 8), ("64c94d3b", 2, 10), ("f4f9b42e", 2, 10)],
 )
-def test_a_released_directory_resumes(commit, version, saved_steps, uninterrupted, tmp_path, capsys):
+def test_a_released_directory_resumes(
+    commit, version, saved_steps, uninterrupted, tmp_path, capsys
+):
     folder = shutil.copytree(Path(__file__).parent / "released" / commit, tmp_path / "backups")
     (file,) = folder.iterdir()
     assert f"tf_syncdist backup {version}".encode() in file.read_bytes()
