@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tf_syncdist.cluster.departures import Ending
-from tf_syncdist.errors import NonFiniteGradientError, ServiceError
+from tf_syncdist.errors import BackupError, NonFiniteGradientError, ServiceError
 from tf_syncdist.training.job.script_ending import classify
 
 START = """
@@ -48,6 +48,7 @@ def test_only_the_last_line_counts(command, ending, has_run_out, tmp_path):
         (KeyboardInterrupt, None, True, Ending.INTERRUPTED),
         (None, KeyboardInterrupt, True, Ending.INTERRUPTED),
         (None, ServiceError, False, Ending.INTERRUPTED),
+        (None, BackupError, True, Ending.INTERRUPTED),
     ],
 )
 def test_an_ending_is_classified(uncaught, in_last_fit, has_run_out, expected):

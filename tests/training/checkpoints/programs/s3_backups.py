@@ -67,8 +67,9 @@ results = {"whole": fit("s3://bucket/whole"), "interrupted": fit("s3://bucket/di
 results["objects"] = objects()
 with enable_iam_authentication():
     results["denied"] = fit("s3://bucket/digits")
-results["resumed"] = fit("s3://bucket/digits")
 results["misspelled"] = fit("s3://bukcet/digits")
+# The last call must succeed, because a script that ends after a `BackupError` keeps its backups.
+results["resumed"] = fit("s3://bucket/digits")
 results["buckets"] = [bucket["Name"] for bucket in s3.list_buckets()["Buckets"]]
 
 
