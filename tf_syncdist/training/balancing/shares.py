@@ -14,7 +14,7 @@ Shares = tuple[int, ...]
 _SIMILAR = 1.15
 # Measured shares are small numbers that a user can copy. Rounding may cost this factor.
 _MAX_SHARE, _ROUNDING_COST = 24, 1.04
-# New shares cost a trace of the step, so they must save this fraction of a step, and this long.
+# New shares rebuild the input, so they must save this fraction of a step, and this long.
 _MIN_STEP_GAIN, _MIN_STEP_SECONDS = 0.08, 0.005
 # Unequal turns change the rounding of metrics, so they must save this long in an evaluation.
 _MIN_EVALUATION_SECONDS = 0.25
