@@ -16,6 +16,9 @@ _SLICE_SECONDS = 0.001
 _MIN_GAIN, _CLEAR_GAIN = 0.03, 0.25
 _RECENT_STEPS = 3
 _TRIAL_STEPS = 5
+# The first layered steps can be slow, for example because they are the first to run a deferred
+# update. So a trial that promises a clear gain cannot fail before it has had this many steps.
+_LONG_TRIAL_STEPS = 16
 # If no trial has started by this step, large buckets count as chosen.
 _SETTLED_STEP = 16
 # The initial and the longest interval between probes, and between unsuccessful trials.
@@ -112,7 +115,9 @@ class ScheduleChooser:
         """
         if first_step <= latest.step:
             return []
-        return self._from_layers(first_step) if latest.is_layered else self._to_layers(first_step)
+        if latest.is_layered:
+            return self._from_layers(first_step, layered_steps=first_step - latest.step)
+        return self._to_layers(first_step)
 
     def _to_layers(self, step: int) -> list[ScheduleChange]:
         promising = [cost for cost in self._large if cost.promised_gain > _MIN_GAIN]
@@ -129,20 +134,22 @@ class ScheduleChooser:
         self._to_beat = typical
         return self._switch(step, is_layered=True)
 
-    def _from_layers(self, step: int) -> list[ScheduleChange]:
+    def _from_layers(self, step: int, layered_steps: int) -> list[ScheduleChange]:
         if len(self._layered) < _TRIAL_STEPS:
             return []
         seconds = statistics.median(cost.seconds for cost in self._layered)
         wait = statistics.median(cost.wait_seconds for cost in self._layered)
-        to_beat, self._to_beat = self._to_beat, None
+        to_beat = self._to_beat
         # Layers never wait much longer, unless the link has become slower in the meantime.
         if to_beat is not None and seconds >= to_beat.seconds and wait < 2 * to_beat.wait_seconds:
+            if to_beat.promised_gain > _CLEAR_GAIN and layered_steps < _LONG_TRIAL_STEPS:
+                return []
             self._retry_at, self._retry_wait = step + self._retry_interval, 2 * to_beat.wait_seconds
             self._retry_interval = min(2 * self._retry_interval, _RETRY_STEPS[1])
-            self.choice = ScheduleChoice(False, to_beat, seconds)
+            self.choice, self._to_beat = ScheduleChoice(False, to_beat, seconds), None
             return self._switch(step, is_layered=False)
         if to_beat is not None:
-            self.choice = ScheduleChoice(True, to_beat, seconds)
+            self.choice, self._to_beat = ScheduleChoice(True, to_beat, seconds), None
         probe = self._large.pop() if self._large else None
         if probe is not None and (probe.seconds < seconds or probe.promised_gain <= _MIN_GAIN):
             self._probe_interval = _PROBE_STEPS[0]
