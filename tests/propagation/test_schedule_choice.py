@@ -59,6 +59,7 @@ def test_a_wait_that_is_cpu_time_costs_only_a_few_trials():
         (0.327, 0.628, 0.711, 0.506, 0.826),
         (0.397, 0.783, 0.333, 0.716, 1.383),
         (0.381, 0.657, 0.679, 0.709, 0.872),
+        # Synthetic: twice as many slow steps.
         (1.0,) * 10,
     ],
 )
