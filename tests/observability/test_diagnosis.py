@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_workers
-from tf_syncdist.observability.reports import Report, WorkerReport
+from tf_syncdist.observability.reports import Report, WorkerReport, notable_input_share
 from tf_syncdist.simulation.straggler_remedies import best_backup_workers, with_backup_workers
 from tf_syncdist.training.runtime.input_passes import InputTimes
 
@@ -62,7 +62,11 @@ def test_the_report_mentions_only_slow_input(epochs, first_read, read, is_slow):
             times.begin_run()
             times.end_run()
     worker = WorkerReport(0, 1, 0, 0, 0, 0, 0.0, 0, totals.step_seconds, totals.input_seconds)
-    assert ("waited for input" in str(Report(1, (worker,)))) == bool(times.notable_share) == is_slow
+    assert (
+        ("waited for input" in str(Report(1, (worker,))))
+        == bool(notable_input_share(*times.totals))
+        == is_slow
+    )
 
 
 @pytest.mark.parametrize("update_seconds", [0.0, 60.0])

@@ -7,6 +7,7 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
+from tf_syncdist.strategies.replica_input.input_advice import InputAdvice
 from tf_syncdist.training.balancing.share_option import ShareOption, check_equal_parts
 from tf_syncdist.training.checkpoints.checkpointer import Setting
 from tf_syncdist.training.checks import example_mixing
@@ -29,7 +30,7 @@ class ReplicaFitHooks(FitHooks):
 
     Attributes:
         preparer: How an elastic step prepares its rows of the current input, if it does.
-        prepares_whole_batches: Whether the current input could not be divided.
+        input_advice: Watches whether the current `fit` waits for input.
         why_input_moves_rows: Why the current input gives a worker other rows of each batch.
         division: Changes the workers' parts of the batch between the epochs of the current `fit`.
     """
@@ -51,9 +52,9 @@ class ReplicaFitHooks(FitHooks):
         self._shares = shares
         self.keys_traces = worker.member is not None
         self.changes_shares = shares.is_auto
-        self.has_batch_for_each_step = bool(tracer.capabilities.waits_for_all) and not deals_batches
+        self.has_batch_for_each_step = bool(tracer.capabilities.waits_for_all)
         self.preparer: Preparer | None = None
-        self.prepares_whole_batches = False
+        self.input_advice: InputAdvice | None = None
         self.why_input_moves_rows = ""
         self.division: FitDivision | None = None
         # The step count at which a single worker last averaged its devices' statistics.
@@ -157,20 +158,14 @@ class ReplicaFitHooks(FitHooks):
     def begin_epoch(self, epoch: int) -> None:
         if self.division is not None:
             self.division.begin_epoch(epoch)
-        waiting = self.worker.controller.input.times.notable_share
-        if self.prepares_whole_batches and waiting:
-            # The text changes with the percentage, so `say_once` alone would repeat it.
-            self.prepares_whole_batches = False
-            self.worker.say_once(
-                f"worker {self.worker.role.task_index} waited for input {100 * waiting:.0f} % of "
-                "the time, and every worker prepares every global batch in full. With "
-                'whole_batches=True, each of N workers prepares only every N-th batch; see "What '
-                'each worker prepares" in docs/input.md'
-            )
+        if self.input_advice is not None:
+            self.input_advice.begin_epoch()
 
     def end_batch(self, batch: int) -> None:
         if self.division is not None:
             self.division.end_batch(batch)
+        if self.input_advice is not None:
+            self.input_advice.end_batch()
 
     def end_epoch(self) -> None:
         if self.division is not None:

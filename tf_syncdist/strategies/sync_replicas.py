@@ -127,10 +127,10 @@ class SyncReplicasStrategy(KerasStrategy):
             the maximum number of workers.
         max_workers: With `elastic`, the maximum number of workers. Set it to admit workers that are
             not in the cluster spec. Default: the number of workers in the cluster spec.
-        whole_batches: Whether each of N workers prepares every N-th global batch in full; each
-            update then takes one piece from every worker's batch. Set it if training waits for
-            input that can only be prepared in whole batches; see docs/input.md. Default: `False`,
-            so each worker prepares its own examples of every batch.
+        whole_batches: Whether to divide the input at its source, so that each of N workers reads,
+            prepares and caches 1/N of it. Each example is used once per epoch, but in other batches
+            than in one process. Set it if training waits for input; see docs/input.md. Default:
+            `False`, so each worker takes its examples from the batches of one process.
         synchronize_batch_norm: Whether every `BatchNormalization` uses the statistics of the global
             batch, as in one process. It costs two all-reduces per layer and step, and cannot be
             combined with `backup_workers`, `cutoff` or `partial`. Default: `False`, so each worker
@@ -304,7 +304,6 @@ class SyncReplicasStrategy(KerasStrategy):
         chosen = given.in_cluster(role)
         self._pieces, self._chooses_pieces = chosen.pieces, given.pieces is None
         self._aggregate = chosen.parts_of_batch(role.num_workers)
-        self._slices_batches = not chosen.deals_batches
         self._is_input_for_fit = self._optimizer_sums_gradients = False
         self._has_loop_update = False
         config = functools.partial(chosen.session_config, role, type(self).__name__)
@@ -379,7 +378,10 @@ class SyncReplicasStrategy(KerasStrategy):
             is_elastic=bool(self._pieces),
             whole_batches=chosen.deals_batches,
             waits_for_all=waits_for_all(chosen.cutoff),
+            changes_shares=shares.is_auto,
         )
+        if chosen.whole_batches and chosen.elastic:
+            worker.say_once(input_warnings.ELASTIC_IGNORES_WHOLE_BATCHES)
         drops_examples = chosen.partial or not layout.waits_for_all
         self._division = InputDivision(worker, layout, shares, drops_examples, self._begin_input)
         worker.turn_policy = TurnPolicy(shares.shares, may_measure=not chosen.deterministic)
@@ -658,19 +660,22 @@ class SyncReplicasStrategy(KerasStrategy):
             call.static_batch_size = rows.static_size(dataset.element_spec)
             synchronizes = self._tracer.batch_statistics.synchronizes_all
             min_rows = 1 if synchronizes or not _normalizes_batches(call) else _NORMALIZED_ROWS
-            division = self._division.for_fit(dataset, order, call, found.plan, min_rows)
-            call.cleanup.enter_context(adapter.changed(self._hooks, {"division": division}))
+            of_fit = {
+                "division": self._division.for_fit(dataset, order, call, found, min_rows),
+                "input_advice": self._division.advice(call, found),
+            }
+            call.cleanup.enter_context(adapter.changed(self._hooks, of_fit))
         if found.plan.has_own_batches:
             self._hooks.why_input_moves_rows = (
                 "the auto-shard option of the dataset gives each worker whole batches, which are "
                 "split over consecutive updates. Remove that option, use "
                 "`distribute_datasets_from_function`, or remove `stateful=True`."
             )
-        self._hooks.preparer, self._hooks.prepares_whole_batches = (
-            found.preparer,
-            found.prepares_all,
-        )
-        return found.distribute(self._begin_input, call.seekable_start() if call else None)
+        self._hooks.preparer = found.preparer
+        share = found.distribute(self._begin_input, call.seekable_start() if call else None)
+        if call is not None:
+            call.cleanup.callback(share.close)
+        return share
 
     def _grouped(self, dataset: tf.data.Dataset, ends: bool) -> tuple[tf.data.Dataset, int]:
         if not self._hooks.is_elastic:

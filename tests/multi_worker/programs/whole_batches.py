@@ -1,79 +1,144 @@
-"""Trains on input that makes whole batches: as it is, then with each worker making its own."""
+"""Trains with `whole_batches=True`, and records the weight of each example in each update."""
 
 import time
-from typing import Any
 
 import keras
 import numpy as np
 import task
 import tensorflow as tf
 
-import tf_syncdist
+COUNT, BATCH, EPOCHS = 100, 8, 2
+BATCHES = -(-COUNT // BATCH)
+strategy = task.sync_replicas(bucket_bytes=2**20, **task.ARGUMENTS["options"])
+loaded = []
 
-BATCHES, BATCH_SIZE = 60, 4
 
-made: list[int] = []
-seen: list[int] = []
+def load(number):
+    loaded.extend(np.ravel(number).tolist())
+    return np.float32(number)[..., None], np.float32(number)
+
+
+def example(number):
+    x, y = tf.numpy_function(load, [number], [tf.float32] * 2)
+    return tf.reshape(x, [1]), tf.reshape(y, [])
+
+
+def examples():
+    return tf.data.Dataset.range(COUNT).shuffle(COUNT).map(example)
 
 
 class Batches(keras.utils.PyDataset):
-    """Takes much longer for a batch than a step does, even on a busy machine."""
+    def __init__(self, seconds=0.0):
+        super().__init__(workers=1 if seconds else 2)
+        self.order, self.seconds = np.arange(COUNT), seconds
 
-    def __len__(self) -> int:
+    def __len__(self):
         return BATCHES
 
-    def __getitem__(self, index: int) -> tuple[np.ndarray, np.ndarray]:
-        made.append(index)
-        time.sleep(0.1)
-        x = np.arange(BATCH_SIZE, dtype="float32")[:, None] + index * BATCH_SIZE
-        return x, np.zeros_like(x)
+    def __getitem__(self, index):
+        time.sleep(self.seconds)
+        return load(self.order[index * BATCH : (index + 1) * BATCH])
+
+    def on_epoch_end(self):
+        self.order = np.random.permutation(COUNT)
 
 
-def mix(x: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
-    def note(x: np.ndarray) -> np.ndarray:
-        made.append(int(x[0, 0]) // BATCH_SIZE)
-        return x[::-1]
+class Indexed:
+    def __len__(self):
+        return COUNT
 
-    mixed = tf.ensure_shape(tf.numpy_function(note, [x], x.dtype, stateful=False), (None, 1))
-    return mixed, tf.zeros_like(mixed)
-
-
-def mapped() -> tf.data.Dataset:
-    x = np.arange(BATCHES * BATCH_SIZE, dtype="float32")[:, None]
-    return tf.data.Dataset.from_tensor_slices(x).batch(BATCH_SIZE).map(mix, 1)
+    def __getitem__(self, index):
+        return load(index)
 
 
-class Notes(keras.layers.Layer):
-    """Passes its input through and notes it in training."""
+def torch_loader():
+    import torch
 
-    def call(self, inputs: tf.Tensor, training: bool = False) -> tf.Tensor:
-        def note(x: np.ndarray) -> np.int64:
-            seen.extend(int(i) for i in x[:, 0])
-            return np.int64(0)
-
-        if not training:
-            return inputs
-        with tf.control_dependencies([tf.numpy_function(note, [inputs], tf.int64)]):
-            return tf.identity(inputs)
+    return torch.utils.data.DataLoader(Indexed(), BATCH, shuffle=True)
 
 
-def trained(strategy: tf_syncdist.SyncReplicasStrategy, data: Any, epochs: int) -> dict[str, Any]:
+def grain_dataset():
+    import grain
+
+    return grain.MapDataset.source(Indexed()).shuffle(1).to_iter_dataset().batch(BATCH)
+
+
+def grain_loader():
+    import grain
+
+    sampler = grain.samplers.IndexSampler(COUNT, shuffle=True, num_epochs=1, seed=1)
+    operations = [grain.transforms.Batch(BATCH)]
+    return grain.DataLoader(data_source=Indexed(), sampler=sampler, operations=operations)
+
+
+def hugging_face():
+    import datasets
+
+    table = datasets.Dataset.from_dict({"x": range(COUNT), "y": range(COUNT)})
+    table.set_transform(lambda rows: dict(zip("xy", load(rows["x"]), strict=True)))
+    return table.to_tf_dataset(BATCH, "x", shuffle=True, label_cols="y")
+
+
+INPUTS = {
+    "cache": lambda: examples().cache().shuffle(30).batch(BATCH),
+    "unequal": lambda: examples().filter(lambda _, y: y < 30).batch(BATCH),
+    "empty part": lambda: examples().filter(lambda _, y: y < 2).batch(BATCH),
+    "static": lambda: examples().batch(10, drop_remainder=True),
+    "executions": lambda: examples().batch(BATCH),
+    "py_dataset": Batches,
+    "slow": lambda: Batches(seconds=0.3),
+    "torch": torch_loader,
+    "grain": grain_dataset,
+    "grain loader": grain_loader,
+    "datasets": hugging_face,
+}
+
+
+class Recorder(keras.Model):
+    """Row i of its weight is the gradient of update i, with one column for each example."""
+
+    def __init__(self):
+        super().__init__()
+        self.uses = self.add_weight(shape=(60, COUNT), initializer="zeros")
+
+    def call(self, x):
+        chosen = tf.one_hot(tf.cast(x[:, 0], "int32"), COUNT)
+        return tf.reduce_sum(chosen * self.uses[tf.cast(self.optimizer.iterations, "int32")], 1)
+
+
+def label(y_true, _):
+    return y_true
+
+
+def train(case):
     with strategy.scope():
-        model = keras.Sequential([keras.Input((1,)), Notes(), keras.layers.Dense(1)])
-        model.compile(keras.optimizers.SGD(1e-7), "mse")
-    made.clear()
-    seen.clear()
-    model.fit(data, epochs=epochs, verbose=0)
-    return {"made": sorted(made), "seen": sorted(seen)}
+        model = Recorder()
+        executions = 4 if case == "executions" else 1
+        model.compile(
+            keras.optimizers.SGD(1.0),
+            lambda _, y: -y,
+            None,
+            [label],
+            steps_per_execution=executions,
+        )
+    ends, begun = [0], []
+    watch = keras.callbacks.LambdaCallback(
+        on_epoch_end=lambda *_: ends.append(int(model.optimizer.iterations)),
+        on_train_batch_begin=lambda batch, logs: begun.append(batch),
+    )
+    data = INPUTS[case]()
+    more = {}
+    if case == "cache":
+        more = {"validation_data": load(np.arange(21)), "steps_per_epoch": BATCHES}
+    loaded.clear()
+    history = model.fit(data, epochs=EPOCHS, callbacks=[watch], verbose=0, **more)
+    uses = model.uses.numpy()
+    return {
+        "epochs": [uses[ends[epoch] : ends[epoch + 1]].tolist() for epoch in range(EPOCHS)],
+        "logs": history.history,
+        "begun": len(begun),
+        "loaded": len(loaded),
+    }
 
 
-def main() -> None:
-    strategy = tf_syncdist.SyncReplicasStrategy(**task.patience())
-    results = {"as_it_is": trained(strategy, Batches(), epochs=2)}
-    strategy = tf_syncdist.SyncReplicasStrategy(whole_batches=True, **task.patience())
-    results["py_dataset"] = trained(strategy, Batches(), epochs=1)
-    results["mapped"] = trained(strategy, mapped(), epochs=1)
-    task.write(strategy.worker_index, results)
-
-
-main()
+task.write(strategy.worker_index, {case: train(case) for case in task.ARGUMENTS["cases"]})

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data import repeated_work, sharding
 from tf_syncdist.training.data.batches.assignment import Assignment
 from tf_syncdist.training.data.batches.rotation import Rotation
 from tf_syncdist.training.data.division.divider import DivisionRequest
@@ -24,8 +24,8 @@ def test_the_parts_make_up_each_batch(workers, shares, repeats):
     for worker in range(workers):
         assignment = Assignment(workers, worker, workers, shares)
         request = DivisionRequest(assignment, RandomStreams(worker), repeats, with_shares=True)
-        divided = sharding.pieces_of_batches(rules_of(data), request, whole_batches=False)
-        assert not divided.prepares_all
+        divided = sharding.pieces_of_batches(rules_of(data), request)
+        assert not repeated_work.in_slices(data, divided.dataset)
         for batch, part in zip(batches, divided.dataset, strict=not repeats):
             batch += part.batch.numpy().tolist() if part.share else []
     assert batches == [batch.numpy().tolist() for batch in data]

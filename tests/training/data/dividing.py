@@ -1,6 +1,6 @@
 """Divides a dataset as one worker of a job would, without a job."""
 
-from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data import repeated_work, sharding
 from tf_syncdist.training.data.batches.assignment import Assignment
 from tf_syncdist.training.data.division.divider import DivisionRequest
 from tf_syncdist.training.data.division.rules import Rules
@@ -8,16 +8,21 @@ from tf_syncdist.training.data.division.streams import RandomStreams
 from tf_syncdist.training.data.order.randomness import Randomness
 
 
-def rules_of(dataset, whole_batches=False):
+def rules_of(dataset):
     dataset = sharding.in_order(dataset)
-    return Rules(dataset, Randomness(dataset, slices_batches=not whole_batches))
+    return Rules(dataset, Randomness(dataset))
 
 
-def divided(dataset, pieces, worker, workers, probe=None, whole_batches=False, **options):
+def divided(dataset, pieces, worker, workers, probe=None, **options):
     assignment = Assignment(pieces, worker, workers)
     request = DivisionRequest(assignment, RandomStreams(worker), probe=probe, **options)
-    return sharding.pieces_of_batches(rules_of(dataset, whole_batches), request, whole_batches)
+    return sharding.pieces_of_batches(rules_of(dataset), request)
 
 
 def divide(*args, **options):
     return divided(*args, **options).dataset
+
+
+def repeated_by_all(dataset):
+    """Names the functions that each of two workers would apply to all examples."""
+    return [*repeated_work.in_slices(dataset, divide(dataset, 2, 0, 2)).values()]

@@ -15,9 +15,10 @@ from tf_syncdist.training.data.input_plan import (
     ReplicaLayout,
     plan_input,
 )
+from tf_syncdist.training.data.sources.batch_turns import BatchTurns
 
 FIT, ARRAYS = FitInput(), FitInput(array_batches=7)
-OWN_PYTHON = FitInput(python_batches=7, creates_own_batches=True)
+OWN_PYTHON = FitInput(python_batches=7, creates_own_batches=True, turns=BatchTurns(7, 0, 2, 2))
 GPU = ReplicaLayout(2, ("/GPU:0", "/GPU:1"), has_gpus=True)
 
 
@@ -39,8 +40,8 @@ def test_the_plan_needs_no_tensorflow():
         (plan(ARRAYS, UNKNOWN_LENGTH), Division.SLICE, True),
         (plan(waits_for_all=False), Division.SLICE, True),
         (plan(None), Division.LOOP_SLICE, False),
-        (plan(whole_batches=True), Division.OWN_BATCHES, True),
-        (plan(OWN_PYTHON, UNKNOWN_LENGTH, whole_batches=True), Division.OWN_PYTHON_BATCHES, False),
+        (plan(ARRAYS, whole_batches=True), Division.SLICE, True),
+        (plan(OWN_PYTHON, UNKNOWN_LENGTH, whole_batches=True), Division.OWN_SOURCE, False),
         (plan(is_elastic=True), Division.PREPARED_IN_STEP, False),
         (plan(ARRAYS, is_elastic=True), Division.IN_STEP, True),
     ],

@@ -76,17 +76,3 @@ def test_batches_that_workers_do_not_divide_train_as_in_one_process(
     if losses and len(losses) == 2:
         means = np.transpose(plain[name]["means"])
         np.testing.assert_allclose([losses, accuracies], means, rtol=1e-5)
-
-
-def test_whole_batches_are_made_by_one_worker_each(tmp_path: Path) -> None:
-    job = run_job("whole_batches.py", tmp_path, workers=2)
-    batches, examples = set(range(60)), list(range(240))
-    # Keras looks at one or two more.
-    assert all({*found} == batches and len(found) < 124 for found in job.each("as_it_is", "made"))
-    hint = "With whole_batches=True, each of N workers prepares only every N-th batch"
-    assert job.logs["worker 0"].count(hint) == 1
-    for name in ("py_dataset", "mapped"):
-        assert sorted(sum(job.each(name, "seen"), [])) == examples
-        # Some are read ahead, and not used.
-        assert max(len(found) for found in job.each(name, "made")) <= 50
-        assert {*sum(job.each(name, "made"), [])} == batches

@@ -15,7 +15,7 @@ import tensorflow as tf
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.division.skip_control import SkipControl
 
-from .dividing import divide, divided
+from .dividing import divide, repeated_by_all
 
 Data = tf.data.Dataset
 SEED = 3
@@ -371,8 +371,7 @@ _module.augment = _Augmenter(np.random.default_rng(0))
     ],
 )
 def test_python_is_divided_if_its_calls_are_independent(function, parallel_calls, is_divided):
-    found = divided(_through_python(function, parallel_calls), 2, 0, 2)
-    assert found.prepares_all is not is_divided
+    assert bool(repeated_by_all(_through_python(function, parallel_calls))) is not is_divided
 
 
 def test_records_that_are_larger_than_their_result_are_parsed_before_the_buffer():
@@ -396,8 +395,8 @@ def test_records_that_are_larger_than_their_result_are_parsed_before_the_buffer(
 
 def test_a_map_that_shrinks_large_elements_stays_before_the_buffers():
     series = Data.from_tensors(np.zeros((1_000_000, 2))).repeat(22)
-    assert divided(series.map(lambda x: x[:4]).batch(6), 2, 0, 2).prepares_all
-    assert not divided(series.map(lambda x: x + 1).batch(6), 2, 0, 2).prepares_all
+    assert repeated_by_all(series.map(lambda x: x[:4]).batch(6))
+    assert not repeated_by_all(series.map(lambda x: x + 1).batch(6))
 
 
 @pytest.mark.parametrize("barrier", [lambda d: d, lambda d: d.filter(lambda _: True), Data.cache])

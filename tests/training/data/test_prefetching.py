@@ -3,7 +3,7 @@
 import pytest
 import tensorflow as tf
 
-from tf_syncdist.training.data.prefetching import DevicePrefetcher
+from tf_syncdist.training.data.batches.prefetching import DevicePrefetcher
 from tf_syncdist.training.tf_internals.datasets.lifetime import iterate
 
 

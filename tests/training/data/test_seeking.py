@@ -122,9 +122,7 @@ class Reader:
         data = (WITH_PASSES | OTHERS)[name]()
         is_arrays = name.startswith("arrays")
         self.is_finite = is_arrays or name == "finite"
-        self.order = order = InputOrder(
-            Inputs([] if is_arrays else [data]), 0, 1, layout != "whole"
-        )
+        self.order = order = InputOrder(Inputs([] if is_arrays else [data]), 0, 1, True)
         order.make_resumable(StoredOrder(state or {}, *divmod(step, STEPS)))
         order.adopt({})
         fit = FitInput(
@@ -142,6 +140,8 @@ class Reader:
                 data, order, fit, self.job, spread, assignment, elastic_batches.preparer_of
             )
             self.data = made.distribute(lambda: None, start)
+            # This worker reads its pieces without their weights, which need the other workers.
+            self.data.agreed = None
         self.iterator = None
 
     def read(self, count):

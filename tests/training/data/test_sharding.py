@@ -208,28 +208,3 @@ def test_a_common_order_is_new_in_each_epoch_and_alike_on_all_workers() -> None:
     other_fit = OrderedPyDataset(Numbers(), 6)
     other_fit.begin_epoch(0)
     assert list(other_fit) != seen[0]
-
-
-def test_whole_batches_are_prepared_by_one_worker_and_used_by_all() -> None:
-    """Where a `map` needs all of a batch, each worker makes every N-th one."""
-    prepared: list[int] = []
-
-    def mix(batch: tf.Tensor) -> tf.Tensor:
-        def note(batch: np.ndarray) -> np.ndarray:
-            prepared.append(len(batch))
-            return batch[::-1]
-
-        same = tf.numpy_function(note, [batch], batch.dtype, stateful=False)
-        same.set_shape(batch.shape)
-        return same
-
-    shares = []
-    for worker in range(2):
-        data = tf.data.Dataset.range(2400).batch(4).map(mix, 1).prefetch(1)
-        mine = divide(data, 2, worker, 2, whole_batches=True)
-        shares.append([batch.numpy().tolist() for batch in mine])
-    assert sorted(sum(sum(shares, []), [])) == list(range(2400))
-    assert {len(piece) for share in shares for piece in share} == {2}
-    assert shares[0][:2] == [[3, 2], [1, 0]] and shares[1][:2] == [[7, 6], [5, 4]]
-    # Each worker has read some batches ahead, as many as tf.data likes.
-    assert sum(prepared) <= 1.3 * 2400

@@ -7,16 +7,19 @@ import tensorflow as tf
 
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
+from tf_syncdist.strategies.replica_input.input_advice import InputAdvice
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
 from tf_syncdist.strategies.replica_input.unused_data import UnusedData
 from tf_syncdist.training.balancing.share_option import ShareOption
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.batches.assignment import Assignment
 from tf_syncdist.training.data.batches.rotation import Rotation
-from tf_syncdist.training.data.input_plan import InputPlan, InputStart, ReplicaLayout
+from tf_syncdist.training.data.input_plan import Division, InputStart, ReplicaLayout
 from tf_syncdist.training.data.iterators import WorkerDataset
 from tf_syncdist.training.data.order.input_order import InputOrder
 from tf_syncdist.training.data.order.shuffles import SHUFFLES
+from tf_syncdist.training.data.sources import torch_loaders
+from tf_syncdist.training.data.sources.source_plan import has_fixed_parts
 from tf_syncdist.training.data.training_input import ReplicaInput
 from tf_syncdist.training.elastic import elastic_batches
 from tf_syncdist.training.job.worker import Worker
@@ -25,6 +28,9 @@ from tf_syncdist.training.tf_internals import variables
 from tf_syncdist.training.tf_internals.datasets import nodes
 
 _OWN_DATA = "each worker reads its own data"
+_FIXED_PARTS = (
+    "`whole_batches=True` gives it the same part of a cached or unshuffled input in each epoch"
+)
 
 
 class InputDivision:
@@ -66,7 +72,7 @@ class InputDivision:
             rotation=self._rotation(dataset, call),
         )
         fit = None if call is None else call.fit_input()
-        return ReplicaInput(
+        divided = ReplicaInput(
             dataset,
             order,
             fit,
@@ -75,6 +81,22 @@ class InputDivision:
             assignment,
             elastic_batches.preparer_of,
         )
+        if divided.plan.division is Division.OWN_SOURCE:
+            if call is not None:
+                call.has_own_batches = True
+            drops_same = _has_fixed_parts(divided, call) and not self._layout.waits_for_all
+            self.unused_data.why_fixed = _FIXED_PARTS if drops_same else ""
+        return divided
+
+    def advice(self, call: KerasCall, divided: ReplicaInput) -> InputAdvice:
+        def find_conflict() -> str:
+            if self._layout.is_elastic:
+                return "`elastic=True`"
+            if self._shares:
+                return "`worker_shares`"
+            return "`stateful=True`" if variables.recurrent_states(call.model) else ""
+
+        return InputAdvice(self._worker, call, divided, find_conflict)
 
     def use_own_data(self) -> None:
         """Records that the script has created this worker's input itself."""
@@ -85,18 +107,20 @@ class InputDivision:
         dataset: tf.data.Dataset,
         order: InputOrder,
         call: KerasCall,
-        plan: InputPlan,
+        divided: ReplicaInput,
         min_rows: int,
     ) -> FitDivision | None:
         """Returns what changes the division between epochs, if the job can do that.
 
         Automatic shares leave each worker at least `min_rows` examples of a batch.
         """
-        worker = self._worker
+        worker, plan = self._worker, divided.plan
         if self._layout.is_elastic:
             return None
         is_movable = not (plan.has_own_batches or variables.recurrent_states(call.model))
         varies = _is_shuffled(call.data, call) and bool(call.examples or not plan.has_own_batches)
+        if plan.division is Division.OWN_SOURCE:
+            varies = not _has_fixed_parts(divided, call)
         can_rotate = is_movable and not (call.arguments.get("steps_per_epoch") or call.is_legacy)
         missing = MissingShares(
             worker,
@@ -108,7 +132,9 @@ class InputDivision:
         size = call.global_batch_size or 32 * worker.role.num_workers
         auto = AutoShares(worker, min_rows / size) if self._shares.is_auto else None
         divide = functools.partial(self._distribute, dataset, order, call)
-        return FitDivision(worker.session, call, plan, divide, missing, auto)
+        repeats_parts = divided.source is not None and not varies
+        warn = worker.say_once if repeats_parts else None
+        return FitDivision(worker.session, call, plan, divide, missing, auto, warn)
 
     def _distribute(
         self,
@@ -141,9 +167,17 @@ class InputDivision:
             is_stateful = any(map(variables.is_recurrent_state, self._worker.registry.alive()))
         else:
             is_stateful = bool(variables.recurrent_states(call.model))
-            if call.fit_input().creates_own_batches and not call.arguments["x"].shuffles:
-                return "each worker creates its own batches of an unshuffled `PyDataset`"
         return "a stateful RNN keeps its part of each batch" if is_stateful else ""
+
+
+def _has_fixed_parts(divided: ReplicaInput, call: KerasCall | None) -> bool:
+    """Returns whether a worker may get the same part of a divided source in every epoch."""
+    if divided.source is not None:
+        return has_fixed_parts(divided.source)
+    assert call is not None
+    if torch_loaders.is_loader(call.data):
+        return not torch_loaders.is_shuffled(call.data)
+    return not getattr(call.arguments["x"], "shuffles", False)
 
 
 def _is_shuffled(data: object, call: KerasCall | None) -> bool:

@@ -7,6 +7,7 @@ import tensorflow as tf
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
 from tf_syncdist.training.balancing.shares import Shares
+from tf_syncdist.training.data import input_warnings
 from tf_syncdist.training.data.division import rules
 from tf_syncdist.training.data.input_plan import InputPlan, InputStart, position_after
 from tf_syncdist.training.data.iterators import WorkerDataset
@@ -19,6 +20,8 @@ from tf_syncdist.transport.session.session import Session
 _MAX_REREAD_EPOCHS = 3
 # Automatic shares are first chosen after this many steps, because an epoch may take hours.
 _TRIAL_STEPS = 10
+# The job warns if it uses some examples this many times as often as others.
+_MAX_IMBALANCE = 1.05
 
 
 class FitDivision:
@@ -31,6 +34,7 @@ class FitDivision:
         divide: Returns the input with the session's shares, for a shift and a start.
         missing: Chooses the shift.
         auto: Chooses the shares, unless they are constant.
+        warn_of_parts: If the workers have fixed parts of a source, logs that their sizes differ.
     """
 
     def __init__(
@@ -41,11 +45,12 @@ class FitDivision:
         divide: Callable[[int, InputStart], WorkerDataset],
         missing: MissingShares,
         auto: AutoShares | None,
+        warn_of_parts: Callable[[str], None] | None,
     ) -> None:
         self._session, self._call, self._plan, self._divide = session, call, plan, divide
         self._missing, self._auto = missing, auto
         self._shares, self._shift = session.worker_shares, 0
-        self._is_on_trial = False
+        self._is_on_trial, self._warn_of_parts = False, warn_of_parts
 
     def begin_epoch(self, epoch: int) -> None:
         call = self._call
@@ -75,6 +80,11 @@ class FitDivision:
 
     def end_epoch(self) -> None:
         self._missing.end_epoch()
+        if self._warn_of_parts is not None and self._call.epoch_iterator is not None:
+            ratio = epoch_iterators.dataset_of(self._call.epoch_iterator).seeker.imbalance()
+            if ratio > _MAX_IMBALANCE:
+                self._warn_of_parts(input_warnings.unequal_parts(ratio))
+                self._warn_of_parts = None
 
     def _can_change_early(self) -> bool:
         fit, data = self._call.fit_input(), self._call.data

@@ -9,6 +9,7 @@ import dataclasses
 import enum
 
 from tf_syncdist.training.data import input_warnings
+from tf_syncdist.training.data.sources.batch_turns import BatchTurns
 
 # The value of `tf.data.UNKNOWN_CARDINALITY`. An infinite dataset has -1.
 UNKNOWN_LENGTH = -2
@@ -21,7 +22,9 @@ class FitInput:
     Attributes:
         array_batches: The number of batches in an epoch, if the input is arrays.
         python_batches: The number of batches, if the input is a `PyDataset` of known length.
-        creates_own_batches: Whether this worker creates only its share of those.
+        creates_own_batches: Whether this worker creates only its part of a Python input.
+        turns: That part, if the input has numbered batches.
+        is_python: Whether the input is neither arrays nor a tf.data pipeline.
         is_generator: Whether the input is a Python generator or an endless `PyDataset`.
         steps_per_epoch: The argument of `fit`.
         steps_per_execution: The argument of `compile`.
@@ -31,6 +34,8 @@ class FitInput:
     array_batches: int | None = None
     python_batches: int | None = None
     creates_own_batches: bool = False
+    turns: BatchTurns | None = None
+    is_python: bool = False
     is_generator: bool = False
     steps_per_epoch: int | None = None
     steps_per_execution: int = 1
@@ -76,11 +81,13 @@ class DatasetFacts:
         length: Its cardinality.
         is_per_worker: Whether its auto-shard policy gives each worker other data.
         is_unsharded: Whether that policy is `OFF`.
+        is_cut: Whether the strategy divides it at its source.
     """
 
     length: int
     is_per_worker: bool = False
     is_unsharded: bool = False
+    is_cut: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
@@ -92,8 +99,9 @@ class ReplicaLayout:
         devices: This worker's devices.
         has_gpus: Whether they are GPUs.
         is_elastic: Whether the assignment of pieces to workers is recomputed in each step.
-        whole_batches: Whether each worker prepares whole batches.
+        whole_batches: Whether inputs are divided at their source where that is possible.
         waits_for_all: Whether every round waits for all workers.
+        changes_shares: Whether the sizes of the workers' parts follow their speeds.
     """
 
     pieces: int
@@ -102,6 +110,7 @@ class ReplicaLayout:
     is_elastic: bool = False
     whole_batches: bool = False
     waits_for_all: bool = True
+    changes_shares: bool = False
 
 
 class Division(enum.Enum):
@@ -110,7 +119,7 @@ class Division(enum.Enum):
     SLICE = "a slice of each global batch"
     LOOP_SLICE = "a slice of each global batch, which is empty if there are too few examples"
     OWN_BATCHES = "whole batches, each split over consecutive steps"
-    OWN_PYTHON_BATCHES = "its own batches of the PyDataset, each split over consecutive steps"
+    OWN_SOURCE = "the batches of its part of the source, each split over consecutive steps"
     IN_STEP = "each global batch, which the step slices"
     PREPARED_IN_STEP = "each global batch, of which the step prepares its slices if possible"
 
@@ -162,6 +171,8 @@ class InputPlan:
         replayed: What happens to the batches of replayed steps.
         reading: How the result is iterated.
         warning: Says how the epochs differ from those of one process, or is empty.
+        agrees_on_sizes: Whether workers exchange the sizes of their pieces; see `step_sizes.py`.
+        is_open_ended: Whether that exchange, and not a number of steps, ends each epoch.
     """
 
     batches: int
@@ -171,11 +182,13 @@ class InputPlan:
     replayed: ReplayedInput
     reading: Reading
     warning: str
+    agrees_on_sizes: bool = False
+    is_open_ended: bool = False
 
     @property
     def agrees_on_end(self) -> bool:
-        """Whether the workers must agree on the step at which a pass ends."""
-        return self.batches == UNKNOWN_LENGTH
+        """Whether the workers need the aggregator to choose the step at which a pass ends."""
+        return self.batches == UNKNOWN_LENGTH and not self.agrees_on_sizes
 
     @property
     def repeats(self) -> bool:
@@ -193,8 +206,8 @@ class InputPlan:
 
 def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) -> InputPlan:
     """Returns the plan for a dataset. `fit` is `None` in a custom loop."""
-    has_own_batches = data.is_per_worker or layout.whole_batches
-    division = _division(fit, layout, has_own_batches)
+    division = _division(data, fit, layout)
+    has_own_batches = data.is_per_worker or division is Division.OWN_SOURCE
     if fit is None:
         return InputPlan(
             data.length,
@@ -205,9 +218,9 @@ def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) 
             reading=Reading(),
             warning="",
         )
-    known = fit.python_batches if fit.creates_own_batches else fit.array_batches
+    known = fit.turns.total if fit.turns else fit.array_batches
     batches = data.length if known is None else known
-    return InputPlan(
+    plan = InputPlan(
         batches,
         division,
         has_own_batches,
@@ -216,16 +229,43 @@ def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) 
         reading=_reading(fit, layout, batches, has_own_batches),
         warning=_warning(data, fit, layout, batches),
     )
+    if division is Division.OWN_SOURCE and can_agree_on_sizes(fit, layout):
+        return _with_agreed_sizes(plan, fit, layout)
+    return plan
 
 
-def _division(fit: FitInput | None, layout: ReplicaLayout, has_own_batches: bool) -> Division:
-    if fit is not None and fit.creates_own_batches:
-        return Division.OWN_PYTHON_BATCHES
+def can_agree_on_sizes(fit: FitInput | None, layout: ReplicaLayout) -> bool:
+    """Returns whether the strategy hands each batch to its step, and may wait for all workers."""
+    return fit is not None and not fit.is_legacy and layout.waits_for_all
+
+
+def _with_agreed_sizes(plan: InputPlan, fit: FitInput, layout: ReplicaLayout) -> InputPlan:
+    # With `steps_per_epoch`, Keras relies on the dataset's length, so a worker repeats its part.
+    is_open_ended = not (fit.steps_per_epoch or fit.turns)
+    reading = dataclasses.replace(
+        plan.reading,
+        steps_per_iteration=None if is_open_ended else plan.reading.steps_per_iteration,
+        counts_steps=False,
+        is_for_fit=True,
+        prefetch_devices=layout.devices if layout.has_gpus else (),
+    )
+    return dataclasses.replace(
+        plan,
+        replayed=ReplayedInput.SKIPPED,
+        reading=reading,
+        agrees_on_sizes=True,
+        is_open_ended=is_open_ended,
+    )
+
+
+def _division(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) -> Division:
+    if data.is_cut or (fit is not None and fit.creates_own_batches):
+        return Division.OWN_SOURCE
     if layout.is_elastic:
         has_pipeline = fit is not None and not fit.is_legacy and fit.array_batches is None
-        can_defer = has_pipeline and not has_own_batches
+        can_defer = has_pipeline and not data.is_per_worker
         return Division.PREPARED_IN_STEP if can_defer else Division.IN_STEP
-    if has_own_batches:
+    if data.is_per_worker:
         return Division.OWN_BATCHES
     return Division.LOOP_SLICE if fit is None else Division.SLICE
 
@@ -254,7 +294,7 @@ def _reading(fit: FitInput, layout: ReplicaLayout, batches: int, has_own_batches
         # Keras counts the steps of an epoch itself, but not those within one execution.
         counts_steps=fit.steps_per_execution > 1,
         is_for_fit=fit.reads_single_steps,
-        batches_per_epoch=batches if fit.creates_own_batches else None,
+        batches_per_epoch=batches if fit.turns else None,
         prefetch_devices=layout.devices if prefetches else (),
     )
 

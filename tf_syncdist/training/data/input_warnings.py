@@ -38,6 +38,34 @@ def shorter_passes(pieces: int, workers: int) -> str:
     )
 
 
+def other_steps(steps: int, batches: int) -> str:
+    return (
+        f"with `whole_batches=True`, an epoch has {steps} steps instead of {batches}, because the "
+        "workers' parts do not fill whole batches. Each example is still used once, but a "
+        f"learning-rate schedule that counts steps should expect {steps} per epoch. {_SEE}"
+    )
+
+
+def unequal_parts(ratio: float) -> str:
+    return (
+        f"with `whole_batches=True`, each worker repeats its own part of the data, and one part is "
+        f"{100 * (ratio - 1):.0f} % larger than another, so its examples are used less often. "
+        f"Remove `repeat` and `steps_per_epoch`, or `whole_batches`. {_SEE}"
+    )
+
+
+def empty_part(worker: int) -> str:
+    return (
+        "With `whole_batches=True`, each worker needs at least one batch. Received: an input whose "
+        f"part for worker {worker} is empty. Shuffle before filtering, or remove `whole_batches`."
+    )
+
+
+ELASTIC_IGNORES_WHOLE_BATCHES = (
+    "`whole_batches=True` has no effect with `elastic=True`, because any worker may have to "
+    "compute any example. To divide the input at its source, remove `elastic`, and pass "
+    "`--max_restarts` to the launcher"
+)
 TOO_FEW_BATCHES = (
     "with backup workers, a step reads more batches than the input has, so an update may hold some "
     "examples twice and lack others. Use a smaller batch size, or no backup workers"

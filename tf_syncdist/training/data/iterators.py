@@ -11,11 +11,12 @@ import tensorflow as tf
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.batches import rows
 from tf_syncdist.training.data.batches.elements import map_elements
+from tf_syncdist.training.data.batches.prefetching import DevicePrefetcher
 from tf_syncdist.training.data.division.skip_control import SkipControl
 from tf_syncdist.training.data.input_plan import InputStart, Reading
 from tf_syncdist.training.data.passes import Passes
-from tf_syncdist.training.data.prefetching import DevicePrefetcher
 from tf_syncdist.training.data.seeker import Seeker
+from tf_syncdist.training.data.sources.piece_reader import AgreedInput, PieceReader
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.datasets import lifetime
 
@@ -43,6 +44,7 @@ class WorkerDataset(_KnownToKeras):
         seeker: Opens each iterator at its position, if training can resume within the input.
         skip_control: Skips the batches of replayed steps without preparing them.
         spec: The structure of the program's batches, if the elements are something else.
+        agreed: Weights the pieces of workers that have their own batches.
         on_wait: Called with the seconds that `fit` has waited for each batch.
         shorten_pass: Tells Keras how many batches of the current pass it will not see.
     """
@@ -54,6 +56,7 @@ class WorkerDataset(_KnownToKeras):
     seeker: Seeker | None = None
     skip_control: SkipControl | None = None
     spec: Any = None
+    agreed: AgreedInput | None = None
     on_wait: Callable[[float], None] = lambda seconds: None
     shorten_pass: Callable[[int], None] = lambda batches: None
 
@@ -88,20 +91,31 @@ class WorkerDataset(_KnownToKeras):
     def restart_after(self, epochs: int) -> None:
         """Makes the next iteration open the input again, at the position after some epochs."""
         assert self.passes is not None
-        self._continued, self._next_start = None, InputStart(epochs)
-        self.__dict__.pop("_rest", None)
+        self.close()
+        self._next_start = InputStart(epochs)
         self.passes.restart()
 
     def _begin(self, steps: int) -> tf.data.Iterator:
         """Returns a new iterator over this worker's input, without the batches of `steps` steps."""
-        if self.passes is None:
-            elements = lifetime.iterate(self.dataset)
-        elif tf.executing_eagerly():
-            elements = self.passes.iterate(self._open(self.passes, steps))
-        else:
-            elements = iter(self.passes.emit_next_pass(self.dataset))
         devices = self.reading.prefetch_devices
+        if self.agreed is not None and self.passes is not None:
+            # A worker that replays all steps of a pass never opens it.
+            self.passes.mark_used()
+            return PieceReader(self.agreed, self._iterate, steps, devices)
+        elements = self._iterate(steps)
         return DevicePrefetcher(elements, devices) if devices else elements
+
+    def _iterate(self, steps: int) -> tf.data.Iterator:
+        if self.passes is None:
+            return lifetime.iterate(self.dataset)
+        if tf.executing_eagerly():
+            return self.passes.iterate(self._open(self.passes, steps))
+        return iter(self.passes.emit_next_pass(self.dataset))
+
+    def close(self) -> None:
+        """Drops the iterator that persists across epochs, which would keep reading ahead."""
+        self._continued = None
+        self.__dict__.pop("_rest", None)
 
     def _open(self, passes: Passes, steps: int) -> tf.data.Dataset:
         if self.seeker is None:
@@ -195,7 +209,9 @@ class FitIterator(Iterator):
             return self._peeked.pop()
         elements, started = self._elements, time.monotonic()
         batch = self._read(elements)
-        self._source.on_wait(time.monotonic() - started)
+        # A `PieceReader` also waits for the other workers.
+        is_agreed = isinstance(elements, PieceReader)
+        self._source.on_wait(elements.read_seconds if is_agreed else time.monotonic() - started)
         return batch
 
     def _read(self, elements: tf.data.Iterator) -> Any:

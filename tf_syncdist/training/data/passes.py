@@ -33,7 +33,7 @@ class Passes:
         pipeline: Builds the dataset of each pass.
         count_steps: Returns how many steps the worker has done.
         check: Compares the workers' batches.
-        creates_own: Whether each worker creates only its own batches of a `PyDataset`.
+        creates_own: Whether the input's Python code runs only on this worker's part.
         can_checkpoint: Whether an iterator has no state outside of TensorFlow.
         rotation: Shifts the workers' pieces in each pass.
         own_states: The states of the random generators that dividing has added to the pipeline.

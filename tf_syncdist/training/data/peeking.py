@@ -10,7 +10,7 @@ from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.batches.elements import map_elements, no_autograph, python_int
 from tf_syncdist.training.data.order.input_order import InputOrder
 from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
-from tf_syncdist.training.tf_internals.datasets import lifetime, nodes
+from tf_syncdist.training.tf_internals.datasets import lifetime, nodes, private_caches
 
 
 def read_first(
@@ -52,6 +52,13 @@ def read_first(
     if count != tf.data.UNKNOWN_CARDINALITY:
         both = both.apply(tf.data.experimental.assert_cardinality(count))
     return first, both
+
+
+def first_without_caches(dataset: tf.data.Dataset, order: InputOrder) -> Any:
+    """Returns a batch of a pipeline that can be read again, or `None`, and fills no cache."""
+    ordered = sharding.in_order(dataset)
+    uncached = private_caches.without_caches(ordered)
+    return next(lifetime.iterate(OrderedPipeline(order, ordered).for_pass(uncached, 0)), None)
 
 
 def continued(first: Any, iterator: tf.data.Iterator) -> tf.data.Dataset:

@@ -9,6 +9,7 @@ import numpy as np
 
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.training.data.order.python_code import seeded_generators, state_of
+from tf_syncdist.training.data.sources.batch_turns import BatchTurns
 
 
 class OrderedPyDataset(keras.utils.PyDataset):
@@ -18,10 +19,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
         dataset: The program's dataset.
         seed: Determines the order of every pass.
         shuffles: Whether the batches are shuffled.
-        share: This worker's index, and the number of workers among which whole batches are
-            assigned round-robin. A worker creates only its own batches.
-        pieces: Over how many steps each of those batches is split. With backup workers, that is
-            less than the number of workers, so an epoch repeats some batches.
+        turns: The batches that this worker creates; by default, all.
         is_replayed: Returns whether a step is certain to be replayed, so that any batch will do.
         share_random_state: Called with the epoch before the dataset's `on_epoch_end`, which often
             shuffles with the global generators.
@@ -32,13 +30,12 @@ class OrderedPyDataset(keras.utils.PyDataset):
         dataset: keras.utils.PyDataset,
         seed: int,
         shuffles: bool = True,
-        share: tuple[int, int] = (0, 1),
-        pieces: int = 1,
+        turns: BatchTurns | None = None,
         is_replayed: Callable[[int], bool] | None = None,
         share_random_state: Callable[[int], None] = lambda epoch: None,
     ) -> None:
         super().__init__(dataset.workers, dataset.use_multiprocessing, dataset.max_queue_size)
-        self.share, self._pieces = share, pieces
+        self._turns, self._pieces = turns, turns.pieces if turns else 1
         self._dataset = dataset
         self._seed = seed
         self.shuffles = shuffles
@@ -118,7 +115,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
 
     @property
     def num_batches(self) -> int:
-        return -(-self._dataset.num_batches // self._pieces)
+        return self._turns.num_batches if self._turns else self._dataset.num_batches
 
     @property
     def total_batches(self) -> int:
@@ -135,8 +132,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
         if self._is_replayed and self._last is not None and self._first_step is not None:
             if self._is_replayed(self._first_step + (index + 1) * self._pieces - 1):
                 return self._last
-        worker, num_workers = self.share
-        number = (index * num_workers + worker) % len(self._order)
+        number = (self._turns.batch_at(index) if self._turns else index) % len(self._order)
         batch = self._dataset[int(self._order[number])]
         self._last = batch if self._is_replayed else None
         return batch

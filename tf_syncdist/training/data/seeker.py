@@ -73,6 +73,7 @@ class Seeker:
         job: The job; `None` for a single worker.
         is_aligned: Whether all workers read the same batch in a step, unlike with a cutoff.
         skips_replayed: Whether `own` already skips the batches of replayed steps.
+        only_seeks: Whether the reader handles replayed steps and the end of `own` itself.
     """
 
     start: InputStart
@@ -86,6 +87,7 @@ class Seeker:
     job: JobSteps | None = None
     is_aligned: bool = True
     skips_replayed: bool = False
+    only_seeks: bool = False
 
     def __post_init__(self) -> None:
         self._order = self.passes.order
@@ -110,6 +112,11 @@ class Seeker:
         if self.repeats:
             return InputPosition(0, passes * self.batches + batches), batches
         return InputPosition(passes, batches), batches
+
+    def imbalance(self) -> float:
+        """See `PassLengths.imbalance`."""
+        self._marks.refresh()
+        return self._lengths.imbalance(self.own)
 
     def open(
         self, whole: tf.data.Dataset, steps: int, is_read: bool
@@ -151,7 +158,9 @@ class Seeker:
     @property
     def _is_catching_up(self) -> bool:
         job = self.job
-        if job is None or not (self.start.is_late and self.is_aligned) or self._is_py_dataset:
+        if job is None or not (self.start.is_late and self.is_aligned):
+            return False
+        if self._is_py_dataset or self.only_seeks:
             return False
         # A custom loop might take several steps for a batch, and would then end its pass early.
         counts_batches = self.fit is not None or self.batches == tf.data.INFINITE_CARDINALITY
@@ -189,7 +198,8 @@ class Seeker:
         """Returns an iterator, and whether it is at `position` instead of at a new pass."""
         found = self._reach(position.steps - origin + lead, origin)
         # A rejoining worker that reported the end of its input would end the job's epoch.
-        if found is not None and found.has_ended and self.start.is_late and self._is_bounded:
+        must_continue = self.start.is_late and self._is_bounded and not self.only_seeks
+        if found is not None and found.has_ended and must_continue:
             found = None
         is_for_all = self._decides_together and bool(self._largest(found is None))
         if found is not None and not is_for_all:

@@ -17,13 +17,12 @@ from tf_syncdist.training.data.batches.assignment import Assignment
 from tf_syncdist.training.data.batches.elements import (
     map_elements,
     no_autograph,
-    on_elements,
     reporting,
 )
-from tf_syncdist.training.data.batches.ratios import with_ratio
 from tf_syncdist.training.data.division import divider
 from tf_syncdist.training.data.division.divider import Divided, DivisionRequest
 from tf_syncdist.training.data.division.rules import Rules
+from tf_syncdist.training.data.sources.batch_pieces import BatchSplitter
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.datasets import nodes
 
@@ -64,7 +63,7 @@ def _is_not_order_override(record: logging.LogRecord) -> bool:
     return not (is_override and record.args == ("deterministic", False, True))
 
 
-def pieces_of_batches(rules: Rules, request: DivisionRequest, whole_batches: bool) -> Divided:
+def pieces_of_batches(rules: Rules, request: DivisionRequest) -> Divided:
     """Returns a dataset with this worker's part of a global batch for each step.
 
     The result has as many elements as `rules.dataset`, or no end if `request.repeats`. An input of
@@ -73,17 +72,17 @@ def pieces_of_batches(rules: Rules, request: DivisionRequest, whole_batches: boo
     Args:
         rules: The pipeline, and what may be deferred in it.
         request: What this worker needs.
-        whole_batches: Whether each worker prepares whole batches, and slices them for N steps.
     """
     dataset, assignment = rules.dataset, request.assignment
     count = int(dataset.cardinality())
     if assignment.pieces > 1:
         rows.check_static_rows(adapter.zipped(dataset))
-    if whole_batches or is_per_worker(dataset):
+    if is_per_worker(dataset):
         own = own_batches(rules, dataclasses.replace(request, repeats=count != _UNKNOWN))
         # Workers' shares may differ in length, but an epoch has the announced number of steps.
         limit = -1 if request.repeats or count < 0 else count
-        return Divided(in_pieces(own.dataset, assignment.pieces, request.on_padding).take(limit))
+        splitter = BatchSplitter(assignment.pieces, on_padding=request.on_padding)
+        return Divided(splitter.split(own.dataset).take(limit))
     repeats = count != _UNKNOWN and (request.repeats or assignment.skips_batches)
     own = divider.divide(rules, dataclasses.replace(request, repeats=repeats))
     if repeats and count >= 0 and not request.repeats:
@@ -101,30 +100,6 @@ def own_batches(rules: Rules, request: DivisionRequest) -> Divided:
         return divider.divide(rules, dataclasses.replace(request, assignment=Assignment(1, 0, 1)))
     dataset = adapter.shard_by_files(dataset, assignment.num_workers, assignment.worker)
     return Divided(dataset.repeat() if request.repeats else dataset)
-
-
-def in_pieces(
-    dataset: tf.data.Dataset, pieces: int, on_padding: Callable[[], None]
-) -> tf.data.Dataset:
-    """Splits each of a worker's batches into `pieces` smaller ones for consecutive steps.
-
-    `on_padding` is called if a batch is so small that some of its examples are repeated.
-    """
-
-    def slices(batch: Any) -> tf.data.Dataset:
-        if pieces > 1 and any(map(rows.has_batch_axis, tf.nest.flatten(batch))):
-            is_small = rows.batch_size(batch) < pieces
-            count = reporting(tf.constant(pieces, tf.int64), is_small, on_padding)
-        else:
-            count = pieces
-        numbers = tf.data.Dataset.range(count)
-        return map_elements(numbers, lambda number: rows.piece(batch, number, pieces))
-
-    count = int(dataset.cardinality())
-    sliced = with_ratio(dataset.flat_map(on_elements(slices, dataset.element_spec)), 1, pieces)
-    if count == _UNKNOWN:
-        return sliced
-    return sliced.apply(tf.data.experimental.assert_cardinality(max(count * pieces, count)))
 
 
 def reporting_size_changes(dataset: tf.data.Dataset, report: Callable[[], None]) -> tf.data.Dataset:

@@ -10,7 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.data import input_warnings, sharding
+from tf_syncdist.training.data import input_warnings, peeking, repeated_work, sharding
 from tf_syncdist.training.data.batches import rows
 from tf_syncdist.training.data.batches.assignment import Assignment
 from tf_syncdist.training.data.batches.elements import after, map_elements, python_int, reporting
@@ -32,22 +32,22 @@ from tf_syncdist.training.data.input_plan import (
 from tf_syncdist.training.data.iterators import WorkerDataset
 from tf_syncdist.training.data.order.input_order import InputOrder
 from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
+from tf_syncdist.training.data.order.own_data import WorkerPart
 from tf_syncdist.training.data.order.summary import summarize
 from tf_syncdist.training.data.passes import Passes
 from tf_syncdist.training.data.seeker import Seeker
 from tf_syncdist.training.data.skipping import SkippingInput
-from tf_syncdist.training.tf_internals.datasets import nodes
+from tf_syncdist.training.data.source_choice import choose_source_plan
+from tf_syncdist.training.data.sources import source_plan
+from tf_syncdist.training.data.sources.batch_pieces import BatchSplitter, short_batch_of
+from tf_syncdist.training.data.sources.part_builder import PartBuilder
+from tf_syncdist.training.data.sources.piece_reader import AgreedInput
+from tf_syncdist.training.data.sources.step_sizes import WINDOW, StepSizes
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.datasets import lifetime
 from tf_syncdist.transport.session.session import Session
 
 _log = logging.getLogger("tf_syncdist")
-
-
-def _is_in_memory(dataset: tf.data.Dataset) -> bool:
-    """Returns whether a pipeline only rearranges tensors, so that a batch costs almost nothing."""
-    return all(
-        not nodes.functions(node) and (nodes.inputs(node) or "Tensor" in nodes.kind(node))
-        for node in nodes.walk(dataset)
-    )
 
 
 class JobInputs:
@@ -73,11 +73,17 @@ class JobInputs:
         order: InputOrder,
         steps_per_epoch: int | None = None,
         spare_iterators: int = 0,
+        source: source_plan.SourcePlan | None = None,
     ) -> "OpenInput":
         """Sets up the sharding of a dataset, and the order in which all workers read it."""
         dataset = sharding.in_order(dataset)
-        pipeline = OrderedPipeline(order, dataset, spare_iterators)
+        pipeline = OrderedPipeline(
+            order, dataset, spare_iterators, whole_batches=source is not None
+        )
         summary = summarize(dataset, sharding.is_per_worker(dataset))
+        if source is not None:
+            # The plan depends on the sizes of files, which must be the same on all hosts.
+            summary.sources ^= source_plan.signature(source)
         check = InputCheck(order.key, self.session.say_first_batch, summary, steps_per_epoch)
         rules = Rules(dataset, pipeline.randomness, defers_python=order.may_divide_python)
         streams = RandomStreams(order.worker, next(self._numbers))
@@ -189,7 +195,7 @@ class ReplicaInput:
 
     Attributes:
         plan: The decisions about this input.
-        prepares_all: Whether every worker prepares the whole of every batch.
+        source: Where the pipeline is cut, if the strategy divides it at its source.
         preparer: How the steps of an elastic job prepare their rows, if they do.
     """
 
@@ -204,11 +210,13 @@ class ReplicaInput:
         find_preparer: Callable[[Rules, RandomStreams, tf.data.Dataset], Any],
     ) -> None:
         self._fit, self._job, self._layout = fit, job, layout
-        self._assignment = assignment
+        self._dataset, self._order, self._assignment = dataset, order, assignment
+        self.source = self._plan_source() if layout.whole_batches else None
         facts = DatasetFacts(
             int(dataset.cardinality()),
             sharding.is_per_worker(dataset),
             sharding.is_unsharded(dataset),
+            is_cut=self.source is not None,
         )
         self.plan = plan = plan_input(facts, fit, layout)
         _log.info("input plan: %s", plan)
@@ -223,6 +231,7 @@ class ReplicaInput:
             order,
             steps_per_epoch or (plan.batches if plan.batches > 0 else None),
             spare_iterators=fit.spare_iterators(plan.batches) if fit else 0,
+            source=self.source,
         )
         self.preparer: Any = None
         if plan.division is Division.PREPARED_IN_STEP:
@@ -240,14 +249,29 @@ class ReplicaInput:
         if is_sliced and 0 < plan.batches * layout.pieces < assignment.num_workers:
             controller.say_once(input_warnings.TOO_FEW_BATCHES)
         self._divided = self._divide(assignment)
-        self.prepares_all = self._divided.prepares_all and not (is_arrays or _is_in_memory(dataset))
+
+    def _plan_source(self) -> source_plan.SourcePlan | None:
+        count = self._assignment.num_workers
+        return choose_source_plan(self._dataset, self._order, self._fit, self._layout, count)
+
+    def repeated_work(self) -> tuple[list[str], list[str]]:
+        """Names the work that all workers repeat, and the part that `whole_batches` divides."""
+        if sharding.is_per_worker(self._dataset):
+            return [], []
+        source = self.source if self._layout.whole_batches else self._plan_source()
+        repeated = remaining = repeated_work.in_slices(self._dataset, self._divided.dataset)
+        if source is not None:
+            remaining = repeated_work.among(self._dataset, source_plan.common_nodes(source))
+        if self.source is not None:
+            repeated = remaining
+        return [*repeated.values()], [
+            name for key, name in repeated.items() if key not in remaining
+        ]
 
     def _divide(self, assignment: Assignment) -> Divided:
         opened, plan = self._input, self.plan
-        if plan.division is Division.OWN_PYTHON_BATCHES:
-            dataset = opened.rules.dataset
-            pieces = sharding.in_pieces(dataset, assignment.pieces, self._warn_of_padding)
-            return Divided(pieces.take(plan.batches))
+        if plan.division is Division.OWN_SOURCE:
+            return Divided(self._own_pieces())
         if self.preparer is not None:
             expected = self._job.controller.expected
             return Divided(self.preparer.dataset(expected, opened.check, plan.repeats))
@@ -261,10 +285,77 @@ class ReplicaInput:
             skip_control=self._skip_control,
             on_padding=self._warn_of_padding,
         )
-        divided = sharding.pieces_of_batches(opened.rules, request, self._layout.whole_batches)
+        # Each change of the shares would have to fill the private caches again.
+        if self._fit is not None and not self._layout.changes_shares:
+            request = dataclasses.replace(request, keeps_cache=self._order.is_filled)
+        divided = sharding.pieces_of_batches(opened.rules, request)
         if plan.division is not Division.LOOP_SLICE:
             return divided
         return dataclasses.replace(divided, dataset=map_elements(divided.dataset, self._for_loop))
+
+    def _own_pieces(self) -> tf.data.Dataset:
+        """Returns the pieces of the batches from this worker's part of the source."""
+        plan, assignment, dataset = self.plan, self._assignment, self._input.rules.dataset
+        rows.check_static_rows(adapter.zipped(dataset))
+        turns = self._fit.turns if self._fit else None
+        splitter = BatchSplitter(
+            assignment.pieces,
+            assignment.worker,
+            plan.agrees_on_sizes,
+            self._warn_of_padding,
+            turns,
+            omits_empty=turns is None and not assignment.skips_batches,
+        )
+        if self.source is None:
+            pieces = splitter.split(dataset)
+        else:
+            pieces = self._pieces_of_source(self.source, splitter)
+        if plan.repeats or plan.batches < 0 or plan.agrees_on_sizes:
+            return pieces
+        # Without an agreement, all workers must take the announced number of steps.
+        pieces = (pieces if turns else pieces.repeat()).take(plan.batches)
+        return pieces.apply(tf.data.experimental.assert_cardinality(plan.batches))
+
+    def _pieces_of_source(
+        self, source: source_plan.SourcePlan, splitter: BatchSplitter
+    ) -> tf.data.Dataset:
+        opened, part = (
+            self._input,
+            WorkerPart(self._assignment.worker, self._assignment.num_workers),
+        )
+        opened.check.compare()
+        # Repeating the pieces instead of the batches keeps the number of steps in a pass.
+        one_pass = source_plan.without_last_repeat(source)
+        repeats = self.plan.repeats or one_pass is not None
+        source, length = one_pass or (source, self.plan.batches)
+        short_batch = short_batch_of(source, length, part.num_workers)
+        if length == tf.data.INFINITE_CARDINALITY or (repeats and short_batch is None):
+            # A resume can then compute how many batches precede a step.
+            splitter = dataclasses.replace(splitter, omits_empty=False)
+        batches = PartBuilder(part, opened.rules, opened.streams, opened.check).build(source)
+        pieces = dataclasses.replace(splitter, short_batch=short_batch).split(batches)
+        return sharding.in_order(pieces.repeat() if repeats else pieces)
+
+    def _any_piece(self) -> rows.Part:
+        """Returns a piece of the script's first batch, for a worker whose part is used up."""
+        batch = peeking.first_without_caches(self._dataset, self._order)
+        if batch is None:
+            raise ValueError(input_warnings.empty_part(self._assignment.worker))
+        splitter = BatchSplitter(self._assignment.pieces, with_sizes=True)
+        pieces = splitter.split(tf.data.Dataset.from_tensors(batch))
+        return next(lifetime.iterate(rows.split(pieces, len(self._layout.devices))))
+
+    def _agreed_input(self) -> AgreedInput | None:
+        if self._fit is None or not self.plan.agrees_on_sizes:
+            return None
+        job = self._job
+        return AgreedInput(
+            StepSizes(job.session, job.controller, self._order.key, self.plan.is_open_ended),
+            job.count_missed_steps,
+            self._any_piece,
+            has_static_size=rows.static_size(self._dataset.element_spec) is not None,
+            steps_per_execution=self._fit.steps_per_execution,
+        )
 
     def _warn_of_padding(self) -> None:
         self._job.controller.say_once(input_warnings.REPEATED_EXAMPLES, is_common=False)
@@ -283,7 +374,9 @@ class ReplicaInput:
             start: Where the first iteration begins; `None` in a loop that cannot resume.
         """
         plan, own = self.plan, self._divided.dataset
-        creates_own = plan.division is Division.OWN_PYTHON_BATCHES
+        creates_own = plan.division is Division.OWN_SOURCE
+        if self.source is not None:
+            creates_own = any(map(source_plan.calls_python, source_plan.own_nodes(self.source)))
         passes = self._input.passes(creates_own, rotation=self._assignment.rotation)
         seeker = None
         if start is not None:
@@ -299,6 +392,7 @@ class ReplicaInput:
                 self._job,
                 is_aligned=self._layout.waits_for_all,
                 skips_replayed=self._divided.can_skip,
+                only_seeks=plan.agrees_on_sizes,
             )
         return WorkerDataset(
             self._for_steps(own),
@@ -308,6 +402,7 @@ class ReplicaInput:
             seeker,
             self._skip_control if self._divided.can_skip else None,
             spec=self.preparer and self.preparer.spec,
+            agreed=self._agreed_input(),
         )
 
     def _for_steps(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
@@ -317,4 +412,8 @@ class ReplicaInput:
         dataset = self._job.watch(
             dataset, plan.agrees_on_end, not plan.has_own_batches, keeps_batches, is_short
         )
-        return rows.split(dataset, len(self._layout.devices), min_rows=int(self._fit is not None))
+        dataset = rows.split(
+            dataset, len(self._layout.devices), min_rows=int(self._fit is not None)
+        )
+        # The pipeline prepares the next window while the steps of this one run.
+        return dataset.prefetch(WINDOW) if plan.agrees_on_sizes else dataset

@@ -9,6 +9,7 @@ same trace.
 import contextlib
 import dataclasses
 import functools
+import itertools
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -54,7 +55,9 @@ def make_train_function(
             is_static = functools.partial(planning.needs_static_size, model)
             read_settings = functools.partial(stock_steps.settings_of, model)
             keys = TraceKeys(is_static, read_settings) if hooks.keys_traces else None
-            model.train_function = _with_direct_calls(hooks, model.train_function, step, keys)
+            model.train_function = _with_direct_calls(
+                hooks, model.train_function, step, keys, int(model.steps_per_execution)
+            )
         if hooks.tests_layers:
             is_looped = model.steps_per_execution > 1
             model.train_function = hooks.first_batch.watch(model.train_function, is_looped)
@@ -76,7 +79,11 @@ def _trace_for_all_sizes(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any
 
 
 def _with_direct_calls(
-    hooks: FitHooks, train_function: Callable, step: Any, keys: TraceKeys | None
+    hooks: FitHooks,
+    train_function: Callable,
+    step: Any,
+    keys: TraceKeys | None,
+    steps_per_execution: int,
 ) -> Callable:
     """Wraps `train_function` to call the graph of `step` directly while batch shapes repeat.
 
@@ -113,7 +120,12 @@ def _with_direct_calls(
                 size = call.global_batch_size
                 iterator = (with_trace(keys.for_batch(batch, size)) for batch in iterator)
             return train_function(iterator)
-        batch = next(iterator)
+        logs = train_on(next(iterator), iterator)
+        for batch in itertools.islice(iterator, steps_per_execution - 1):
+            logs = train_on(batch, iterator)
+        return logs
+
+    def train_on(batch: Any, iterator: FitIterator) -> Any:
         if keys and keys.first_size is None and not step.experimental_get_tracing_count():
             if hooks.changes_shares or not iterator.has_static_size:
                 _trace_for_all_sizes(hooks, step, keys, batch)

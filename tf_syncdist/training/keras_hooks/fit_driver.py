@@ -31,6 +31,7 @@ from tf_syncdist.training.keras_hooks import (
 from tf_syncdist.training.keras_hooks.fit_position import FitPosition
 from tf_syncdist.training.keras_hooks.keras_call import EMPTY_INPUT, KerasCall
 from tf_syncdist.training.keras_hooks.keras_result import KerasResult, LegacyResult
+from tf_syncdist.training.keras_hooks.own_batches import prepare_own_batches
 from tf_syncdist.training.keras_hooks.resumable_fit import BackupCallback, ResumableFit
 from tf_syncdist.training.keras_hooks.shared_files import SharedFiles, each_callback
 from tf_syncdist.training.metrics import own_logs
@@ -175,10 +176,13 @@ class FitDriver:
             stored = self.resumable.checkpointer.stored_order
         if worker.member is None and stored is None:
             return
+        call.whole_batches = hooks.deals_batches and worker.member is not None
         call.order = self._result.order = order = hooks.order_of(call.inputs(), self._fit, stored)
         call.input_start.is_resumed = any(order.start or ())
         call.input_start.is_late = self._fit.start.is_late
         call.cleanup.callback(order.finish)
+        if call.whole_batches:
+            prepare_own_batches(call, worker, order, hooks.pieces)
         if isinstance(call.data, keras.utils.PyDataset) and call.data.num_batches is not None:
             call.arguments.update(x=self._ordered(call.data, order), shuffle=False)
         if worker.has_rounds:
@@ -193,16 +197,12 @@ class FitDriver:
         # A replayed step needs no batch, if each step takes the next one. But Keras' threads
         # start every epoch with the first batch, even in the middle of a pass.
         restarts = data.workers > 1 and arguments.get("steps_per_epoch")
-        is_in_step = (
-            hooks.setting.needs_all if hooks.deals_batches else hooks.has_batch_for_each_step
-        )
-        skips = is_in_step and not (data.use_multiprocessing or restarts)
+        skips = hooks.has_batch_for_each_step and not (data.use_multiprocessing or restarts)
         return OrderedPyDataset(
             data,
             order.seed,
             shuffles=bool(arguments.get("shuffle", True)),
-            share=(self._index, worker.role.num_workers) if hooks.deals_batches else (0, 1),
-            pieces=hooks.pieces if hooks.deals_batches else 1,
+            turns=self._call.turns,
             is_replayed=worker.controller.replays if skips and worker.member else None,
             share_random_state=order.end_python_epoch,
         )

@@ -37,6 +37,29 @@ class FitPosition:
             self._follow_new_pass(completed)
         elif call.can_seek and not call.input_start.is_resumed and self._continues_generator():
             self._worker.say_once(input_warnings.ENDLESS_GENERATOR)
+        if call.has_own_batches and call.epoch_iterator is not None:
+            self._begin_own_batches(epoch)
+
+    def _begin_own_batches(self, epoch: int) -> None:
+        call, say_once = self._call, self._worker.say_once
+        agreed = epoch_iterators.dataset_of(call.epoch_iterator).agreed
+        if agreed is None:
+            return
+        agreed.sizes.begin_epoch(epoch, self._fit.start.steps_done(epoch))
+        if not agreed.sizes.ends_epochs:
+            return
+        end_epoch = epoch_iterators.read_until_told(call.epoch_iterator)
+        has_length = isinstance(call.data, tf.data.Dataset) and not self._fit.start.is_late
+        batches = int(call.data.cardinality()) if has_length else -1
+        is_first = epoch == call.first_epoch
+
+        def on_last_step(steps: int) -> None:
+            end_epoch()
+            # The loss of a worker may change a later epoch, and has its own message.
+            if batches >= 0 and steps != batches and is_first:
+                say_once(input_warnings.other_steps(steps, batches))
+
+        agreed.on_last_step = on_last_step
 
     def _continues_generator(self) -> bool:
         fit, data = self._call.fit_input(), self._call.data

@@ -8,7 +8,6 @@ import contextlib
 import contextvars
 import dataclasses
 import math
-import sys
 import types
 from collections.abc import Iterator
 from typing import Any
@@ -20,9 +19,13 @@ from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.input_plan import FitInput, InputStart
 from tf_syncdist.training.data.iterators import WorkerDataset
 from tf_syncdist.training.data.order.input_order import InputOrder, Inputs
-from tf_syncdist.training.data.peeking import read_first
+from tf_syncdist.training.data.peeking import first_without_caches, read_first
 from tf_syncdist.training.data.py_datasets import OrderedPyDataset
+from tf_syncdist.training.data.seeking.pipeline_facts import can_be_restarted
+from tf_syncdist.training.data.sources.batch_turns import BatchTurns
+from tf_syncdist.training.data.sources.torch_loaders import is_loader
 from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.grain_datasets import is_grain
 
 TRAINING_METHODS = ("fit", "train_on_batch")
 LOOPING_METHODS = ("fit", "evaluate", "predict")
@@ -50,6 +53,9 @@ class KerasCall:
         epoch_iterator: Keras' iterator over the training input.
         can_seek: Whether the training input can start at the position of a checkpoint.
         input_start: Where the training input starts.
+        whole_batches: Whether the training input is to be divided at its source, if it has one.
+        has_own_batches: Whether it has been.
+        turns: This worker's batches, if such an input has numbered ones.
         cleanup: Is closed when the method returns.
         data: The argument `x` as the program passed it.
         first_epoch: The `initial_epoch` of a `fit`.
@@ -69,6 +75,9 @@ class KerasCall:
     epoch_iterator: Any = None
     can_seek: bool = False
     input_start: InputStart = dataclasses.field(default_factory=InputStart)
+    whole_batches: bool = False
+    has_own_batches: bool = False
+    turns: BatchTurns | None = None
     cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 
     def __post_init__(self) -> None:
@@ -137,20 +146,24 @@ class KerasCall:
         in_python = list(filter(_is_python_source, given))
         return Inputs(
             [x for x in given if isinstance(x, tf.data.Dataset)],
-            has_python_source=bool(in_python),
+            has_python_source=bool(in_python) or (self.whole_batches and is_grain(self.data)),
             has_python_threads=any(getattr(x, "workers", 1) > 1 for x in in_python),
             is_per_worker=isinstance(self.data, tf.data.Dataset)
             and sharding.is_per_worker(self.data),
+            may_divide_caches=True,
         )
 
     def fit_input(self) -> FitInput:
         """Returns the input settings of this `fit`, such as batch count and `steps_per_epoch`."""
         data = self.arguments.get("x")
         ordered = data if isinstance(data, OrderedPyDataset) else None
+        is_python = self.batch_size is None and not isinstance(self.data, tf.data.Dataset)
         return FitInput(
             array_batches=None if self.batch_size is None else self.batches,
             python_batches=None if ordered is None else ordered.total_batches,
-            creates_own_batches=ordered is not None and ordered.share[1] > 1,
+            creates_own_batches=is_python and self.has_own_batches,
+            turns=self.turns,
+            is_python=is_python,
             is_generator=ordered is None
             and isinstance(data, types.GeneratorType | keras.utils.PyDataset),
             steps_per_epoch=self.arguments.get("steps_per_epoch"),
@@ -178,7 +191,12 @@ class KerasCall:
             # Reading past the end of the epoch would stop the threads that fetch the next one.
             return dataset.take(data.num_batches)
         builds = self.method != "predict" and isinstance(self.data, tf.data.Dataset)
-        if builds and adapter.needs_batch(self.model, dataset.element_spec):
+        if not (builds and adapter.needs_batch(self.model, dataset.element_spec)):
+            return dataset
+        if self.whole_batches and self.order is not None and can_be_restarted(dataset):
+            # The result of `read_first` would hide the source.
+            self.first_batch = first_without_caches(dataset, self.order)
+        else:
             self.first_batch, dataset = read_first(dataset, self.order)
         return dataset
 
@@ -213,9 +231,7 @@ def in_progress(call: KerasCall) -> Iterator[None]:
 
 
 def _is_python_source(data: Any) -> bool:
-    # The script has imported torch if it has a `DataLoader`.
-    loader = getattr(sys.modules.get("torch.utils.data"), "DataLoader", ())
-    return isinstance(data, (keras.utils.PyDataset, types.GeneratorType, loader))
+    return isinstance(data, keras.utils.PyDataset | types.GeneratorType) or is_loader(data)
 
 
 def _batching_of(arguments: dict[str, Any]) -> tuple[int | None, int | None]:

@@ -190,6 +190,7 @@ class ResumableFit(keras.callbacks.Callback):
             )
         is_within_pass = bool(step or call.arguments.get("steps_per_epoch"))
         is_own = isinstance(call.data, tf.data.Dataset) and sharding.is_per_worker(call.data)
+        is_own |= call.has_own_batches and is_within_pass
         if isinstance(call.data, types.GeneratorType):
             why = "the input is a generator, which may yield different batches after a restart"
         elif is_own and num_workers != worker.role.num_workers:
@@ -224,6 +225,10 @@ class ResumableFit(keras.callbacks.Callback):
         steps = batch + int(self.model.steps_per_execution)
         # Keras completes the last execution if the input continues into the next epoch.
         continues = self._call is not None and self._call.arguments.get("steps_per_epoch")
+        # The workers' own parts of a dataset may need more steps than Keras has announced.
+        continues = continues or (
+            self._call and self._call.has_own_batches and not self._call.turns
+        )
         self._steps_at_end = steps if continues else min(steps, self.params.get("steps") or steps)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:

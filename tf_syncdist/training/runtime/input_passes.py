@@ -3,7 +3,6 @@
 import collections
 import time
 
-from tf_syncdist.observability.reports import notable_input_share
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session
 
@@ -29,9 +28,9 @@ class InputTimes:
         self._waited = self._all = self.last_seconds = 0.0
 
     @property
-    def notable_share(self) -> float:
-        """The fraction of all steps so far that was spent waiting for input; 0 if it is small."""
-        return notable_input_share(self._waited, self._all)
+    def totals(self) -> tuple[float, float]:
+        """The seconds that all steps so far have waited for input, and have taken in all."""
+        return self._waited, self._all
 
     def waited(self, seconds: float) -> None:
         """Is told how long the input of the next run was waited for, if somebody knows."""

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import sys
 import types
 import weakref
 from collections.abc import Callable, Iterator
@@ -127,6 +128,20 @@ def start_at_step(iterator: Any, step: int) -> None:
         return itertools.dropwhile(lambda item: item[0] < step, iterator._enumerate_iterator())
 
     iterator._enumerate_iterator = remaining_steps
+
+
+def read_until_told(iterator: Any) -> Callable[[], None]:
+    """Lets Keras' next epoch ignore the dataset's length.
+
+    Returns:
+        A function that ends the epoch after the current step. An exhausted iterator ends it too,
+        but only after callbacks have begun another step.
+    """
+    batches = weakref.proxy(iterator)
+    batches._num_batches = sys.maxsize
+    # Keras 3.10 would warn that the input ran out of data.
+    batches._interrupted_warning = lambda: None
+    return lambda: setattr(batches, "_num_batches", batches._steps_seen)
 
 
 def dataset_of(iterator: Any) -> Any:

@@ -157,6 +157,10 @@ class InputCheck:
         self._pass = number
         self._starts.clear()
 
+    def compare(self, *arrays: np.ndarray) -> None:
+        """Reports values that all workers must share in this pass; by default, the summary."""
+        self._report(_MAX_BRANCHES - 1, np.int64(0), *arrays)
+
     def __call__(
         self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None
     ) -> tf.Tensor:

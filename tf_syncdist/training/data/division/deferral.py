@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import tensorflow as tf
 
 from tf_syncdist.training.data.batches import fingerprints
-from tf_syncdist.training.data.batches.elements import Either, map_elements
+from tf_syncdist.training.data.batches.elements import Either, after, map_elements
 from tf_syncdist.training.data.division import element_sizes
 from tf_syncdist.training.data.division.rules import BY_POSITION, Rules
 from tf_syncdist.training.data.division.streams import CallSite, RandomStreams
@@ -19,6 +19,8 @@ from tf_syncdist.training.data.order.ordered_pipeline import draws_for_own_rows
 from tf_syncdist.training.tf_internals import adapter, subgraphs
 from tf_syncdist.training.tf_internals.datasets import nodes
 from tf_syncdist.training.tf_internals.datasets.functions import DatasetFunction
+
+_EARLY = "_tf_syncdist_early_maps"
 
 
 class DeferredMap(NamedTuple):
@@ -189,22 +191,35 @@ def fit_buffer(
         # The branches would prepare different elements early, which violates rule 3.
         return None
 
+    with tf.init_scope(), tf.device("/CPU:0"):
+        has_prepared = adapter.plain_variable(False, trainable=False)
+
     def prepare_if_large(raw: Any) -> Either:
         digest, size = _digest(raw, deferred), element_sizes.measure(raw)
 
         def prepare() -> Either:
             prepared = deferred.prepare(raw, CallSite.BEFORE_BUFFER)
-            return _either(False, element_sizes.measure(prepared), digest, deferred.spec, prepared)
+            size = after(
+                element_sizes.measure(prepared), has_prepared.assign(True, read_value=False)
+            )
+            return _either(False, size, digest, deferred.spec, prepared)
 
         return subgraphs.cheap_cond(
             size <= limit, lambda: _either(True, size, digest, raw_spec, raw), prepare
         )
 
     source = map_own(deferred.source, prepare_if_large, deferred.parallel_calls, deferred.functions)
+    vars(source)[_EARLY] = (has_prepared, deferred.functions)
     prepared_bytes = element_sizes.max_bytes(deferred.spec)
     max_bytes = None if prepared_bytes is None else max(limit, prepared_bytes)
     stages = _then_unwrap(_on_side(True, deferred), deferred.spec)
     return Deferred(source, (False,), max_bytes, stages, deferred.prefetch)
+
+
+def maps_before_buffers(divided: tf.data.Dataset) -> list[DatasetFunction]:
+    """Returns the functions that `fit_buffer` has had to apply to some elements of all workers."""
+    marks = [vars(node)[_EARLY] for node in nodes.walk(divided) if _EARLY in vars(node)]
+    return [each for has_prepared, functions in marks if has_prepared.numpy() for each in functions]
 
 
 def _zip(dataset: tf.data.Dataset, branches: list[Deferred]) -> Deferred:

@@ -26,7 +26,7 @@ from tf_syncdist.training.data.division.rules import BY_POSITION, Rules
 from tf_syncdist.training.data.division.skip_control import SkipControl
 from tf_syncdist.training.data.division.streams import CallSite, RandomStreams
 from tf_syncdist.training.tf_internals import adapter
-from tf_syncdist.training.tf_internals.datasets import nodes
+from tf_syncdist.training.tf_internals.datasets import nodes, private_caches
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,6 +41,7 @@ class DivisionRequest:
         probe: Fingerprints batches, so that workers with different data are found.
         skip_control: Tells the pipeline which batches need not be prepared.
         on_padding: Called if examples of a worker's own batch are repeated to fill its pieces.
+        keeps_cache: Returns whether to read the script's `cache` instead of a private one.
     """
 
     assignment: Assignment
@@ -50,6 +51,7 @@ class DivisionRequest:
     probe: Probe | None = None
     skip_control: SkipControl | None = None
     on_padding: Callable[[], None] = lambda: None
+    keeps_cache: Callable[[tf.data.Dataset], bool] = lambda cache: True
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,12 +60,10 @@ class Divided:
 
     Attributes:
         dataset: Its pieces.
-        prepares_all: Whether the worker prepares whole batches, because nothing could be deferred.
         can_skip: Whether the pipeline obeys the request's `skip_control`.
     """
 
     dataset: tf.data.Dataset
-    prepares_all: bool = False
     can_skip: bool = False
 
 
@@ -79,7 +79,7 @@ def divide(rules: Rules, request: DivisionRequest) -> Divided:
     if found is not None:
         return found
     sliced = _Divider(rules, request).slice(rules.dataset, request.repeats, request.with_shares)
-    return Divided(sliced, prepares_all=request.assignment.num_workers > 1)
+    return Divided(sliced)
 
 
 class _Divider:
@@ -109,7 +109,8 @@ class _Divider:
             return None if found is None else self._with_length(found, dataset)
         if name in nodes.MAPS and self._may_defer(dataset):
             return self._map(dataset, self._divide_or_slice(sources[0], repeats))
-        if name not in (*BY_POSITION, "Zip", "Concatenate") or not self._assignment.is_fixed:
+        can_pass = name in (*BY_POSITION, "Zip", "Concatenate") or self._may_cache_rows(dataset)
+        if not (can_pass and self._assignment.is_fixed):
             return None
         # These renumber the batches, so a batch's number no longer says which step it is for.
         self._skip_control = None
@@ -124,6 +125,9 @@ class _Divider:
             divided = self._zip(dataset, parts)
         elif name == "Concatenate":
             divided = parts[0].concatenate(parts[1])
+        elif name == "Cache":
+            own_rows = f"{self._assignment} {self._request.with_shares}"
+            divided = private_caches.copy_cache(dataset, parts[0], own_rows)
         else:
             divided = nodes.copy(dataset, parts)
         return divided.repeat() if repeats else divided
@@ -131,6 +135,11 @@ class _Divider:
     def _divide_or_slice(self, dataset: tf.data.Dataset, repeats: bool) -> tf.data.Dataset:
         found = self._divide(dataset, repeats)
         return self.slice(dataset, repeats, self._request.with_shares) if found is None else found
+
+    def _may_cache_rows(self, node: tf.data.Dataset) -> bool:
+        if nodes.kind(node) != "Cache" or self._assignment.pieces == 1:
+            return False
+        return not self._request.keeps_cache(node) and self._rules.may_cache_rows(node)
 
     def _may_defer(self, node: tf.data.Dataset) -> bool:
         if self._assignment.pieces == 1:

@@ -20,8 +20,11 @@ function on those rows. These are all the rules; no other rewrite is applied.
    then does a row depend on the other rows.
 7. **A `map` behind `batch` is deferred if its graph proves that rows are independent**
    (`graph_analysis`), or if workers take whole batches.
-8. **Every other transformation is a barrier**, in particular `cache`, whose contents belong to the
-   program. Each worker reads everything before a barrier, as one process would.
+8. **Every other transformation is a barrier.** Each worker reads everything before a barrier, as
+   one process would.
+9. **A `cache` behind `batch` is no barrier if it only freezes the order.** Its batches never
+   change, so a worker keeps its rows in a private cache. The script's cache stays empty, and
+   another reader that fills it gets the same examples.
 """
 
 import dataclasses
@@ -32,6 +35,7 @@ import tensorflow as tf
 
 from tf_syncdist.training.data.order import python_code, randomness
 from tf_syncdist.training.data.order.randomness import Randomness
+from tf_syncdist.training.data.order.shuffles import SHUFFLES
 from tf_syncdist.training.tf_internals import op_types, subgraphs
 from tf_syncdist.training.tf_internals.datasets import nodes
 from tf_syncdist.training.tf_internals.datasets.functions import DatasetFunction, seeds_of
@@ -96,6 +100,22 @@ class Rules:
             return False
         return self.may_defer(node) and randomness.is_row_wise(function)
 
+    def may_cache_rows(self, cache: tf.data.Dataset) -> bool:
+        """Returns whether a worker may cache only its part of each batch; see rule 9."""
+        before = list(nodes.walk(cache))[:-1]
+        if nodes.kind(cache) != "Cache" or not nodes.can_copy(cache):
+            return False
+        if any(
+            function.is_random or function.python_calls or function.variables
+            for node in before
+            for function in nodes.functions(node)
+        ):
+            return False
+        if not any(nodes.kind(node) in SHUFFLES and nodes.reshuffles(node) for node in before):
+            return True
+        # The frozen order must not decide which examples are in the dataset, or in a split of it.
+        return all(map(_keeps_all_examples, nodes.walk(self.dataset)))
+
     def apply(self, rewrite: Callable[["Rules"], Any], result_of: Callable[[Any], Any]) -> Any:
         """Returns `rewrite(self)`, ensuring that it postpones all seeded `map` calls or none.
 
@@ -149,6 +169,19 @@ def can_be_reread(dataset: tf.data.Dataset) -> bool:
         and all(is_harmless(node, function) for function in nodes.functions(node))
         for node in nodes.walk(dataset)
     )
+
+
+def _keeps_all_examples(node: tf.data.Dataset) -> bool:
+    """Returns whether a node yields the same examples for each order that a shuffle may draw."""
+    kind = nodes.kind(node)
+    if not any(
+        nodes.kind(each) in SHUFFLES and nodes.reshuffles(each) for each in nodes.walk(node)
+    ):
+        return True
+    if kind in nodes.BATCHES:
+        return not nodes.Batching(node).drops_remainder
+    unchanged = ("AssertCardinality", "Cache", "Options", "Prefetch", "Repeat", "Shuffle")
+    return kind in (*unchanged, *nodes.MAPS, *nodes.ALIASES, *nodes.INTERLEAVES, "FlatMap")
 
 
 def _has_independent_calls(function: DatasetFunction) -> bool:

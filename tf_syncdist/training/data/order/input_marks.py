@@ -81,19 +81,21 @@ class JobMarks(InputMarks):
             self._session.collectives.barrier(_LENGTH.at(None, self._key, *self._unpublished.pop()))
 
     def refresh(self) -> None:
-        for key, length in self._pinned(_LENGTH):
+        for key, length in pinned_indices(self._session, _LENGTH, self._key):
             super().record_length(key, length)
-        for origin in map(InputPosition._make, self._pinned(_ORIGIN)):
+        for origin in map(InputPosition._make, pinned_indices(self._session, _ORIGIN, self._key)):
             if origin > self.origin:
                 super().move_origin(origin)
-
-    def _pinned(self, collective: Collective) -> Iterator[list[int]]:
-        for result in list(self._session.job_state.message.pinned_results):
-            key = result.header.key
-            if key.name == collective.name and key.index[0] == self._key:
-                yield key.index[1:]
 
     def largest(self, value: int, step: int) -> int:
         collective = _SKIPPED.at(step, self._key)
         reduced = self._session.collectives.reduce(collective, [(Combination.LARGEST, value)])
         return int(reduced.values[0])
+
+
+def pinned_indices(session: Session, collective: Collective, input_key: int) -> Iterator[list[int]]:
+    """Yields the rest of each index that the job state has for a collective about one input."""
+    for result in list(session.job_state.message.pinned_results):
+        key = result.header.key
+        if key.name == collective.name and key.index[0] == input_key:
+            yield key.index[1:]

@@ -24,7 +24,7 @@ from tf_syncdist.training.data.order.shuffles import (
     Usage,
     usages,
 )
-from tf_syncdist.training.tf_internals.datasets import eager_seeds, nodes
+from tf_syncdist.training.tf_internals.datasets import eager_seeds, nodes, private_caches
 
 # The state that determines an order, as lists of integers under keys that all workers share.
 OrderState = dict[int, list[int]]
@@ -40,12 +40,14 @@ class Inputs:
         has_python_source: Whether a generator, a `PyDataset` or a torch `DataLoader` is read.
         has_python_threads: Whether several threads read a `PyDataset`.
         is_per_worker: Whether each worker reads its own training data.
+        may_divide_caches: Whether the workers must agree on `InputOrder.is_filled`.
     """
 
     datasets: Sequence[tf.data.Dataset] = ()
     has_python_source: bool = False
     has_python_threads: bool = False
     is_per_worker: bool = False
+    may_divide_caches: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
@@ -72,6 +74,7 @@ class InputOrder:
         reads_own_data: Whether each worker reads its own training data.
         seed: A seed of these inputs that all workers share.
         state: This worker's state. The caller must `adopt` the reference worker's.
+        open_pass: The number of the pass that is being read, if any.
         has_python_code: Whether reading the inputs executes Python code.
         may_divide_python: Whether a worker may run Python code on its own elements only.
     """
@@ -95,7 +98,7 @@ class InputOrder:
         self._nodes = list(nodes.walk(*inputs.datasets))
         self._shuffles: dict[int, SharedShuffle] = {}
         self._generators: GlobalGenerators | None = None
-        self._open_pass: int | None = None
+        self.open_pass: int | None = None
         self._own_nodes = self._find_own_nodes()
 
         analyses = [Randomness(dataset, slices_batches) for dataset in inputs.datasets]
@@ -144,6 +147,10 @@ class InputOrder:
             elif nodes.has_default_cycle(node) or any(f.interleaves for f in nodes.functions(node)):
                 calls = nodes.parallel_calls(node) if nodes.has_default_cycle(node) else None
                 self.state[derive_seed("cycle", calls)] = [nodes.default_cycle_length(calls)]
+            if nodes.kind(node) in nodes.CACHES and self._inputs.may_divide_caches:
+                is_divided = private_caches.has_private_copy(node)
+                is_filled = not is_divided and private_caches.is_filled(node)
+                self.state[derive_seed("cache", place)] = [int(is_filled)]
             if shards := nodes.shards_at_once(node):
                 self.state[derive_seed("shards", place)] = [shards]
         for place, variable in enumerate(self.generator_states):
@@ -211,6 +218,11 @@ class InputOrder:
             if self.start is not None:
                 self._generators.replay({})
 
+    def is_filled(self, cache: tf.data.Dataset) -> bool:
+        """Returns whether the reference worker has filled the script's cache before this `fit`."""
+        place = next((place for place, node in enumerate(self._nodes) if node is cache), None)
+        return bool(self.state.get(derive_seed("cache", place), [True])[0])
+
     def cycle_length(self, calls: int | None) -> int:
         """Returns the reference worker's default `cycle_length` of an `interleave`."""
         agreed = self.state.get(derive_seed("cycle", calls))
@@ -236,9 +248,9 @@ class InputOrder:
 
         Args:
             number: The number of the pass.
-            creates_own: Whether each worker creates only its own batches of a `PyDataset`.
+            creates_own: Whether the Python code runs only on this worker's part.
         """
-        self._open_pass = number
+        self.open_pass = number
         if self._generators is not None:
             is_divided = creates_own or self.may_divide_python
             # A program that seeds its workers' own data has chosen their sequences itself.
@@ -252,7 +264,7 @@ class InputOrder:
 
     def end_python_pass(self) -> None:
         """Resynchronizes the global random generators across workers after a data pass."""
-        number, self._open_pass = self._open_pass, None
+        number, self.open_pass = self.open_pass, None
         if number is not None:
             self.share_python_state(number)
 
@@ -277,7 +289,7 @@ class InputOrder:
 
     def finish(self) -> None:
         """Advances the user's random generators to their single-process state after `fit`."""
-        self._open_pass = None
+        self.open_pass = None
         self.share_python_state("finished")
         for shuffle in self._shuffles.values():
             shuffle.finish()

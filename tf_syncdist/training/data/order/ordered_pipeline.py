@@ -8,6 +8,7 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.training.data.order.input_order import InputOrder
+from tf_syncdist.training.data.order.own_data import part_of
 from tf_syncdist.training.data.order.python_code import derive_seed
 from tf_syncdist.training.data.order.randomness import Randomness
 from tf_syncdist.training.data.order.shuffles import (
@@ -21,6 +22,7 @@ from tf_syncdist.training.tf_internals.datasets.resources import ShuffleGenerato
 _SEED_SHIFT_PER_PASS = 7_919_000_011
 # More than the random operations of any function.
 _SEEDS_PER_FUNCTION = 2**20
+_OWN_ROWS = "_tf_syncdist_own_rows"
 
 
 @dataclasses.dataclass
@@ -40,16 +42,21 @@ class OrderedPipeline:
         order: The order of all inputs.
         dataset: The pipeline. It may have more nodes than the one that `order` was given.
         spare_iterators: How many iterators Keras creates in each pass without reading them.
+        whole_batches: Whether no batch of this pipeline is sliced among workers.
 
     Attributes:
         randomness: Which of its random numbers the workers share.
     """
 
     def __init__(
-        self, order: InputOrder, dataset: tf.data.Dataset, spare_iterators: int = 0
+        self,
+        order: InputOrder,
+        dataset: tf.data.Dataset,
+        spare_iterators: int = 0,
+        whole_batches: bool = False,
     ) -> None:
         self.order = order
-        self.randomness = Randomness(dataset, order.slices_batches)
+        self.randomness = Randomness(dataset, order.slices_batches and not whole_batches)
         self._spare_iterators = spare_iterators
         self._places = {id(node): place for place, node in enumerate(nodes.walk(dataset))}
         self._usages = usages(dataset)
@@ -90,7 +97,7 @@ class OrderedPipeline:
 
     def _key(self, node: tf.data.Dataset) -> int:
         """Returns a key that all copies of a node share, so that they also share a generator."""
-        return id(node if self._has_racing_readers(node) else nodes.origin(node))
+        return id(node if part_of(node) or self._has_racing_readers(node) else nodes.origin(node))
 
     def _changes(
         self,
@@ -103,10 +110,16 @@ class OrderedPipeline:
         """Returns the argument overrides, such as seeds, that fix a node's order in a pass."""
         place = self._places.get(id(nodes.origin(node)))
         if place is None:
-            return _for_own_rows(node, number)
+            return _with_seeds_of_pass(node, number) if _OWN_ROWS in vars(node) else {}
         if self.order.is_per_worker(node):
             return self._for_own_data(node, place, number)
+        if part_of(node) and nodes.kind(node) in nodes.MAPS:
+            is_seeded = nodes.functions(node)[0].has_seeded_ops
+            fills_cache = self._usages[id(nodes.origin(node))].caches
+            return _with_seeds_of_pass(node, number) if is_seeded and not fills_cache else {}
         shuffle = self.order.shuffle(node)
+        if shuffle is not None and part_of(node):
+            return shuffle.own_arguments(number, self.order.worker, reader)
         if shuffle is not None:
             return shuffle.arguments(number, self._spare_iterators, previous, was_read, reader)
         is_random = any(function.is_random for function in nodes.functions(node))
@@ -162,12 +175,12 @@ class OrderedPipeline:
 
 def draws_for_own_rows(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """Marks a `map` over a worker's own examples, so that it gets new seeds in each pass."""
-    vars(dataset)["_tf_syncdist_own_rows"] = True
+    vars(dataset)[_OWN_ROWS] = True
     return dataset
 
 
-def _for_own_rows(node: tf.data.Dataset, number: int) -> dict[str, Any]:
-    if not (number and "_tf_syncdist_own_rows" in vars(node)):
+def _with_seeds_of_pass(node: tf.data.Dataset, number: int) -> dict[str, Any]:
+    if not number:
         return {}
     shift = functions.shift_seeds(number * _SEED_SHIFT_PER_PASS)
     return {"new_functions": [function.edited(shift) for function in nodes.functions(node)]}

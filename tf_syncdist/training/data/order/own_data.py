@@ -5,6 +5,8 @@ pipeline may also partition the data itself, as in `shuffle(...).shard(...)`. Ev
 a partition keeps the common order.
 """
 
+from typing import NamedTuple
+
 import tensorflow as tf
 
 from tf_syncdist.training.data.order.randomness import kinds_of_results, nodes_of_batches
@@ -20,6 +22,23 @@ _NOT_PARTITIONING = (
     *"""AssertCardinality Concatenate DirectedInterleave Filter FlatMap GroupByWindow IgnoreErrors
     Options Prefetch Rebatch Repeat Shuffle Unbatch Window""".split(),
 )
+
+
+class WorkerPart(NamedTuple):
+    """Identifies one of the parts into which the strategy has divided a source."""
+
+    worker: int
+    num_workers: int
+
+
+def mark_part(node: tf.data.Dataset, part: WorkerPart) -> tf.data.Dataset:
+    """Records that a node, and any copy of it, yields only one worker's part."""
+    vars(node)["_tf_syncdist_part"] = part
+    return node
+
+
+def part_of(node: tf.data.Dataset) -> WorkerPart | None:
+    return vars(node).get("_tf_syncdist_part")
 
 
 def nodes_before_partition(dataset: tf.data.Dataset) -> set[int]:

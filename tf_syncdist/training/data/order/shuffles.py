@@ -14,6 +14,10 @@ import tensorflow as tf
 
 from tf_syncdist.training.data.order.python_code import derive_seed
 from tf_syncdist.training.tf_internals.datasets import nodes, resources
+from tf_syncdist.training.tf_internals.datasets.private_caches import (
+    has_private_copy,
+    is_read_from_memory,
+)
 from tf_syncdist.training.tf_internals.datasets.resources import Seeds, ShuffleGenerator
 
 SHUFFLES = ("Shuffle", "Random")
@@ -131,7 +135,7 @@ class SharedShuffle:
             found = self._of_user.take_position()
             position, self._user_position = (-1, 0) if found is None else (found, found + 1)
         self.state = ShuffleState(*self._seeds, position)
-        if any(map(_is_filled, caches)):
+        if any(has_private_copy(cache) or is_read_from_memory(cache) for cache in caches):
             # A worker whose cache is still empty has to fill it in the same order.
             filled_at = max(position - (usage.iterators or 1) - usage.unread, 0)
             self.state = last.state if last else self.state._replace(position=filled_at)
@@ -191,7 +195,7 @@ class SharedShuffle:
             seeds = (seeds[0], derive_seed(self.state, number, reader))
             return {"seed": seeds[0], "seed2": seeds[1], "generator": ShuffleGenerator(seeds)}
         if usage.caches:
-            if previous and usage.iterators == 1 and all(map(_is_filled, usage.caches)):
+            if previous and usage.iterators == 1 and all(map(is_read_from_memory, usage.caches)):
                 return previous
             # Whichever pass fills the cache, also on a restarted worker, uses the same order.
             number = spare_iterators = 0
@@ -205,6 +209,13 @@ class SharedShuffle:
         generator.advance((0 if block else self.state.position) + offset * stride)
         self._latest = None if block else generator
         return {"seed": generator.seeds[0], "seed2": generator.seeds[1], "generator": generator}
+
+    def own_arguments(self, number: int, worker: int, reader: int) -> dict[str, Any]:
+        """Like `arguments`, for a copy that shuffles only one worker's part of the source."""
+        varies = self.reshuffles and not self._usage.caches
+        seeds = (self.state.seed, derive_seed(self.state, varies and number, worker, reader))
+        generator = ShuffleGenerator(seeds) if self.reshuffles else None
+        return {"seed": seeds[0], "seed2": seeds[1], "generator": generator}
 
     @property
     def _is_reusable(self) -> bool:
@@ -231,8 +242,3 @@ class SharedShuffle:
         if self._of_user is not None and self._end > self._user_position:
             self._of_user.advance(self._end - self._user_position)
             self._user_position = self._end
-
-
-def _is_filled(cache: tf.data.Dataset) -> bool:
-    handle = resources.handle_of(cache)
-    return nodes.kind(cache) == "Cache" and handle is not None and resources.is_filled(handle)

@@ -6,9 +6,12 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tf_syncdist.training.data.order.input_marks import InputMarks
+from tf_syncdist.training.data.order.own_data import WorkerPart, part_of
+from tf_syncdist.training.data.order.python_code import derive_seed
 from tf_syncdist.training.data.order.shuffles import usages
 from tf_syncdist.training.data.seeking import meters, pipeline_facts
 from tf_syncdist.training.data.seeking.pipeline_facts import PipelineFacts
+from tf_syncdist.training.data.sources.record_files import reads_records
 from tf_syncdist.training.tf_internals.datasets import nodes
 
 
@@ -27,7 +30,7 @@ class PassLengths:
         """Returns the number of elements in each pass; 0 if it is not known."""
         length = int(repeated.cardinality())
         if length == tf.data.UNKNOWN_CARDINALITY and self._marks and self._is_fixed(repeated):
-            return self._marks.lengths.get(self._facts.length_key(repeated), 0)
+            return self._marks.lengths.get(self._key(repeated, _part_in(repeated)), 0)
         return max(length, 0)
 
     def measuring(
@@ -57,13 +60,41 @@ class PassLengths:
             # Several iterators would share one counter.
             is_read_once = usage_of[id(node)].readers == 1 and id(node) not in reread
             if is_unknown and is_read_once and self._is_fixed(repeated) and not self.of(repeated):
-                report = functools.partial(record, self._facts.length_key(repeated))
+                report = functools.partial(record, self._key(repeated, _part_in(repeated)))
                 replacements[id(node)] = nodes.copy(node, [_counting(repeated, report)])
+            elif not is_unknown and (part := _part_in(repeated)):
+                if (key := self._key(repeated, part)) not in marks.lengths:
+                    marks.record_length(key, self.of(repeated))
         return nodes.replace(dataset, replacements)
+
+    def imbalance(self, dataset: tf.data.Dataset) -> float:
+        """Returns the largest known ratio between the lengths of two workers' repeated parts."""
+        ratios, lengths = [1.0], self._marks.lengths if self._marks else {}
+        readers = filter(reads_records, nodes.walk(dataset))
+        of_names = {id(node) for node in nodes.walk(*readers)}
+        for node in nodes.walk(dataset):
+            is_endless = nodes.kind(node) == "Repeat" and nodes.argument(node, "count") < 0
+            # The lengths of the workers' lists of files say nothing about their examples.
+            if not is_endless or id(node) in of_names:
+                continue
+            (repeated,) = nodes.inputs(node)
+            if part := _part_in(repeated):
+                parts = (part._replace(worker=worker) for worker in range(part.num_workers))
+                known = [*filter(None, (lengths.get(self._key(repeated, each)) for each in parts))]
+                ratios += [max(known) / min(known)] if known else []
+        return max(ratios)
+
+    def _key(self, repeated: tf.data.Dataset, part: WorkerPart | None) -> int:
+        key = self._facts.length_key(repeated)
+        return key if part is None else derive_seed(key, *part)
 
     def _is_fixed(self, repeated: tf.data.Dataset) -> bool:
         is_independent = self._facts.has_independent_passes(repeated)
         return is_independent and pipeline_facts.has_fixed_length(repeated)
+
+
+def _part_in(dataset: tf.data.Dataset) -> WorkerPart | None:
+    return next(filter(None, map(part_of, nodes.walk(dataset))), None)
 
 
 def _counting(repeated: tf.data.Dataset, report: Callable[[int], None]) -> tf.data.Dataset:

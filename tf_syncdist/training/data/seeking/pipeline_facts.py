@@ -121,7 +121,16 @@ class PipelineFacts:
 def has_generator_source(dataset: tf.data.Dataset) -> bool:
     """Returns whether a pipeline runs a Python generator in every pass."""
     functions = (each for node in _read_in_each_pass(dataset) for each in nodes.functions(node))
-    return any(op.type == "GeneratorDataset" for each in functions for op in each.operations)
+    return any(each.runs_generator for each in functions)
+
+
+def can_be_restarted(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a pipeline takes no elements from a generator or another iterator."""
+    return not any(
+        function.runs_generator or function.reads_iterator
+        for node in nodes.walk(dataset)
+        for function in nodes.functions(node)
+    )
 
 
 def draws_per_pass(dataset: tf.data.Dataset) -> list[tuple[ShuffleGenerator, int]] | None:

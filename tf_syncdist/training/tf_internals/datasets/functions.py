@@ -131,6 +131,11 @@ class DatasetFunction:
         return any(op.type in INTERLEAVE_OPS for op in self.operations)
 
     @property
+    def runs_generator(self) -> bool:
+        """Whether it creates a dataset from a Python generator."""
+        return any(op.type == "GeneratorDataset" for op in self.operations)
+
+    @property
     def reads_iterator(self) -> bool:
         """Whether it takes elements from an iterator or a queue."""
         return any("GetNext" in op.type or "Dequeue" in op.type for op in self.operations)

@@ -145,6 +145,14 @@ def functions(dataset: tf.data.Dataset) -> list[DatasetFunction]:
     return dataset._tf_syncdist_functions
 
 
+def function_name(dataset: tf.data.Dataset) -> str:
+    """Returns the name of the Python function that the script passed to a transformation."""
+    function = getattr(dataset._functions()[0], "_func", None)
+    while isinstance(function, functools.partial):
+        function = function.func
+    return str(getattr(function, "__name__", type(function).__name__))
+
+
 def parallel_calls(dataset: tf.data.Dataset) -> int | None:
     """Returns a node's `num_parallel_calls`, or `None` if it makes one call at a time."""
     if kind(dataset) not in ("ParallelMap", "ParallelBatch", "ParallelInterleave"):
@@ -259,7 +267,8 @@ def copy(
     as_kind: str | None = None,
     new_functions: Sequence[DatasetFunction] | None = None,
     generator: resources.ShuffleGenerator | None = None,
-    **arguments: int,
+    store: resources.MemoryCache | None = None,
+    **arguments: int | tf.Tensor,
 ) -> tf.data.Dataset:
     """Applies a node's transformation to other inputs, without tracing its functions again.
 
@@ -272,7 +281,8 @@ def copy(
         as_kind: Another kind that takes the same arguments, such as "Map" for a "ParallelMap".
         new_functions: Replacements for the node's functions.
         generator: A seed generator to use instead of the original's.
-        **arguments: Replacements for integer arguments of the operation.
+        store: A cache to use instead of the original's.
+        **arguments: Replacements for arguments of the operation.
     """
     name = as_kind or kind(dataset)
     made = object.__new__(type(dataset))
@@ -285,6 +295,7 @@ def copy(
         _tf_syncdist_origin=origin(dataset),
         _tf_syncdist_functions=list(new_functions or functions(dataset)),
         _tf_syncdist_generator=generator or state.get("_tf_syncdist_generator"),
+        _tf_syncdist_store=store or state.get("_tf_syncdist_store"),
         _inputs=lambda: list(sources),
     )
     if sources:
@@ -339,7 +350,8 @@ def _other_arguments(node: tf.data.Dataset) -> dict[str, Any]:
             found["rerandomize_each_iteration"] = reshuffles(node)
         return found
     if name == "Cache":
-        return {"cache": resources.handle_of(origin(node))}
+        store = node._tf_syncdist_store
+        return {"cache": resources.handle_of(origin(node)) if store is None else store.handle}
     if name == "FileCache":
         return {"cache": tf.raw_ops.DummyMemoryCache()}
     if name == "AssertCardinality":

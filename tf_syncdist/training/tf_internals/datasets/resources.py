@@ -188,6 +188,15 @@ class ShuffleGenerator:
         return next(iter(pairs)).numpy().astype(np.uint32).view(np.uint64)
 
 
+class MemoryCache:
+    """A new in-memory cache, which lives as long as this object."""
+
+    def __init__(self) -> None:
+        with tf.device("/CPU:0"):
+            self._variant = _tiny_cache()
+        self.handle = _parsed(_serialized_handle(self._variant))
+
+
 def is_filled(cache: tf.Tensor) -> bool:
     """Returns whether the in-memory cache with this handle holds a complete pass."""
     # An iterator over a cache starts an iterator over the cache's input only if it has to fill it.

@@ -4,8 +4,9 @@
 TensorFlow keeps any of its tensors in host memory.
 """
 
+import concurrent.futures
 import queue
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -51,19 +52,35 @@ class DevicePrefetcher:
                 element = optional.get_value() if optional.has_value() else None
             if isinstance(element, Part):
                 # Python reads the other fields, which would wait for the GPU.
-                self._ready.put(element._replace(batch=self._copied(element.batch)))
+                self._ready.put(element._replace(batch=_copied(element.batch, self._devices)))
             else:
-                self._ready.put(self._copied(element))
+                self._ready.put(_copied(element, self._devices))
         except Exception as error:  # noqa: BLE001 - `get_next` raises it
             self._ready.put(error)
 
-    def _copied(self, batch: Any) -> Any:
-        def copy(value: Any) -> Any:
-            if len(self._devices) == 1 or not isinstance(value, tf.distribute.DistributedValues):
-                return _on_device(value, self._devices[0])
-            return adapter.per_replica(list(map(_on_device, value.values, self._devices)))
 
-        return tf.nest.map_structure(copy, batch)
+def start_copy(batch: Any, devices: Sequence[str]) -> Callable[[], Any]:
+    """Copies a batch on another thread; returns a function that waits for the copy."""
+    copied: concurrent.futures.Future[Any] = concurrent.futures.Future()
+
+    def copy() -> None:
+        try:
+            copied.set_result(_copied(batch, devices))
+        except Exception as error:  # noqa: BLE001 - `result` raises it
+            copied.set_exception(error)
+
+    lifetime.start_thread(copy)
+    # As for a step on a hung device, the deadline is the job's eviction of this worker.
+    return copied.result
+
+
+def _copied(batch: Any, devices: Sequence[str]) -> Any:
+    def copy(value: Any) -> Any:
+        if len(devices) == 1 or not isinstance(value, tf.distribute.DistributedValues):
+            return _on_device(value, devices[0])
+        return adapter.per_replica(list(map(_on_device, value.values, devices)))
+
+    return tf.nest.map_structure(copy, batch)
 
 
 def _on_device(value: Any, device: str) -> Any:

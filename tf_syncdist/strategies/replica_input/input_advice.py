@@ -1,0 +1,105 @@
+"""Tells the user which input work all workers repeat, if a `fit` waits for its input."""
+
+from collections.abc import Callable
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.observability.reports import notable_input_share
+from tf_syncdist.training.data.source_choice import has_divisible_source
+from tf_syncdist.training.data.sources.torch_loaders import is_loader
+from tf_syncdist.training.data.training_input import ReplicaInput
+from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
+from tf_syncdist.training.tf_internals.grain_datasets import is_grain
+
+# Within an epoch, the steps must have taken this long, so that a slow start proves nothing.
+_MIN_SECONDS = 20.0
+_MAX_NAMES = 4
+
+
+class InputAdvice:
+    """Watches the training input of one `fit`, and gives its advice at most once.
+
+    Args:
+        worker: This worker.
+        call: The `fit`.
+        divided: Its input.
+        find_conflict: Returns a setting that rules out `whole_batches=True`, or "".
+    """
+
+    def __init__(
+        self,
+        worker: Worker,
+        call: KerasCall,
+        divided: ReplicaInput,
+        find_conflict: Callable[[], str],
+    ) -> None:
+        self._worker, self._call, self._divided = worker, call, divided
+        self._find_conflict = find_conflict
+        self._at_start = worker.controller.input.times.totals
+        self._is_done = False
+
+    def begin_epoch(self) -> None:
+        self._check(min_seconds=0.0)
+
+    def end_batch(self) -> None:
+        self._check(_MIN_SECONDS)
+
+    def _check(self, min_seconds: float) -> None:
+        worker = self._worker
+        waited, seconds = worker.controller.input.times.totals
+        waited, seconds = waited - self._at_start[0], seconds - self._at_start[1]
+        share = notable_input_share(waited, seconds)
+        if self._is_done or seconds < min_seconds or not share:
+            return
+        self._is_done = True
+        if worker.controller.notices.speaks_for_job and (advice := self._advice()):
+            # A loop of `fit` calls must not repeat the advice with another percentage.
+            handled = worker.controller.notices.handled
+            if advice not in handled:
+                handled.add(advice)
+                index = worker.role.task_index
+                worker.say_once(
+                    f"worker {index} waited for input {100 * share:.0f} % of the time, and {advice}"
+                )
+
+    def _advice(self) -> str:
+        data = self._call.data
+        if isinstance(data, tf.data.Dataset):
+            repeated, divisible = self._divided.repeated_work()
+        elif self._call.examples is None and not self._divided.plan.has_own_batches:
+            repeated = [_name_of(data)]
+            divisible = repeated * has_divisible_source(data, self._worker.role.num_workers)
+        else:
+            return ""
+        return advice_text(repeated, divisible, self._find_conflict())
+
+
+def advice_text(repeated: list[str], divisible: list[str], conflict: str) -> str:
+    """Names the repeated work, and a remedy for the part that `whole_batches=True` divides."""
+    if not repeated:
+        return ""
+    text = f"every worker runs {_listed(repeated)} on all of the data. "
+    if divisible:
+        what = "that work" if divisible == repeated else _listed(divisible)
+        condition = f", if the job can do without {conflict}" if conflict else ""
+        text += f"`whole_batches=True` divides {what} among the workers{condition}. "
+    else:
+        text += "No option divides that work. "
+    return text + 'See "What each worker prepares" in docs/input.md'
+
+
+def _listed(names: list[str]) -> str:
+    names = list(dict.fromkeys(names))
+    if len(names) > _MAX_NAMES:
+        names[_MAX_NAMES:] = [f"{len(names) - _MAX_NAMES} more"]
+    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
+
+
+def _name_of(data: object) -> str:
+    if isinstance(data, keras.utils.PyDataset):
+        return f"`{type(data).__name__}.__getitem__`"
+    if is_loader(data):
+        return "the `DataLoader`"
+    return "the Grain pipeline" if is_grain(data) else "the generator"

@@ -1,0 +1,116 @@
+"""Builds the copy of a tf.data pipeline that yields one worker's whole batches."""
+
+import dataclasses
+import functools
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.training.data.batches import fingerprints
+from tf_syncdist.training.data.batches.elements import after, map_inline, no_autograph
+from tf_syncdist.training.data.batches.fingerprints import Probe
+from tf_syncdist.training.data.batches.ratios import with_ratio
+from tf_syncdist.training.data.division.rules import Rules
+from tf_syncdist.training.data.division.streams import CallSite, RandomStreams
+from tf_syncdist.training.data.order.own_data import WorkerPart, mark_part
+from tf_syncdist.training.data.sources.source_plan import Cut, SourcePlan, calls_python, signature
+from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.training.tf_internals.datasets import nodes, private_caches
+
+
+@dataclasses.dataclass(frozen=True)
+class PartBuilder:
+    """Applies a `SourcePlan` for one worker.
+
+    Attributes:
+        part: This worker's index, and the number of workers.
+        rules: The script's pipeline.
+        streams: Provides this worker's random numbers.
+        probe: Fingerprints the common elements whose order depends on Python code.
+    """
+
+    part: WorkerPart
+    rules: Rules
+    streams: RandomStreams
+    probe: Probe
+
+    def build(self, plan: SourcePlan) -> tf.data.Dataset:
+        if isinstance(plan, Cut):
+            return mark_part(self._select(plan, self._common(plan)), self.part)
+        node, sources = plan.node, [self.build(below) for below in plan.inputs]
+        if nodes.kind(node) == "AssertCardinality":
+            return sources[0]
+        if nodes.kind(node) in nodes.CACHES:
+            name = f"part-{self.part.worker}-of-{self.part.num_workers}-{signature(plan):08x}"
+            return mark_part(private_caches.copy_cache(node, sources[0], name), self.part)
+        functions = [self.streams.own(each, CallSite.OWN_ROWS) for each in nodes.functions(node)]
+        return mark_part(nodes.copy(node, sources, new_functions=functions), self.part)
+
+    def _common(self, cut: Cut) -> tf.data.Dataset:
+        dataset = cut.node
+        for node, factor in cut.moved:
+            if factor == 1:
+                dataset = nodes.copy(node, [dataset])
+            else:
+                count = max(nodes.argument(node, "count") * factor, -1)
+                dataset = nodes.copy(node, [dataset], count=count)
+        if not any(map(calls_python, cut.common_nodes)):
+            return dataset
+        is_random = self.rules.unshared_leaves(cut.node)
+
+        def check(number: tf.Tensor, element: Any) -> Any:
+            sampler = functools.partial(fingerprints.shared_tensors, element, is_random)
+            return after(element, self.probe(number, sampler))
+
+        return dataset.enumerate().map(no_autograph(check))
+
+    def _select(self, cut: Cut, dataset: tf.data.Dataset) -> tf.data.Dataset:
+        worker, num_workers = self.part
+        if cut.block == 1 and not (cut.owners or cut.is_scattered or cut.rotates):
+            return dataset.shard(num_workers, worker)
+        if cut.rotates:
+            numbered = tf.data.Dataset.zip((_shifted_counter(cut.block), dataset))
+        else:
+            numbered = dataset.enumerate()
+        own = numbered.filter(no_autograph(lambda number, _: self._is_own(cut, number)))
+        if not cut.owners:
+            with_ratio(own, num_workers * cut.block, cut.block)
+        own = map_inline(own, lambda pair: pair[1])
+        length = self._length(cut, int(dataset.cardinality()))
+        if length == tf.data.UNKNOWN_CARDINALITY:
+            return own
+        return own.apply(tf.data.experimental.assert_cardinality(length))
+
+    def _is_own(self, cut: Cut, number: tf.Tensor) -> tf.Tensor:
+        worker, num_workers = self.part
+        if cut.owners:
+            return tf.gather(np.equal(cut.owners, worker), number)
+        turn = number // cut.block
+        if cut.is_scattered:
+            cycle = tf.strings.as_string(turn // num_workers)
+            turn += tf.strings.to_hash_bucket_fast(cycle, num_workers)
+        return tf.equal(turn % num_workers, worker)
+
+    def _length(self, cut: Cut, count: int) -> int:
+        """Returns the cardinality of this worker's part of `count` elements."""
+        if count < 0:
+            return count
+        if cut.rotates:
+            return int(tf.data.UNKNOWN_CARDINALITY)
+        if cut.owners:
+            return cut.owners.count(self.part.worker)
+        cycles, rest = divmod(count, self.part.num_workers * cut.block)
+        is_own = self._is_own(cut, tf.range(count - rest, count, dtype=tf.int64))
+        return cycles * cut.block + int(np.sum(is_own))
+
+
+def _shifted_counter(shift: int) -> tf.data.Dataset:
+    """Returns consecutive numbers that start `shift` higher with each iterator."""
+    with tf.device("/CPU:0"):
+        start = adapter.plain_variable(np.int64(-shift), trainable=False)
+
+    def numbers(_: tf.Tensor) -> tf.data.Dataset:
+        return tf.data.Dataset.range(tf.identity(start.assign_add(shift)), 2**62)
+
+    return nodes.keep_alive(tf.data.Dataset.range(1).flat_map(no_autograph(numbers)), start)

@@ -1,0 +1,48 @@
+"""Prepares the arguments of `fit` for `whole_batches=True`, before Keras reads any input."""
+
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.training.data import sharding
+from tf_syncdist.training.data.batches.fingerprints import InputCheck
+from tf_syncdist.training.data.order.input_order import InputOrder
+from tf_syncdist.training.data.source_choice import has_divisible_source
+from tf_syncdist.training.data.sources import torch_loaders
+from tf_syncdist.training.data.sources.batch_turns import BatchTurns
+from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
+from tf_syncdist.training.tf_internals import grain_datasets
+
+
+def prepare_own_batches(call: KerasCall, worker: Worker, order: InputOrder, pieces: int) -> None:
+    data, steps = call.data, call.arguments.get("steps_per_epoch")
+    if has_divisible_source(data, worker.role.num_workers):
+        _divide_python_input(call, worker, order, pieces)
+    elif isinstance(data, tf.data.Dataset) and not sharding.is_per_worker(data):
+        # `steps_per_epoch=len(data)` asks for one pass, which may now need other steps.
+        if steps and steps == int(data.cardinality()):
+            call.arguments["steps_per_epoch"] = None
+
+
+def _divide_python_input(call: KerasCall, worker: Worker, order: InputOrder, pieces: int) -> None:
+    """Replaces the input by this worker's part. A `PyDataset` is wrapped later, with the turns."""
+    data, index, count = call.data, worker.role.task_index, worker.role.num_workers
+    call.has_own_batches = True
+    if grain_datasets.is_grain(data):
+        call.arguments["x"] = grain_datasets.own_part(data, index, count)
+        return
+    if not torch_loaders.is_loader(data):
+        call.turns = BatchTurns(data.num_batches, index, count, pieces)
+        return
+    summary = pb.InputSummary(calls_python=True)
+    check = InputCheck(order.key, worker.session.say_first_batch, summary)
+
+    def compare(input_pass: int, indices: Any) -> None:
+        check.begin_pass(input_pass)
+        check.compare(np.array([repr(indices)], object))
+
+    call.turns = BatchTurns(len(data), index, count, pieces)
+    call.arguments["x"] = torch_loaders.own_loader(data, call.turns, order, compare)
