@@ -50,12 +50,8 @@ class Director(Protocol):
         """Blocks the calling worker's script if a fault has ordered that."""
         ...
 
-    def input_length(self, input_pass: int) -> int:
-        """Returns how many batches a worker has in a pass over its input."""
-        ...
-
-    def later(self, act: Callable[..., object], *args: Any) -> None:
-        """Calls a function on another thread of a worker, while that computes or a bit later."""
+    def read_input(self, host: "Host", program: Program) -> None:
+        """Reads the batch of a worker's next step."""
         ...
 
     def ran(self, host: "Host", program: Program) -> None:
@@ -266,8 +262,7 @@ class Host:
             controller.start_at(started.epoch.step)
         while job.last_run is None or controller.run < job.last_run:
             job.hang_if_due("input")
-            if job.settings.unknown_length:
-                program.read_batch(job.input_length, job.later)
+            job.read_input(self, program)
             program.do_run(job.compute)
             self.run = controller.run
             if not job.settings.layered:

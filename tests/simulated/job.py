@@ -290,6 +290,11 @@ class Job:
                 self.world.sleep(host.hangs[place])
                 del host.hangs[place]
 
+    def read_input(self, host: Host, program: Program) -> None:
+        """Reads the batch of a worker's next step."""
+        if self.settings.unknown_length:
+            program.read_batch(self.input_length, self.later)
+
     def input_length(self, input_pass: int) -> int:
         """Returns how many batches a worker has in a pass over its input."""
         own = (

@@ -53,6 +53,7 @@ class Batches(keras.utils.PyDataset):
         return COUNT // BATCH
 
     def __getitem__(self, index):
+        time.sleep(0 if INTERRUPTS else 0.04)
         return next(itertools.islice(generate(), index, None))
 
 
@@ -62,6 +63,7 @@ INPUTS = {
     "executions": lambda: records().map(example).batch(BATCH).repeat(),
     "errors": lambda: records().repeat().map(example).ignore_errors().batch(BATCH),
     "finite": lambda: records().map(example).batch(BATCH),
+    "cached": lambda: records().map(example).cache().shuffle(9, seed=2).batch(BATCH),
     "generator": generate,
 }
 
@@ -119,7 +121,7 @@ def train(case, interrupts=()):
         callbacks = [Faults(case, remaining)]
         if interrupts:
             callbacks.append(tf_syncdist.callbacks.BackupAndRestore(DIRECTORY / case, save_freq=1))
-        steps = None if name in ("finite", "py_dataset") else STEPS
+        steps = None if name in ("finite", "cached", "py_dataset") else STEPS
         with contextlib.suppress(Interruption):
             epochs = 6 if INTERRUPTS else 100
             model.fit(

@@ -69,6 +69,23 @@ def test_all_workers_start_a_new_pass_if_a_restarted_one_cannot_skip(tmp_path):
     assert "worker 1 cannot reach its position" in log
 
 
+def test_whole_batches_resume_within_an_epoch(tmp_path):
+    cases, options = ["cached", "py_dataset"], {"whole_batches": True}
+    _, results = run(tmp_path, cases, options=options, interrupts=[37, 44])
+    for case, (batches, _) in results.items():
+        assert len(batches) == 6 * PASS, case
+        assert all(is_pass(batches[n : n + PASS]) for n in range(0, 6 * PASS, PASS)), case
+
+
+def test_a_restarted_worker_finds_its_part_of_the_source_again(tmp_path):
+    cases = ["cached", "executions", "py_dataset"]
+    log, results = run(tmp_path, cases, options={"whole_batches": True})
+    for case, (batches, _) in results.items():
+        end = len(batches) // PASS * PASS
+        assert is_pass(batches[end - PASS : end]), case
+    assert "pass of its own" not in log
+
+
 def test_whole_batches_of_a_py_dataset_last_for_the_epoch_with_a_backup_worker(tmp_path):
     options = {"whole_batches": True}
     log, results = run(

@@ -164,6 +164,7 @@ PIPELINES = {
     ),
     "own files": (lambda: records(20, 18, 17, 16, 15, 14).batch(BATCH), True),
     "few files": (lambda: records(70, 20, 10).batch(BATCH), True),
+    "few files, cache": (lambda: records(70, 20, 10).cache("cache").batch(BATCH), True),
 }
 
 

@@ -36,6 +36,8 @@ class PartBuilder:
     probe: Probe
 
     def build(self, plan: SourcePlan) -> tf.data.Dataset:
+        if isinstance(plan, Cut) and plan.files is not None:
+            return mark_part(self._within_files(plan, plan.files), self.part)
         if isinstance(plan, Cut):
             return mark_part(self._select(plan, self._common(plan)), self.part)
         node, sources = plan.node, [self.build(below) for below in plan.inputs]
@@ -46,6 +48,23 @@ class PartBuilder:
             return mark_part(private_caches.copy_cache(node, sources[0], name), self.part)
         functions = [self.streams.own(each, CallSite.OWN_ROWS) for each in nodes.functions(node)]
         return mark_part(nodes.copy(node, sources, new_functions=functions), self.part)
+
+    def _within_files(self, cut: Cut, files: tf.data.Dataset) -> tf.data.Dataset:
+        reader, (function,) = cut.node, nodes.functions(cut.node)
+        numbered = nodes.replace(nodes.inputs(reader)[0], {id(files): files.enumerate()})
+
+        @no_autograph
+        def read_own(index: tf.Tensor, name: Any) -> tf.data.Dataset:
+            # Each file begins with another worker, so that none gets all the remainders.
+            records = function(name).enumerate(index)
+            own = records.filter(no_autograph(lambda number, _: self._is_own(cut, number)))
+            return own.map(no_autograph(lambda _, record: record))
+
+        if nodes.kind(reader) == "FlatMap":
+            return numbered.flat_map(read_own)
+        cycle, block = (nodes.argument(reader, name) for name in ("cycle_length", "block_length"))
+        calls = cycle if "Legacy" in nodes.kind(reader) else nodes.parallel_calls(reader)
+        return numbered.interleave(read_own, cycle, block, calls)
 
     def _common(self, cut: Cut) -> tf.data.Dataset:
         dataset = cut.node

@@ -38,6 +38,8 @@ class Cut:
             empty one worker's part.
         rotates: Whether the turns shift in each pass.
         owners: The worker of each element, if the elements name record files.
+        files: If `node` opens files in a changing order, their list. Workers then take turns within
+            each file, so that their parts stay the same.
     """
 
     node: tf.data.Dataset
@@ -46,9 +48,13 @@ class Cut:
     is_scattered: bool = False
     rotates: bool = False
     owners: tuple[int, ...] = ()
+    files: tf.data.Dataset | None = None
 
     @property
     def common_nodes(self) -> list[tf.data.Dataset]:
+        """The nodes that determine a worker's part."""
+        if self.files is not None:
+            return [*nodes.walk(self.files), self.node]
         return [*nodes.walk(self.node), *(each.node for each in self.moved)]
 
     @property

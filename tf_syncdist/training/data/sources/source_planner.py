@@ -212,7 +212,8 @@ class _SourcePlanner:
     def _own_if_useful(self, node: tf.data.Dataset, later: _Later) -> OwnNode | None:
         """Passes a node that costs nothing itself, if that leads past an earlier node."""
         own = self._own(node, later)
-        return None if all(isinstance(below, Cut) for below in own.inputs) else own
+        can_cut_later = all(isinstance(each, Cut) and each.files is None for each in own.inputs)
+        return None if can_cut_later else own
 
     def _pass_batch(self, node: tf.data.Dataset, later: _Later) -> OwnNode | None:
         if not later.only_moves_ranges:
@@ -273,18 +274,18 @@ class _SourcePlanner:
             return None
         return OwnNode(node, (Cut(choices), *(self.plan(source, later) for source in sources)))
 
-    def _pass_expansion(self, node: tf.data.Dataset, later: _Later) -> OwnNode | None:
+    def _pass_expansion(self, node: tf.data.Dataset, later: _Later) -> SourcePlan | None:
         (source,) = nodes.inputs(node)
         operations = {op.type for function in nodes.functions(node) for op in function.operations}
         # Endless inner datasets, such as one for each class, are mixed in fixed proportions.
         if "RepeatDataset" in operations and nodes.kind(node) in nodes.INTERLEAVES:
             return None
         if record_files.reads_records(node):
-            files = self._own_files(source, node, later.is_repeated)
-            return files and OwnNode(node, (files,))
-        if 0 <= source.cardinality() < _MIN_EXPANDED_ELEMENTS * self._limits.num_workers:
-            return None
-        return self._own(node, later)
+            if files := self._own_files(source, node, later.is_repeated):
+                return OwnNode(node, (files,))
+        elif not 0 <= source.cardinality() < _MIN_EXPANDED_ELEMENTS * self._limits.num_workers:
+            return self._own(node, later)
+        return _cut_within_files(node, later) if later.keeps_parts else None
 
     def _own_files(
         self, names: tf.data.Dataset, reader: tf.data.Dataset, is_repeated: bool
@@ -299,6 +300,20 @@ class _SourcePlanner:
         tolerance = _REPEATED_FILE_TOLERANCE if is_repeated else _FILE_TOLERANCE
         owners = record_files.owners_of(names, reader, limits.num_workers, tolerance)
         return Cut(names, owners=owners) if owners else None
+
+
+def _cut_within_files(reader: tf.data.Dataset, later: _Later) -> Cut | None:
+    """Returns a cut whose parts do not depend on the order of the files, if that varies."""
+    (shuffled,) = nodes.inputs(reader)
+    files = shuffled
+    while nodes.kind(files) in ("Options", "Prefetch", "Shuffle"):
+        (files,) = nodes.inputs(files)
+    functions = nodes.functions(reader)
+    if not functions or any(f.is_random or f.python_calls or f.interleaves for f in functions):
+        return None
+    if all(map(has_lasting_order, nodes.walk(shuffled))):
+        return None
+    return Cut(reader, is_scattered=later.is_filtered, files=files)
 
 
 def _may_regroup(batching: nodes.Batching, later: _Later) -> bool:

@@ -5,6 +5,7 @@ agreement on the end of per-worker input (`batch_chooser.py`) has no sizes, and 
 without input as lost. It does not import TensorFlow.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -42,13 +43,16 @@ class _Window(NamedTuple):
     """The result of one exchange.
 
     Attributes:
+        number: The number of the window. It follows from the job's step, so that workers meet in
+            the same exchange even if they have begun the epoch at different steps.
         examples: `StepSize.examples` for each step of the window.
-        end: The index of the first step for which no worker has read a piece. `None` if a live
-            worker has not contributed, as when a lagging worker repeats an exchange.
+        end: The first step for which no worker has read a piece. It is infinite if the job has
+            passed the exchange, and a lagging worker has repeated it alone.
     """
 
+    number: int
     examples: Sequence[float]
-    end: int | None
+    end: float
 
 
 class StepSizes:
@@ -69,6 +73,9 @@ class StepSizes:
     ) -> None:
         self._session, self._controller = session, controller
         self._key, self.ends_epochs = key, ends_epochs
+        # The end step of each epoch, and the job state from which they were read.
+        self._ends: dict[int, int] = {}
+        self._state_of_ends: pb.JobState | None = None
         self.begin_epoch(0, 0)
 
     def begin_epoch(self, epoch: int, index: int) -> None:
@@ -85,49 +92,51 @@ class StepSizes:
         """
         if self._has_ended:
             return None
-        place = self.index % WINDOW
-        if not place:
+        step = self._controller.run
+        number, place = divmod(step, WINDOW)
+        if self._window is not None and self._window.number != number:
             self._window = None
-        is_needed = self._window is None and self._count_remaining() > 0
-        if is_needed and not self._controller.replays(self._controller.run):
+        is_needed = self._window is None and step < self._end(step)
+        if is_needed and not self._controller.replays(step):
             # One more piece shows whether the window's last step is also the last of the pass.
-            self._exchange(look_ahead(WINDOW - place + 1))
-        remaining = self._count_remaining()
-        self._has_ended = remaining <= 1
-        if remaining <= 0:
+            self._window = self._exchange(step, look_ahead(WINDOW - place + 1))
+        end = self._end(step)
+        self._has_ended = end <= step + 1
+        if end <= step:
             return None
         self.index += 1
         examples = None if self._window is None else self._window.examples[place]
         return StepSize(examples, self._has_ended)
 
-    def _exchange(self, own_sizes: list[int]) -> None:
-        controller, collectives = self._controller, self._session.collectives
-        number, place = divmod(self.index, WINDOW)
+    def _exchange(self, step: int, own_sizes: list[int]) -> _Window:
+        collectives = self._session.collectives
+        number, place = divmod(step, WINDOW)
         sizes = np.zeros(WINDOW + 1)
         sizes[place : place + len(own_sizes)] = own_sizes
         # A collective may name only a step that this worker has reported as complete.
-        controller.settle()
+        self._controller.settle()
         gathered = collectives.all_gather(
-            _SIZES.at(controller.run, self._key, self._epoch, number),
+            _SIZES.at(step, self._key, self._epoch, number),
             None,
-            [(Combination.SUM, sizes), (Combination.LARGEST, self.index + len(own_sizes))],
+            [(Combination.SUM, sizes), (Combination.LARGEST, step + len(own_sizes))],
         )
         assert gathered.totals is not None
-        totals, end = gathered.totals
+        (totals, end), present = gathered.totals, len(gathered.values)
+        end = float(end) if present > len(gathered.skipped) else math.inf
+        if end <= (number + 1) * WINDOW:
+            collectives.barrier(_END.at(None, self._key, self._epoch, int(end)))
         # The aggregator scales the gradients by the same factor for workers that are absent.
-        totals = totals * self._session.config.num_workers / len(gathered.values)
-        self._window = _Window(totals.tolist(), None if gathered.skipped else int(end))
-        if not gathered.skipped and end <= (number + 1) * WINDOW:
-            step = controller.run + int(end) - self.index
-            collectives.barrier(_END.at(None, self._key, self._epoch, step))
+        return _Window(number, (totals * self._session.config.num_workers / present).tolist(), end)
 
-    def _count_remaining(self) -> float:
-        """Returns how many steps are left; any number above 1 if there are several."""
-        if self._window is not None and self._window.end is not None:
-            return self._window.end - self.index
-        ends = {epoch: step for epoch, step in pinned_indices(self._session, _END, self._key)}
-        if self._epoch in ends:
-            return ends[self._epoch] - self._controller.run
-        # The job has forgotten this epoch, so the worker skips its steps in a later one.
-        is_forgotten = self.ends_epochs and any(epoch > self._epoch for epoch in ends)
-        return 1 if is_forgotten else np.inf
+    def _end(self, step: int) -> float:
+        """Returns the first step after this pass, or a lower bound above `step + 1`."""
+        if (state := self._session.job_state.message) is not self._state_of_ends:
+            # After a split brain, the majority's end is the first one in the job state.
+            marks = reversed([*pinned_indices(self._session, _END, self._key)])
+            self._ends, self._state_of_ends = {epoch: end for epoch, end in marks}, state
+        if self._epoch in self._ends:
+            return self._ends[self._epoch]
+        if self.ends_epochs and max(self._ends, default=0) > self._epoch:
+            # The job has forgotten this epoch, so the worker skips its steps in a later one.
+            return step + 1
+        return math.inf if self._window is None else self._window.end
