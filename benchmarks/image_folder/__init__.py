@@ -1,0 +1,1 @@
+"""An input-bound `fit` on one and on two hosts."""
