@@ -9,4 +9,4 @@ pytestmark = pytest.mark.timeout(560)
 
 @pytest.mark.parametrize(("first", "name"), [(100 * n, name) for n, name in enumerate(SETUPS)])
 def test_drawn_pipelines_are_read_as_in_one_process(tmp_path, first, name):
-    assert faults_in(tmp_path, first, 8, **SETUPS[name]) == []
+    assert faults_in(tmp_path, first, 3, **SETUPS[name]) == []

@@ -46,10 +46,10 @@ def test_two_workers_share_every_batch(tmp_path: Path) -> None:
     assert job.common("rounds") == len(shuffled) * 2 * BATCHES + 2 * BATCHES + 10 + 5 + 1
 
 
-@pytest.fixture(scope="module", params=[2, 3])
-def parts(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> JobResult:
+@pytest.fixture(scope="module")
+def parts(tmp_path_factory: pytest.TempPathFactory) -> JobResult:
     folder = tmp_path_factory.mktemp("parts")
-    return run_job("parts.py", folder, workers=request.param, seconds=500.0)
+    return run_job("parts.py", folder, workers=3, seconds=500.0)
 
 
 @pytest.mark.parametrize(

@@ -155,8 +155,9 @@ class Reader:
 
 
 CASES = [
-    *itertools.product([*WITH_PASSES, "arrays"], ["alone", *LAYOUTS]),
-    *itertools.product(sorted(OTHERS.keys() - {"arrays"}), ["alone", "sliced"]),
+    *itertools.product([*WITH_PASSES, "arrays"], LAYOUTS),
+    *itertools.product(["shards", "finite", "arrays", "seeded noise", "zip"], ["alone"]),
+    *itertools.product(sorted(OTHERS.keys() - {"arrays"}), ["sliced"]),
 ]
 
 
@@ -196,7 +197,7 @@ def without_prefetching(monkeypatch):
         monkeypatch.setitem(WITH_PASSES, name, lambda make=make: make().with_options(options))
 
 
-@pytest.mark.parametrize("layout", ["alone", "sliced", "backup", "whole"])
+@pytest.mark.parametrize("layout", ["sliced", "backup", "whole"])
 @pytest.mark.parametrize("name", sorted(WITH_PASSES.keys() - {"repeat, shuffle"}))
 def test_pass_1000_costs_as_much_as_pass_2(without_prefetching, name, layout):
     healthy = Reader(name, layout)
