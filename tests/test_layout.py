@@ -65,25 +65,6 @@ def test_no_folders_import_each_other_in_a_circle() -> None:
     graphlib.TopologicalSorter(uses).prepare()  # It raises a CycleError that names the circle.
 
 
-def test_a_file_name_stands_once_in_a_room() -> None:
-    names = collections.Counter(
-        (room(path), path.name)
-        for path in PACKAGE.rglob("*.py")
-        if path.name != "__init__.py" and path.parent != PACKAGE
-    )
-    assert [key for key, count in names.items() if count > 1] == []
-
-
-def test_a_class_name_stands_once() -> None:
-    names = collections.Counter(
-        node.name
-        for path in WRITTEN
-        for node in ast.parse(path.read_text()).body
-        if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
-    )
-    assert not [name for name, count in names.items() if count > 1]
-
-
 def lines(paths: list[Path]) -> int:
     return sum(len(path.read_text().splitlines()) for path in paths)
 

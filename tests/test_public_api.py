@@ -1,5 +1,6 @@
 """What is public, and what importing it costs."""
 
+import ast
 import re
 import subprocess
 import sys
@@ -9,6 +10,8 @@ import pytest
 
 import tf_syncdist
 
+_UNPICKLERS = ("pickle", "_pickle", "cloudpickle", "marshal", "shelve", "dill", "joblib")
+_NUMPY_LOAD = ("np.load", "numpy.load")
 _PROBE = """
 import sys, tf_syncdist, tf_syncdist.errors, tf_syncdist.cutoff, tf_syncdist.aggregation.server
 sys.exit(",".join(m for m in ("tensorflow", "keras", "ml_dtypes") if m in sys.modules) or 0)
@@ -31,31 +34,54 @@ def test_the_service_does_without_tensorflow() -> None:
     assert probe.returncode == 0, probe.stderr.decode()
 
 
-def test_the_public_names_are_documented() -> None:
-    root = Path(__file__).parents[1]
-    text = "".join(
-        p.read_text() for p in (root / "README.md", *sorted((root / "docs").glob("*.md")))
-    )
-    missing = [n for n in tf_syncdist.__all__ if n not in text]
-    assert not missing
+def test_each_public_name_has_an_entry_in_the_reference() -> None:
+    page = (Path(__file__).parents[1] / "docs" / "api.md").read_text()
+    entries = set(re.findall(r"^::: tf_syncdist\.(\w+)", page, re.MULTILINE))
+    # For the exceptions, the page refers to troubleshooting.md.
+    assert set(tf_syncdist.__all__) - entries == {"errors"}
+
+
+def _ways_to_run_data(source: str) -> list[str]:
+    """Returns the imports and calls with which a module could execute what it reads."""
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        modules = []
+        if isinstance(node, ast.Import):
+            modules = [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            modules = [node.module or ""]
+        elif isinstance(node, ast.Call):
+            function = ast.unparse(node.func).removeprefix("builtins.")
+            if function.endswith(("import_module", "__import__")):
+                modules = [str(a.value) for a in node.args if isinstance(a, ast.Constant)]
+            may_unpickle = "allow_pickle=False" not in map(ast.unparse, node.keywords)
+            if function in ("eval", "exec") or (function in _NUMPY_LOAD and may_unpickle):
+                found.append(function)
+        found += [module for module in modules if module.partition(".")[0] in _UNPICKLERS]
+    return found
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("import os, pickle as p", ["pickle"]),
+        ("def read(): from marshal import loads", ["marshal"]),
+        ("importlib.import_module('dill')", ["dill"]),
+        ("eval(text)", ["eval"]),
+        ("np.load(path)", ["np.load"]),
+        ("np.load(path,\nallow_pickle=False)", []),
+        ("'Does not pickle.'  # Nor exec(text).", []),
+    ],
+)
+def test_unpickling_is_found_in_code_but_not_in_prose(source: str, expected: list[str]) -> None:
+    assert _ways_to_run_data(source) == expected
 
 
 def test_nothing_but_run_unpickles() -> None:
     """Whatever comes over the network or out of a file must not be able to run code."""
     code = Path(tf_syncdist.__file__).parent
-    forbidden = re.compile(
-        r"\b(pickle|marshal|shelve|dill|joblib)\b|import cloudpickle|\b(eval|exec)\("
-        r"|np\.load\((?!.*allow_pickle=False)"
-    )
-    found = [
-        f"{path.name}: {line.strip()}"
-        for path in code.rglob("*.py")
-        for line in path.read_text().splitlines()
-        if forbidden.search(line) and "_pb2" not in path.name
-    ]
-    # The launcher runs its own source on machines that the user's ssh reaches.
-    found = [line for line in found if not line.startswith("boot.py: AGENT_SIGNATURE = ")]
+    found = [(p.name, way) for p in code.rglob("*.py") for way in _ways_to_run_data(p.read_text())]
     # `run` exchanges functions and results with the user's own workers, through files and ssh.
-    assert found == ["serialization.py: import cloudpickle"]
+    assert found == [("serialization.py", "cloudpickle")]
     users = [p for p in code.rglob("*.py") if re.search(r"import .*serialization", p.read_text())]
     assert {path.parent.name for path in users} == {"functions"}
