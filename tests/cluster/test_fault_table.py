@@ -51,6 +51,23 @@ DEFAULT_ROWS = {
     "hosts-syntax_error-0",
 }
 
+# Each of these rows would take the same paths as another one.
+REDUNDANT_ROWS = {
+    # Without a launcher, nothing restarts a worker after these faults.
+    "tf_config-host_lost-1",
+    "tf_config-first_host_lost-1",
+    "tf_config-syntax_error-1",
+    "tf_config-error_after_training-1",
+    # The `local` rows cover faults that affect neither worker 0 nor the aggregator.
+    "local_ps-killed-0",
+    "local_ps-killed-1",
+    "local_ps-exception-1",
+    # The `local` rows cover the decision to restart, and the `killed` rows each way of restarting.
+    "local_ps-syntax_error-1",
+    "hosts-exception-1",
+    "tf_config-exception-1",
+}
+
 
 class Job:
     """Three workers that train as many rounds as the test allows.
@@ -152,6 +169,8 @@ def rows(*launchers: str) -> list[object]:
                 continue
             for restarts in (0, 1):
                 row = f"{launcher}-{name}-{restarts}"
+                if row in REDUNDANT_ROWS:
+                    continue
                 marks = [] if row in DEFAULT_ROWS else [pytest.mark.slow]
                 found.append(pytest.param(launcher, fault, restarts, id=row, marks=marks))
     return found

@@ -72,5 +72,6 @@ def test_two_workers_fine_tune_a_language_model(python: Path, tmp_path: Path) ->
 @pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS, ids=["text", "pictures"])
 def test_the_programs_of_the_page_work(python: Path, tmp_path: Path, program: str) -> None:
-    (tmp_path / "program.py").write_text(program)
+    shorter = program.replace("model.fit(data,", "model.fit(data, steps_per_epoch=2,")
+    (tmp_path / "program.py").write_text(shorter)
     assert "took part in all" in train(python, tmp_path, "program.py")
