@@ -14,6 +14,7 @@ _GLOBAL_FILES = (
     "setup.cfg",
     "pyproject.toml",
     "tests/conftest.py",
+    "tests/core_only/fork_on_import.py",
     "tests/core_only/sitecustomize.py",
 )
 

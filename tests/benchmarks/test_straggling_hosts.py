@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from .. import hosts  # noqa: F401 - makes `benchmarks` importable
+from ..multi_worker.harness import forking_variables
 
 from benchmarks.hosts import namespaces  # isort: skip
 from benchmarks.stragglers.hosts import cluster, table, trials  # isort: skip
@@ -36,6 +37,8 @@ def test_the_table_has_medians_and_ranges():
 def test_jobs_train_while_their_hosts_pause(monkeypatch):
     if reason := namespaces.why_not():
         pytest.skip(reason)
+    for name, value in forking_variables().items():
+        monkeypatch.setenv(name, value)
     # Pauses this frequent show in every period of the aggregators' meters.
     monkeypatch.setattr(trials, "_MEAN_RUN_SECONDS", 0.5)
     jobs = [trials.Trial("pausing_hosts", 0, "backup"), trials.Trial("throttled_host", 0, "ps")]

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from ..multi_worker.harness import forking_variables
 from .ssh_hosts import PASSWORD, ROOT, SshHosts, SshLaunch
 from .test_fault_table import FAULTS, PROGRAM, Job
 
@@ -79,10 +80,7 @@ print("weights", tf_syncdist.variables_sha256(model.variables))
 
 @pytest.mark.timeout(560)
 def test_a_job_trains_on_all_machines(hosts: SshHosts, tmp_path: Path) -> None:
-    core_only = Path(__file__).parents[1] / "core_only"
-    path = os.pathsep.join([str(core_only), str(ROOT)])
-    job = SshLaunch(hosts, tmp_path, TRAIN, environment={"PYTHONPATH": path})
-    # Four processes import TensorFlow, which takes minutes on a busy machine.
+    job = SshLaunch(hosts, tmp_path, TRAIN, environment=forking_variables())
     assert job.wait(500) == 0, job.text
     found = re.findall(r"\[worker (\d)\] weights (\w+)", job.text)
     assert sorted(worker for worker, _ in found) == list("0123"), job.text
@@ -342,9 +340,8 @@ print("weights", tf_syncdist.variables_sha256(model.weights))
 def test_a_machine_that_was_added_trains(hosts: SshHosts, tmp_path: Path) -> None:
     first, second, *_ = hosts.addresses
     (named := tmp_path / "hosts.txt").write_text(f"{first}\n")
-    path = os.pathsep.join([str(Path(__file__).parents[1] / "core_only"), str(ROOT)])
     flags = ("--hosts=hosts.txt", "--num_workers=1:1", "script.py")
-    job = SshLaunch(hosts, tmp_path, UNTIL_BOTH, *flags, environment={"PYTHONPATH": path})
+    job = SshLaunch(hosts, tmp_path, UNTIL_BOTH, *flags, environment=forking_variables())
     job.wait_for("an epoch is over")
     named.write_text(f"{first}\n{second}\n")
     job.interrupt(signal.SIGTTIN)

@@ -1,7 +1,6 @@
 """`--ps_hosts` runs the `ps` tasks on hosts of their own, over a real sshd."""
 
 import json
-import os
 import re
 import signal
 import subprocess
@@ -10,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from ..multi_worker.harness import forking_variables
 from .ssh_hosts import ROOT, SshHosts, SshLaunch
 from .test_fault_table import FAULTS, PROGRAM, WORKERS, Job
 from .test_hosts import READ_STATUS, UNTIL_BOTH
@@ -138,10 +138,9 @@ def test_an_elastic_fit_gains_a_host_and_deletes_its_backup(
 ) -> None:
     first, second, third, _ = hosts.addresses
     (named := tmp_path / "hosts.txt").write_text(first)
-    path = os.pathsep.join([str(ROOT / "tests" / "core_only"), str(ROOT)])
     flags = ("--hosts=hosts.txt", f"--ps_hosts={third}", "--num_workers=1:1", "script.py")
     script = UNTIL_BOTH.replace("[watch]", "[watch, tf_syncdist.callbacks.BackupAndRestore('b')]")
-    job = SshLaunch(hosts, tmp_path, script, *flags, environment={"PYTHONPATH": path})
+    job = SshLaunch(hosts, tmp_path, script, *flags, environment=forking_variables())
     job.wait_for("an epoch is over", 3)
     assert (tmp_path / "b").exists()
     named.write_text(f"{first}\n{second}\n")

@@ -9,12 +9,9 @@ from pathlib import Path
 
 import pytest
 
-import tf_syncdist
+from ..multi_worker.harness import forking_variables
 
 pytestmark = [pytest.mark.core, pytest.mark.timeout(280)]
-
-# With it, imports take less time.
-_CORE_ONLY = Path(__file__).parents[1] / "core_only"
 
 FLAGS = ("--num_workers=2", "--max_restarts=2")
 SCRIPT = """
@@ -57,7 +54,7 @@ SCRIPT = """
 
 
 # The script prepares its data for longer than `connect_timeout_seconds`.
-SLOW_START = "import time; time.sleep(30)" + textwrap.dedent(SCRIPT).replace("100.0", "25.0")
+SLOW_START = SCRIPT.replace("100.0", "25.0").replace("strategy =", "time.sleep(30); strategy =")
 
 
 @pytest.mark.parametrize(
@@ -67,11 +64,10 @@ SLOW_START = "import time; time.sleep(30)" + textwrap.dedent(SCRIPT).replace("10
 )
 def test_all_go_on_when_the_worker_with_the_service_was_killed(script, tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(textwrap.dedent(script))
-    root = Path(tf_syncdist.__file__).parents[1]
     job = subprocess.run(
         [sys.executable, "-m", "tf_syncdist.launch", *FLAGS, "script.py"],
         cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": f"{_CORE_ONLY}{os.pathsep}{root}"},
+        env=os.environ | forking_variables(),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

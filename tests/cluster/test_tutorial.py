@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from ..multi_worker.harness import forking_variables
 from .ssh_hosts import SshHosts, SshLaunch
 
 pytestmark = pytest.mark.timeout(1100)
 
-# Each worker imports TensorFlow and scikit-learn, which takes minutes on a busy machine.
+# On one host, each worker imports TensorFlow itself, which takes minutes on a busy machine.
 START_SECONDS = 400.0
 CHECKOUT = Path(__file__).parents[2]
 PAGE = (CHECKOUT / "docs" / "tutorial.md").read_text()
@@ -30,7 +31,7 @@ def _launch(hosts: SshHosts, project: Path, command: list[str]) -> SshLaunch:
     aliases = enumerate(hosts.addresses, start=1)
     hosts.configure("".join(f"Host node{i}\n  HostName {address}\n" for i, address in aliases))
     assert command[:3] == ["python", "-m", "tf_syncdist.launch"]
-    return SshLaunch(hosts, project, "", *command[3:])
+    return SshLaunch(hosts, project, "", *command[3:], environment=forking_variables())
 
 
 def _epochs(output: str) -> list[int]:

@@ -4,14 +4,18 @@ import subprocess
 import sys
 from pathlib import Path
 
-from ..multi_worker.harness import environment
+from ..multi_worker.harness import environment, forking_variables
 
 
-def run(directory: Path, script: str, command: str | None = "launch") -> tuple[int, str]:
+def run(
+    directory: Path, script: str, command: str | None = "launch", forks: bool = True
+) -> tuple[int, str]:
     """Returns the status and output of `launch` or `verify` with two workers, or of `python`."""
     (directory / "train.py").write_text(script)
     variables = environment()
     variables["PYTHONPATH"] += f":{Path(__file__).parents[1] / 'core_only'}"
+    if forks:
+        variables |= forking_variables()
     tool = ["-m", f"tf_syncdist.{command}", "--num_workers=2"] if command else []
     done = subprocess.run(
         [sys.executable, *tool, "train.py"],

@@ -59,6 +59,9 @@ SLOW = (
     "python -m tf_syncdist.verify",
 )
 
+# The pages and commands whose processes import TensorFlow themselves, as a user's do.
+NOT_FORKED = ("README.md", "python -m tests.matrix")
+
 # What says why a command cannot be run here, if it cannot.
 OBSTACLES = {
     "kubectl ": lambda: "it needs a Kubernetes cluster; see tests/platforms",

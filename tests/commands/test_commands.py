@@ -20,6 +20,7 @@ import pytest
 from tf_syncdist.cutoff import traces
 from tf_syncdist.simulation import laws
 
+from ..multi_worker.harness import forking_variables
 from . import checks, pages, small_settings
 
 # The longest command needs over a minute of CPU time, and other tests share the cores.
@@ -61,12 +62,14 @@ def _script_of_the_readme() -> str:
     return f"{checks.MNIST_WITHOUT_A_DOWNLOAD}\n{program}"
 
 
-def _type(text: str, directory: Path) -> str:
+def _type(text: str, directory: Path, forks: bool = True) -> str:
     """Types lines into a shell, and returns what they print."""
     prelude = f'set -euo pipefail\npython() {{ "{sys.executable}" "$@"; }}\n'
     environment = {name: value for name, value in os.environ.items() if name != "TF_CONFIG"}
     path = [str(ROOT / "tests" / "core_only"), os.environ.get("PYTHONPATH")]
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, path))
+    if forks:
+        environment |= forking_variables()
     shell = subprocess.Popen(
         ["bash", "-c", prelude + text],
         cwd=directory,
@@ -100,7 +103,8 @@ def test_a_command_works(name: str, checkout: Path) -> None:
     for beginning, why_not in small_settings.OBSTACLES.items():
         if beginning in text and (reason := why_not()):
             pytest.skip(reason)
-    output = _type(f"{text}\n{small_settings.AFTERWARDS.get(name, '')}", checkout)
+    forks = not name.startswith(small_settings.NOT_FORKED)
+    output = _type(f"{text}\n{small_settings.AFTERWARDS.get(name, '')}", checkout, forks)
     for beginning, check in CHECKS.items():
         if beginning in text:
             check(checkout, output)
@@ -111,10 +115,9 @@ def test_no_command_is_overlooked(page: str) -> None:
     assert not pages.overlooked(PAGES[page]), "Put it into a shell block or a code span."
 
 
-def test_flags_of_examples_are_those_that_the_tests_of_the_examples_give() -> None:
-    given = (ROOT / "tests" / "examples" / "test_examples.py").read_text()
-    missing = [c for c in EXAMPLES if not all(Path(word).name in given for word in c.words)]
-    assert not missing
+@pytest.mark.parametrize("command", sorted({example.text for example in EXAMPLES}))
+def test_an_example_runs_with_its_documented_flags(command: str, checkout: Path) -> None:
+    assert "weights_sha256=" in _type(f"python {command} --epochs=1", checkout)
 
 
 CHECKS: dict[str, Callable[[Path, str], None]] = {

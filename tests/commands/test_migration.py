@@ -48,7 +48,8 @@ def test_a_loop_without_a_distributed_dataset_is_reported(tmp_path, decorator):
 
 def test_leftovers_of_a_conversion(tmp_path):
     (tmp_path / "old.keras").write_text("old")
-    status, output = run(tmp_path, (PROGRAMS / "leftovers.py").read_text())
+    # One of the checks reads the environment with which the process was started.
+    status, output = run(tmp_path, (PROGRAMS / "leftovers.py").read_text(), forks=False)
     assert status == 0 and output.count("] completed") == 2
     assert output.count("another time stamp") == 1
     assert output.count("has removed the launcher's TF_CONFIG") == 2

@@ -13,3 +13,8 @@ if "TF_CONFIG" in os.environ:
     sys.modules["matplotlib"] = None  # Commands other than workers may need it for `--plot`.
 # Importing TensorFlow creates a million objects, which the default threshold would scan many times.
 gc.set_threshold(50_000)
+
+if address := os.environ.get("TF_SYNCDIST_TEST_FORK_SERVER"):
+    import fork_on_import
+
+    fork_on_import.install(address)

@@ -1,7 +1,7 @@
 """The client of the fork server, for tests and for the launcher.
 
 The launcher starts its workers itself, so it runs `python forked.py SOCKET SCRIPT ARGUMENTS` as a
-proxy. The proxy passes its environment, output and signals to a forked worker, and exits like it.
+proxy. The proxy passes its environment, streams and signals to a forked worker, and exits like it.
 """
 
 import contextlib
@@ -27,10 +27,10 @@ class ForkedProcess:
 
     Args:
         address: The path of the server's socket.
-        arguments: The path of the script, and its arguments.
+        arguments: The path of the script, or "-m" and a module, and its arguments.
         environment: Variables that are added to the server's.
         directory: The working directory.
-        outputs: The descriptors for stdout and stderr.
+        streams: The descriptors for stdin, stdout and stderr.
     """
 
     def __init__(
@@ -38,8 +38,8 @@ class ForkedProcess:
         address: str,
         arguments: Sequence[str],
         environment: Mapping[str, str],
-        directory: Path,
-        outputs: Sequence[int],
+        directory: str | Path,
+        streams: Sequence[int],
     ) -> None:
         request = {
             "arguments": list(arguments),
@@ -48,7 +48,10 @@ class ForkedProcess:
         }
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._socket.connect(address)
-        socket.send_fds(self._socket, [json.dumps(request).encode()], outputs)
+        namespaces = [os.open(f"/proc/self/ns/{k}", os.O_RDONLY) for k in ("pid", "net", "mnt")]
+        socket.send_fds(self._socket, [json.dumps(request).encode()], [*streams, *namespaces])
+        for fd in namespaces:
+            os.close(fd)
         self.pid = self._receive(_START_SECONDS)
         self.returncode: int | None = None
 
@@ -93,17 +96,18 @@ class ForkServer:
 
     Args:
         environment: The server's environment, which all workers inherit.
+        imports_package: Whether the server imports tf_syncdist in addition to TensorFlow.
     """
 
-    def __init__(self, environment: Mapping[str, str]) -> None:
+    def __init__(self, environment: Mapping[str, str], imports_package: bool) -> None:
         # A socket's path is limited to 107 bytes, which TMPDIR alone may exceed.
         self._directory = tempfile.TemporaryDirectory(dir="/tmp")
-        self._address = os.path.join(self._directory.name, "socket")
+        self.address = os.path.join(self._directory.name, "socket")
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-            listener.bind(self._address)
+            listener.bind(self.address)
             listener.listen()
             self._process = subprocess.Popen(
-                [sys.executable, _SERVER, str(listener.fileno())],
+                [sys.executable, _SERVER, str(listener.fileno()), str(int(imports_package))],
                 env=dict(environment),
                 stdin=subprocess.PIPE,
                 # Workers inherit `sys.stdout`, which must not assume a seekable file.
@@ -116,13 +120,13 @@ class ForkServer:
         self, arguments: Sequence[str], environment: Mapping[str, str], directory: Path, log: Path
     ) -> ForkedProcess:
         """Runs a script, and appends its output to `log`. See `ForkedProcess` for the arguments."""
-        with log.open("ab") as file:
-            outputs = [file.fileno()] * 2
-            return ForkedProcess(self._address, arguments, environment, directory, outputs)
+        with log.open("ab") as file, open(os.devnull, "rb") as no_input:
+            streams = [no_input.fileno(), file.fileno(), file.fileno()]
+            return ForkedProcess(self.address, arguments, environment, directory, streams)
 
     def proxy_for(self, script: str | Path) -> list[str]:
         """Returns the arguments to give the launcher instead of `script`, to fork its workers."""
-        return [__file__, self._address, str(script)]
+        return [__file__, self.address, str(script)]
 
     def close(self) -> None:
         """Stops the server, which kills its workers."""
@@ -136,10 +140,13 @@ class ForkServer:
         self._directory.cleanup()
 
 
-def _run_proxy(address: str, *arguments: str) -> None:
+def run_proxy(
+    address: str, arguments: Sequence[str], environment: Mapping[str, str], directory: str
+) -> int:
+    """Runs a forked worker in place of this process, and returns its exit status."""
     forwarded = (signal.SIGINT, signal.SIGTERM)
     signal.pthread_sigmask(signal.SIG_BLOCK, forwarded)  # Until the worker's PID is known.
-    worker = ForkedProcess(address, arguments, os.environ, Path.cwd(), outputs=[1, 2])
+    worker = ForkedProcess(address, arguments, environment, directory, streams=[0, 1, 2])
 
     def forward(number: int, _: object) -> None:
         # `send_signal` would read from the socket on which `wait` is blocked.
@@ -154,8 +161,8 @@ def _run_proxy(address: str, *arguments: str) -> None:
         for number in forwarded:
             signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(-status)
-    sys.exit(status)
+    return status
 
 
 if __name__ == "__main__":
-    _run_proxy(*sys.argv[1:])
+    sys.exit(run_proxy(sys.argv[1], sys.argv[2:], os.environ, os.getcwd()))

@@ -52,6 +52,8 @@ _ENVIRONMENT = {
 }
 # For processes that import TensorFlow themselves, such as a launcher's workers.
 _COLD_START = {"PYTHONPATH": os.pathsep.join([str(PROGRAMS.parents[1] / "core_only"), str(_ROOT)])}
+# These programs test how a worker exits. `run_job` skips the interpreter's teardown for all others.
+_NEED_TEARDOWN = ("busy_input_at_exit.py", "interrupts.py", "process_effects.py")
 
 Cluster = dict[str, list[str]]
 
@@ -279,6 +281,8 @@ def run_job(
     if isinstance(arguments, Mapping) or not arguments:
         flags = [json.dumps({"directory": str(directory), **dict(arguments)})]
     command = [str(PROGRAMS / program), *flags]
+    teardown = str(int(Path(program).name in _NEED_TEARDOWN))
+    variables = {"TF_SYNCDIST_TEST_TEARDOWN": teardown, **(environment or {})}
     with (
         worker_slots.reserved(max(1, workers)),
         free_cluster(workers, ps) as cluster,
@@ -288,7 +292,7 @@ def run_job(
         for task in start or tasks or ["worker 0"]:
             is_service = task.startswith("ps") and not ps_runs_program
             own = service(cluster["ps"][int(task.split()[1])]) if is_service else command
-            processes.start(task, own, {**(environment or {}), **tf_config(cluster, task)})
+            processes.start(task, own, variables | tf_config(cluster, task))
         processes.wait(seconds, statuses)
         results = {}
         for task in processes.started:
@@ -346,14 +350,29 @@ def environment() -> dict[str, str]:
     return {k: v for k, v in os.environ.items() if k != "TF_CONFIG"} | _ENVIRONMENT
 
 
-_servers: list[ForkServer] = []
+_servers: dict[bool, ForkServer] = {}
 _server_lock = threading.Lock()
 
 
-def fork_server() -> ForkServer:
+def fork_server(imports_package: bool = True) -> ForkServer:
     """Returns the process that starts the workers of all tests."""
     with _server_lock:
-        if not _servers:
-            _servers.append(ForkServer(environment()))
-            atexit.register(_servers[0].close)
-        return _servers[0]
+        if imports_package not in _servers:
+            variables = environment()
+            if not imports_package:
+                # Its workers must agree with the tasks of their command that are not forked.
+                del variables["TF_SYNCDIST_TEST_CHUNK_BYTES"]
+            _servers[imports_package] = ForkServer(variables, imports_package)
+            atexit.register(_servers[imports_package].close)
+        return _servers[imports_package]
+
+
+def forking_variables() -> dict[str, str]:
+    """Returns the variables with which a command's processes fork instead of importing TensorFlow.
+
+    They still import tf_syncdist themselves. See core_only/fork_on_import.py.
+    """
+    return _COLD_START | {
+        "TF_SYNCDIST_TEST_FORK_SERVER": fork_server(imports_package=False).address,
+        "OMP_NUM_THREADS": "1",
+    }
