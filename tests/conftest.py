@@ -50,8 +50,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--tier",
         action="append",
-        choices=[tiers.GATE, *tiers.SHARDS],
-        help="run only the gate or this shard; may be repeated. Add `-m ''` for the slow tests",
+        choices=[tiers.GATE, *tiers.PARTS],
+        help="run only the gate or this part; may be repeated. Add `-m ''` for the slow tests",
     )
     parser.addoption(
         "--record_durations",
@@ -105,7 +105,8 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Marks the quick files as core, applies the selections, and puts long files first."""
     config.stash[_COLLECTED], recorded = list(items), durations.recorded()
-    tier_of = tiers.assign(recorded)
+    groups = {durations.group_of(item) for item in items}
+    tier_of = {group: tiers.tier_of(group, recorded) for group in groups}
 
     def seconds(group: str) -> float:
         return recorded[group]["seconds"] if group in recorded else math.inf
@@ -118,7 +119,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         files = selection.tests_for(config.rootpath, config.stash[_CHANGED_PATHS])
         _keep(config, items, lambda item: item.path in files or item.get_closest_marker("core"))
     if chosen := config.option.tier:
-        _keep(config, items, lambda item: tier_of.get(durations.group_of(item)) in chosen)
+        _keep(config, items, lambda item: tier_of[durations.group_of(item)] in chosen)
     # Otherwise one worker of pytest-xdist could be left alone with a long file at the end.
     by_file = collections.Counter()
     for group in sorted({*map(durations.group_of, items)}):
@@ -187,3 +188,15 @@ def one_slow(jobs: Jobs) -> JobResult:
 def plain(jobs: Jobs) -> dict[str, Any]:
     """The results of one process without a strategy."""
     return jobs["plain"].results[0]
+
+
+@pytest.fixture
+def git(tmp_path):
+    """Runs git commands in a new repository at `tmp_path`."""
+
+    def git(*arguments):
+        identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
+        subprocess.run(["git", *identity, *arguments], cwd=tmp_path, check=True)
+
+    git("init", "--quiet")
+    return git

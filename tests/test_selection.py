@@ -55,18 +55,6 @@ def test_every_subpackage_of_training_has_a_folder_of_tests():
     ] == []
 
 
-@pytest.fixture
-def git(tmp_path):
-    """Runs git commands in a new repository at `tmp_path`."""
-
-    def git(*arguments):
-        identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
-        subprocess.run(["git", *identity, *arguments], cwd=tmp_path, check=True)
-
-    git("init", "--quiet")
-    return git
-
-
 def test_the_summary_lists_changed_paths_that_select_no_tests(tmp_path, git):
     shutil.copytree(TESTS, tmp_path / "tests", ignore=shutil.ignore_patterns("test_*", "*.pyc"))
     shutil.copy(ROOT / ".gitignore", tmp_path)
@@ -99,7 +87,9 @@ def test_committed_modified_and_untracked_files_count_as_changed(tmp_path, git):
 def test_only_complete_and_passing_files_get_a_duration(tmp_path):
     shutil.copy(TESTS / "durations.py", tmp_path)
     before = {"test_skipping.py": {"seconds": 500.0, "cpu_seconds": 500.0}}
-    (tmp_path / "durations.json").write_text(json.dumps(before))
+    before["test_whole.py slow"] = before["test_skipping.py"]
+    obsolete = {"test_named.py slow": before["test_skipping.py"]}
+    (tmp_path / "durations.json").write_text(json.dumps(before | obsolete))
     (tmp_path / "conftest.py").write_text(
         "import durations\n"
         "def pytest_configure(config): config.pluginmanager.register(durations.Recorder())"

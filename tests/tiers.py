@@ -1,15 +1,54 @@
-"""Divides the tests into a gate, which CI runs for every commit, and shards of all others.
+"""Divides the tests into a gate, which CI runs for every commit, and four parts with all others.
 
 The unit is a *group* (see `durations.group_of`), because the tests of a file share their jobs.
+`.ci/run` imports this module before it installs anything, so it needs only the standard library.
 """
 
-from collections.abc import Mapping
+import collections
+import subprocess
+from collections.abc import Iterable, Mapping
+from pathlib import Path, PurePosixPath
 
-MAX_GATE_CPU_SECONDS, MAX_SHARD_CPU_SECONDS = 1600, 700
-# .ci/run reads this line, and .github/workflows/ci.yml lists the shards.
-SHARD_COUNT = 25
+from . import selection
+
 GATE = "gate"
-SHARDS = [str(number) for number in range(1, SHARD_COUNT + 1)]
+# The folders of tests/ in each part. A file belongs to the innermost folder that is listed.
+PARTS = {
+    "launch": (".",),
+    "steps": ("training",),
+    "strategies": (
+        "aggregation",
+        "control",
+        "cutoff",
+        "faults",
+        "gpu",
+        "mixing",
+        "propagation",
+        "simulated",
+        "simulation",
+        "strategies",
+        "training/balancing",
+        "training/capabilities",
+        "training/compression",
+        "training/elastic",
+        "training/model_mixing",
+        "training/overlap",
+        "transport",
+    ),
+    "data": (
+        "training/checkpoints",
+        "training/data",
+        "training/fingerprints",
+        "training/job",
+        "training/results",
+        "training/runtime",
+        "training/saving",
+        "training/tf_internals/datasets",
+    ),
+}
+_PART_OF_FOLDER = {folder: part for part, folders in PARTS.items() for folder in folders}
+# A push usually has several commits, and CI does not know how many.
+_RECENT_COMMITS = 20
 
 # Files of at most this many CPU seconds are unit tests or small jobs, and belong to the gate.
 _MAX_SMALL_CPU_SECONDS = 11
@@ -35,7 +74,7 @@ _IN_GATE = (
     # All strategies with the defaults for GPUs.
     "tests/gpu/test_every_strategy.py",
 )
-# These are in the last shard, for which .ci/run installs the optional extras.
+# These stay out of the gate, because .ci/run installs optional libraries only for their parts.
 _NEED_EXTRAS = (
     "tests/examples/test_ray.py",
     "tests/training/checkpoints/test_s3.py",
@@ -43,17 +82,40 @@ _NEED_EXTRAS = (
 )
 
 
-def assign(recorded: Mapping[str, Mapping[str, float]]) -> dict[str, str]:
-    """Returns the tier of each group that has a recorded duration."""
-    cpu = {group: times["cpu_seconds"] for group, times in recorded.items()}
-    tiers, loads = {}, dict.fromkeys([GATE, *SHARDS], 0.0)
-    for group in sorted(cpu, key=lambda group: (group not in _NEED_EXTRAS, -cpu[group], group)):
-        is_chosen = group.startswith(_IN_GATE) or cpu[group] <= _MAX_SMALL_CPU_SECONDS
-        if group in _NEED_EXTRAS:
-            tiers[group] = SHARDS[-1]
-        elif is_chosen and group.endswith(".py"):
-            tiers[group] = GATE
-        else:
-            tiers[group] = min(SHARDS, key=loads.__getitem__)
-        loads[tiers[group]] += cpu[group]
-    return tiers
+def tier_of(group: str, recorded: Mapping[str, Mapping[str, float]]) -> str:
+    """Returns `GATE`, or the part that runs a group."""
+    is_small = group in recorded and recorded[group]["cpu_seconds"] <= _MAX_SMALL_CPU_SECONDS
+    is_slow = not group.endswith(".py")
+    if (is_small or group.startswith(_IN_GATE)) and not is_slow and group not in _NEED_EXTRAS:
+        return GATE
+    return _part_of(group)
+
+
+def _part_of(path: str) -> str:
+    """Returns the part for a path in tests/, or in the package, whose folders are the same."""
+    folders = map(str, PurePosixPath(path.partition("/")[2]).parents)
+    return next(_PART_OF_FOLDER[folder] for folder in folders if folder in _PART_OF_FOLDER)
+
+
+def most_touched(paths: Iterable[str]) -> str | None:
+    """Returns the part with the most changed paths, the first one in a tie, or `None`."""
+    counts: collections.Counter[str] = collections.Counter()
+    for path in paths:
+        # All parts use the harness and its programs.
+        is_shared = path.startswith("tests/multi_worker/") or path.rpartition("/")[0] == "tests"
+        if path.startswith(("benchmarks/", "examples/")):
+            counts[_part_of(f"tests/{path}")] += 1
+        elif path.startswith(("tests/", "tf_syncdist/")) and not is_shared:
+            counts[_part_of(path)] += 1
+    return max(PARTS, key=counts.__getitem__) if counts else None
+
+
+def part_to_run(root: Path) -> str:
+    """Returns the part that the latest commits and the uncommitted changes touch most.
+
+    If they touch none, as in a clone of depth 1, the hash of the commit selects a part.
+    """
+    command = ["git", "rev-list", "--first-parent", f"--max-count={_RECENT_COMMITS + 1}", "HEAD"]
+    commits = subprocess.check_output(command, cwd=root, text=True).split()
+    fallback = list(PARTS)[int(commits[0], 16) % len(PARTS)]
+    return most_touched(selection.changed_paths(root, commits[-1])) or fallback

@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [gate, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25]
+        tier: [gate, launch, steps, strategies, data]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
