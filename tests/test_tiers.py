@@ -72,7 +72,7 @@ if os.fork() == 0:
     while time.process_time() < 1: pass
 """
     script = 'pid=$("$0" -c "$1"); while [ -e /proc/$pid ]; do sleep 0.1; done; exit 3'
-    command = [ROOT / ".ci/cpu_time.py", "sh", "-c", script, sys.executable, program]
+    command = [ROOT / "tests/cpu_time.py", "sh", "-c", script, sys.executable, program]
     done = subprocess.run([sys.executable, *command], capture_output=True, text=True, timeout=200)
     assert done.returncode == 3
     assert int(re.fullmatch(r"CPU time: (\d+) s\n", done.stdout)[1]) >= 1

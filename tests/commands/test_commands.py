@@ -71,7 +71,8 @@ def _type(text: str, directory: Path, forks: bool = True) -> str:
     if forks:
         environment |= forking_variables()
     shell = subprocess.Popen(
-        ["bash", "-c", prelude + text],
+        # Without this parent, the recorded CPU time would lack the workers of some benchmarks.
+        [sys.executable, ROOT / "tests" / "cpu_time.py", "bash", "-c", prelude + text],
         cwd=directory,
         env=environment,
         stdin=subprocess.DEVNULL,
