@@ -1,6 +1,7 @@
 """Reports what the package changes in a worker's process: in a `fit`, after it, and after `close`.
 
-With "restores", the first job in a directory is terminated after its `fit`; the second restores it.
+The first job in a directory is terminated after one `fit`. The second job restores that `fit`,
+runs another one, and reports.
 """
 
 import ast
@@ -25,6 +26,8 @@ import tensorflow as tf
 
 ARGUMENTS = json.loads(sys.argv[1])
 DIRECTORY = Path(ARGUMENTS["directory"])
+MARK = DIRECTORY / "terminated"
+IS_RESTARTED = MARK.exists()
 WATCHED = {*sys.stdlib_module_names, "keras", "tensorflow", "numpy", "absl", "grpc"} - {"__main__"}
 
 
@@ -127,13 +130,14 @@ class Observer(keras.callbacks.Callback):
         results["in fit"] = changes()
 
 
-if "tf_syncdist" in sys.modules:
+if IS_RESTARTED and "tf_syncdist" in sys.modules:
     # The fork server has imported it. Without Keras' optional dependencies, a start is faster.
     os.environ["PYTHONPATH"] += os.pathsep + str(Path(__file__).parents[2] / "core_only")
     del os.environ["GRPC_ENABLE_FORK_SUPPORT"]
     os.execv(sys.executable, [sys.executable, *sys.argv])
-import_dependencies()
-FUNCTIONS, SETTINGS = functions(), settings()
+if IS_RESTARTED:
+    import_dependencies()
+    FUNCTIONS, SETTINGS = functions(), settings()
 
 import task  # noqa: E402 - it imports the package
 
@@ -148,17 +152,17 @@ with strategy.scope():
 callbacks = [
     tf_syncdist.callbacks.BackupAndRestore(DIRECTORY / "backups"),
     keras.callbacks.ModelCheckpoint(DIRECTORY / "best.keras", save_best_only=True),
-    Observer(),
 ]
 data = tf.data.Dataset.from_tensor_slices((x, x)).shuffle(16).batch(8)
 model.fit(data, validation_data=(x, x), callbacks=callbacks, verbose=0)
-mark = DIRECTORY / f"terminated.{strategy.worker_index}"
-if ARGUMENTS.get("restores") and not mark.exists():
-    mark.touch()
+if not IS_RESTARTED:
     task.meet(strategy, "trained")
+    MARK.touch()
     signal.raise_signal(signal.SIGTERM)
     time.sleep(100)
 model.load_weights(DIRECTORY / "best.keras")
+results["after restored fit"] = changes()
+model.fit(data, validation_data=(x, x), callbacks=[*callbacks, Observer()], verbose=0)
 model.predict(x, verbose=0)
 results["after fit"] = changes()
 strategy.close()

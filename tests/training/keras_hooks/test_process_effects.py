@@ -30,23 +30,20 @@ def check(changes: dict[str, list[str]]) -> None:
     lasting = [name for name, removed in table.items() if removed.startswith("no")]
     until_close = [name for name, removed in table.items() if removed.startswith("by `close()`")]
     assert unlisted(changes["after close"], lasting) == []
+    assert unlisted(changes["after restored fit"], lasting + until_close) == []
     assert unlisted(changes["after fit"], lasting + until_close) == []
-    assert unlisted(changes.get("in fit", []), [*table]) == []
+    assert unlisted(changes["in fit"], [*table]) == []
     # The snapshots do detect changes of each kind.
     known = {"patches.py", "warnings.showwarning", "SIGTERM", "GRPC_ENABLE_FORK_SUPPORT"}
     assert known <= {*changes["after fit"]}
 
 
-def test_the_table_lists_all_effects_of_a_job(tmp_path):
-    for changes in run_job("process_effects.py", tmp_path, workers=2).results.values():
-        assert changes["in fit"]
-        check(changes)
-
-
-def test_a_restored_fit_has_no_other_effects(tmp_path):
-    job = {"workers": 2, "arguments": {"restores": True}}
-    run_job("process_effects.py", tmp_path, statuses={"worker 0": 143, "worker 1": 143}, **job)
-    restored = run_job("process_effects.py", tmp_path, **job)
+def test_the_table_lists_all_effects_of_a_restored_and_a_new_fit(tmp_path):
+    run_job("process_effects.py", tmp_path, workers=2, statuses={"worker 0": 143, "worker 1": 143})
+    # Only the second job starts without the fork server, which changes the script's fingerprint.
+    accepting = {"TF_SYNCDIST_ACCEPT_BACKUPS": "1"}
+    restored = run_job("process_effects.py", tmp_path, workers=2, environment=accepting)
     assert "already complete" in restored.logs["worker 0"]
     for changes in restored.results.values():
+        assert changes["in fit"]
         check(changes)

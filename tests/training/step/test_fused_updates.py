@@ -1,9 +1,6 @@
 """Fused updates equal those of Keras, and are used only for Keras' own formulas."""
 
 import functools
-import subprocess
-import sys
-from typing import Any
 
 import keras
 import numpy as np
@@ -14,19 +11,10 @@ import tf_syncdist
 from tf_syncdist.training.step import fused_updates, sparse_updates
 from tf_syncdist.training.step.step_tracing import StepTracer
 
+from ...multi_worker.harness import run_job
+from ...multi_worker.programs.fused_updates import trained
+
 pytestmark = pytest.mark.timeout(280)
-
-
-def trained(make: Any, strategy: Any, **options: Any) -> list[np.ndarray]:
-    """Trains a model, and returns its weights and the optimizer's state."""
-    x = np.random.default_rng(0).normal(size=(64, 128)).astype("f4")
-    with strategy.scope():
-        keras.utils.set_random_seed(1)
-        model = keras.Sequential([keras.Input((128,)), *map(keras.layers.Dense, (128, 1))])
-        model.compile(make(0.001, **options), "mse", jit_compile=False)
-    model.fit(x, x[:, 0], batch_size=8, shuffle=False, verbose=0)
-    state = [v.numpy() for v in model.optimizer.variables if v.dtype == "float32"]
-    return [*model.get_weights(), *state]
 
 
 class HalvedSGD(keras.optimizers.SGD):
@@ -115,27 +103,12 @@ def test_a_step_is_known_to_use_the_moments(monkeypatch: pytest.MonkeyPatch) -> 
     assert sum(variable.shape == (128, 128) for variable in graph.variables) == 3
 
 
-TWO_DEVICES = """
-import runpy, sys
-import keras, numpy as np, tensorflow as tf
-import tf_syncdist
-(cpu,) = tf.config.list_physical_devices("CPU")
-tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * 2)
-test = runpy.run_path(sys.argv[1])
-test["StepTracer"].all_reduces_gradients = True
-strategies = tf_syncdist.SyncReplicasStrategy(), tf.distribute.get_strategy()
-assert strategies[0].num_replicas_in_sync == 2
-for make in (keras.optimizers.Adam, keras.optimizers.RMSprop, keras.optimizers.Adagrad):
-    for found, wanted in zip(*(test["trained"](make, s) for s in strategies)):
-        np.testing.assert_allclose(found, wanted, rtol=2e-4, atol=2e-6)
-"""
-
-
-def test_a_worker_with_two_devices_ends_as_plain_keras() -> None:
-    job = subprocess.run(
-        [sys.executable, "-c", TWO_DEVICES, __file__], capture_output=True, text=True, timeout=250
-    )
-    assert job.returncode == 0, job.stderr
+def test_a_worker_with_two_devices_ends_as_plain_keras(tmp_path) -> None:
+    job = run_job("fused_updates.py", tmp_path, workers=0)
+    assert job.common("replicas") == 2
+    for name in ("Adam", "RMSprop", "Adagrad"):
+        found, expected = job.common(name)
+        np.testing.assert_allclose(found, expected, rtol=2e-4, atol=2e-6, err_msg=name)
 
 
 @pytest.mark.parametrize(("version", "is_tested"), [("3.16.2", True), ("3.17.0", False)])
