@@ -1,5 +1,6 @@
 """Trains with Keras' callbacks and with some that want something else on one worker only."""
 
+import functools
 import itertools
 import math
 import pathlib
@@ -36,7 +37,7 @@ def build(steps_per_execution: int = 1, rate: float = 0.05) -> Any:
             [
                 keras.Input((6,)),
                 keras.layers.Dense(8, activation="tanh"),
-                task.Pause(pause),
+                *([task.Pause(pause)] if task.ARGUMENTS["backup_workers"] else []),
                 keras.layers.Dense(2),
             ]
         )
@@ -46,6 +47,12 @@ def build(steps_per_execution: int = 1, rate: float = 0.05) -> Any:
             steps_per_execution=steps_per_execution,
         )
     return model
+
+
+@functools.cache
+def shared(steps_per_execution: int) -> Any:
+    """Returns a model whose step is traced once, for the cases that can start from any weights."""
+    return build(steps_per_execution)
 
 
 def fit(model: keras.Model, *callbacks: Any, epochs: int = 4, **kwargs: Any) -> dict[str, Any]:
@@ -72,7 +79,7 @@ def fit(model: keras.Model, *callbacks: Any, epochs: int = 4, **kwargs: Any) -> 
 
 
 def schedules() -> None:
-    model = build()
+    model = shared(1)
     rate = keras.callbacks.LearningRateScheduler(lambda epoch, rate: 0.05 / (1 + epoch))
     results["scheduler"] = fit(model, rate)
     # Nothing but an improvement by 100 counts.
@@ -82,7 +89,7 @@ def schedules() -> None:
 
 
 def early() -> None:
-    model = build()
+    model = shared(1)
     kept: list[str] = []
     note = Lambda(
         on_epoch_end=lambda epoch, logs: kept.append(
@@ -116,7 +123,7 @@ WISHES: dict[str, tuple[int | None, str, int, int]] = {
 
 def wishes() -> None:
     for name, (who, at, after, steps_per_execution) in WISHES.items():
-        model = build(steps_per_execution=steps_per_execution)
+        model = shared(steps_per_execution)
         first = after if who in (None, worker) else math.inf
         calls = itertools.count()
 
@@ -132,7 +139,7 @@ def wishes() -> None:
 
 def wish_by_signal() -> None:
     """Wishes to stop as a signal may: when all callbacks know of a batch, before Keras looks."""
-    name, model, calls = "first worker, by a signal", build(), itertools.count()
+    name, model, calls = "first worker, by a signal", shared(1), itertools.count()
 
     def handle(*_: Any, logs: Any = None) -> None:
         if worker == 0 and next(calls) == 5:
@@ -145,7 +152,7 @@ def wish_by_signal() -> None:
 
 
 def weights_by_hand() -> None:
-    model = build()
+    model = shared(1)
 
     def halve(epoch: int, logs: dict | None = None) -> None:
         model.layers[0].kernel.assign(model.layers[0].kernel.value * 0.5)
@@ -157,7 +164,7 @@ def weights_by_hand() -> None:
 def files() -> None:
     """The chief writes, all or it alone read."""
     path = directory / "all.weights.h5"
-    model = build()
+    model = shared(1)
     callbacks: list[Any] = []
     if strategy.is_chief:
         callbacks.append(
@@ -208,7 +215,7 @@ def whole_models() -> None:
     results["while_saving"] = fit(model, Lambda(on_epoch_end=save), epochs=3)
     task.meet(strategy, "saved")
     with strategy.scope():
-        loaded = keras.models.load_model(path, custom_objects={"Pause": task.Pause})
+        loaded = keras.models.load_model(path)
     results["loaded"] = task.hashes(loaded)
     results["continued"] = fit(loaded, epochs=1)
     results["continued"]["iterations"] = int(loaded.optimizer.iterations.numpy())

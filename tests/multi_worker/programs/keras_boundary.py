@@ -30,12 +30,17 @@ def linear(*layers, **options):
     return model
 
 
-def logs_of(metric, **options):
-    model = linear(metrics=[metric], **options)
-    history = model.fit(
-        X, 0 * X, batch_size=5, epochs=2, validation_data=(X + 0.25, 0 * X), **QUIET
+def history_of(metrics, rows=14, batch_size=5, **options):
+    """Returns the logs of two epochs, so that they also show how the metrics are reset."""
+    model, x = linear(metrics=metrics, **options), X[:rows] + 1
+    fitted = model.fit(
+        x, x / 2, batch_size=batch_size, epochs=2, validation_data=(x + 1, x), **QUIET
     )
-    return [*history.history["m"], *history.history["val_m"]]
+    return {
+        f"{name} {epoch}": float(value)
+        for name, values in fitted.history.items()
+        for epoch, value in enumerate(values)
+    }
 
 
 class Median(keras.metrics.Metric):
@@ -59,8 +64,8 @@ class Median(keras.metrics.Metric):
 class FromStart(keras.metrics.Metric):
     """Has one variable that starts from 2."""
 
-    def __init__(self, combine):
-        super().__init__(name="m")
+    def __init__(self, name, combine):
+        super().__init__(name=name)
         self.combine, self.state = combine, self.add_variable((), keras.initializers.Constant(2.0))
 
     def reset_state(self):
@@ -74,42 +79,16 @@ class FromStart(keras.metrics.Metric):
 
 
 def python_metric():
-    return logs_of(Median())
+    return history_of([Median()])
 
 
 def eager_python_metric():
-    return logs_of(Median(), run_eagerly=True)
+    return history_of([Median()], run_eagerly=True)
 
 
-def python_result_in_a_variable():
-    def add_median(total, y):
-        return total + tf.reshape(tf.numpy_function(np.median, [y], tf.float32), ())
-
-    return logs_of(FromStart(add_median))
-
-
-def minimum():
-    return logs_of(FromStart(lambda least, y: tf.minimum(least, tf.reduce_min(1.5 + y))))
-
-
-def sum_from_two():
-    return logs_of(FromStart(lambda total, y: total + tf.reduce_sum(y)))
-
-
-def function_of_a_batch(reduce=tf.reduce_sum, **options):
-    def m(y_true, y_pred):
-        return reduce(y_pred - y_true)
-
-    return logs_of(m, **options)
-
-
-def nonlinear_function_beside_a_summed_loss():
-    loss = keras.losses.MeanAbsoluteError(reduction="sum")
-    return function_of_a_batch(tf.math.reduce_std, loss=loss)
-
-
-def eager_function_of_a_batch():
-    return function_of_a_batch(tf.reduce_max, run_eagerly=True)
+def minimum_and_sum_from_two():
+    minimum = FromStart("minimum", lambda least, y: tf.minimum(least, tf.reduce_min(y - 0.5)))
+    return history_of([minimum, FromStart("sum", lambda total, y: total + tf.reduce_sum(y))])
 
 
 class Ratio(keras.metrics.Metric):
@@ -133,23 +112,32 @@ def per_row(name="per_row"):
     return Ratio(name, lambda y: (tf.reduce_sum(y), tf.cast(tf.shape(y)[0], y.dtype)))
 
 
-def history_of(metrics, rows=14, batch_size=5, **options):
-    model, x = linear(metrics=metrics, **options), X[:rows] + 1
-    fitted = model.fit(x, x / 2, batch_size=batch_size, validation_data=(x + 1, x), **QUIET)
-    return {name: float(value) for name, (value,) in fitted.history.items()}
+def metrics_of_a_batch(reduce=tf.reduce_sum, **options):
+    def function(y_true, y_pred):
+        return reduce(y_pred - y_true)
 
-
-def metrics_that_count_batches(**options):
     metrics = [
+        function,
         Ratio("mean", lambda y: (tf.reduce_mean(y), 1.0)),
         Ratio("sum", lambda y: (tf.reduce_sum(y), 1.0)),
-        FromStart(lambda worst, y: tf.maximum(worst, tf.reduce_mean(y))),
+        FromStart("worst", lambda worst, y: tf.maximum(worst, tf.reduce_mean(y))),
     ]
     return history_of(metrics, **options)
 
 
-def eager_metrics_that_count_batches():
-    return metrics_that_count_batches(run_eagerly=True)
+def eager_metrics_of_a_batch():
+    return metrics_of_a_batch(tf.reduce_max, run_eagerly=True)
+
+
+def nonlinear_metrics_beside_a_summed_loss():
+    def deviation(y_true, y_pred):
+        return tf.math.reduce_std(y_pred - y_true)
+
+    def add_median(total, y):
+        return total + tf.reshape(tf.numpy_function(np.median, [y], tf.float32), ())
+
+    loss = keras.losses.MeanAbsoluteError(reduction="sum")
+    return history_of([deviation, FromStart("medians", add_median)], loss=loss)
 
 
 def functions_that_compare_examples():

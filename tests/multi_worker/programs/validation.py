@@ -1,6 +1,7 @@
 """Validates in `fit` with data and models of every kind; notes metrics, and what was computed."""
 
 import contextlib
+import functools
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -108,20 +109,26 @@ def dataset(*arrays: np.ndarray) -> tf.data.Dataset:
     return tf.data.Dataset.from_tensor_slices(arrays or (x, y)).batch(BATCH_SIZE)
 
 
-def fit(
-    data: Any = None,
-    kind: type = keras.Sequential,
-    loss: Any = "binary_crossentropy",
-    metrics: Any = ("mae",),
-    step: dict[str, Any] | None = None,
-    again: Callable[[Any], None] | None = None,
-    **options: Any,
-) -> dict[str, Any]:
-    """Trains a model that does not learn; returns validation's logs, and how much was computed."""
+@functools.cache
+def compiled(
+    *metrics: Any, kind: type = keras.Sequential, loss: Any = "binary_crossentropy", **options: Any
+) -> keras.Model:
+    """Returns a model that does not learn, so that cases can share it and its traced steps."""
     with strategy.scope() if strategy else contextlib.nullcontext():
         dense = keras.layers.Dense(2, "sigmoid", kernel_initializer="ones")
         model = kind([keras.Input((FEATURES,)), Counts(), dense])
-        model.compile(keras.optimizers.SGD(0.0), loss, metrics=list(metrics), **(step or {}))
+        model.compile(keras.optimizers.SGD(0.0), loss, metrics=["mae", *metrics], **options)
+    return model
+
+
+def fit(
+    data: Any = None,
+    model: keras.Model | None = None,
+    again: Callable[[Any], None] | None = None,
+    **options: Any,
+) -> dict[str, Any]:
+    """Returns the validation logs of a `fit`, and how many batches this worker has computed."""
+    model = model or compiled()
     options = {"validation_data": (x, y) if data is None else data or None} | options
     batches, logs = [], []
     for _ in range(2 if again else 1):
@@ -139,7 +146,7 @@ def fit(
 def every_metric() -> list[Any]:
     found = [keras.metrics.AUC(), keras.metrics.Precision(), keras.metrics.F1Score(threshold=0.5)]
     found += [keras.metrics.R2Score(), keras.metrics.RootMeanSquaredError(), "binary_accuracy"]
-    return found
+    return [*found, State("from_one", lambda old, made: old + tf.reduce_sum(made), 1.0)]
 
 
 class Doubles(keras.callbacks.Callback):
@@ -189,9 +196,9 @@ def shuffled(seed: int | None = None) -> tf.data.Dataset:
 SUM = keras.losses.MeanSquaredError(reduction="sum")
 SHUFFLED = shuffled()
 CASES: dict[str, Callable[[], Any]] = {
-    "arrays": lambda: fit(metrics=every_metric()),
+    "arrays": lambda: fit(model=compiled(*every_metric())),
     "split": lambda: fit(data=(), validation_split=0.5),
-    "weights": lambda: fit((x, y, weights), loss=SUM, step={"weighted_metrics": ["mae"]}),
+    "weights": lambda: fit((x, y, weights), compiled(loss=SUM, weighted_metrics=("mae",))),
     "dataset": lambda: fit(dataset()),
     "unknown_length": lambda: fit(dataset().filter(lambda *_: True)),
     "endless": lambda: fit(dataset().repeat(), validation_steps=7),
@@ -200,21 +207,20 @@ CASES: dict[str, Callable[[], Any]] = {
     "py_dataset_of_threads": lambda: fit(Batches(workers=2)),
     "generator": lambda: fit(generator(), validation_steps=5),
     "one_batch": lambda: fit((x[:5], y[:5])),
-    "several_steps": lambda: fit(dataset(), step={"steps_per_execution": 4}),
-    "steps_rounded_up": lambda: fit(dataset(), step={"steps_per_execution": 4}, validation_steps=5),
+    "several_steps": lambda: fit(dataset(), compiled(steps_per_execution=4)),
+    "steps_rounded_up": lambda: fit(dataset(), compiled(steps_per_execution=4), validation_steps=5),
     "batch_callback": lambda: fit(
         callbacks=[keras.callbacks.LambdaCallback(on_test_batch_end=lambda batch, logs: None)]
     ),
-    "eager": lambda: fit(dataset(), step={"run_eagerly": True}),
-    "dice": lambda: fit(loss=dice),
-    "own_step": lambda: fit(kind=OwnStep),
-    "own_logs": lambda: fit(kind=type("Logs", (OwnStep,), {"more": {"last": tf.reduce_sum}})),
-    "largest": lambda: fit(metrics=[State("top", largest, -9.0)]),
-    "counts_from_one": lambda: fit(
-        metrics=[State("rows", lambda old, made: old + tf.reduce_sum(made), 1.0)]
+    "eager": lambda: fit(dataset(), compiled(run_eagerly=True)),
+    "dice": lambda: fit(model=compiled(loss=dice)),
+    "own_step": lambda: fit(model=compiled(kind=OwnStep)),
+    "own_logs": lambda: fit(
+        model=compiled(kind=type("Logs", (OwnStep,), {"more": {"last": tf.reduce_sum}}))
     ),
+    "largest": lambda: fit(model=compiled(State("top", largest, -9.0))),
     "moving": lambda: fit(
-        metrics=[State("moving", lambda old, made: old * 0.5 + tf.reduce_mean(made))]
+        model=compiled(State("moving", lambda old, made: old * 0.5 + tf.reduce_mean(made)))
     ),
     "shuffled": lambda: fit(SHUFFLED, again=evaluate_on_chief),
     "other_seeds": lambda: fit(shuffled(seed=strategy.worker_index if strategy else 0)),

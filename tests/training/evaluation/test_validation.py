@@ -27,7 +27,6 @@ DIVIDED = {
     "dice": (11, 2),
     "own_step": (11, 2),
     "largest": (11, 2),
-    "counts_from_one": (11, 2),
 }
 WHOLE = {
     "batch_callback": "a callback has a method `on_test_batch_begin`",
@@ -36,18 +35,17 @@ WHOLE = {
     "moving": "the variable 'moving/state' is not a metric's sum",
 }
 CASES = (*DIVIDED, *WHOLE, "shuffled")
-FEW = ("arrays", "largest")
 JOBS: dict[str, dict[str, Any]] = {
     "plain": {"workers": 0, "arguments": {"plain": True, "cases": CASES}},
     "workers": {
         "workers": 2,
         "arguments": {"cases": (*CASES, "other_seeds", "doubled", "on_chief")},
     },
-    "devices": {"workers": 2, "arguments": {"devices": 2, "cases": FEW}},
-    "elastic": {"workers": 2, "arguments": {"options": {"elastic": True}, "cases": FEW}},
+    "devices": {"workers": 2, "arguments": {"devices": 2, "cases": ["arrays"]}},
+    "elastic": {"workers": 2, "arguments": {"options": {"elastic": True}, "cases": ["largest"]}},
     "averaging": {
         "workers": 2,
-        "arguments": {"strategy": "ModelAveragingStrategy", "cases": FEW},
+        "arguments": {"strategy": "ModelAveragingStrategy", "cases": ["largest"]},
     },
     "one_late": {
         "workers": 3,
@@ -114,8 +112,8 @@ def test_one_worker_alone_may_validate(jobs: Jobs, plain: dict[str, Any]) -> Non
 
 
 @pytest.mark.parametrize("job", ["devices", "elastic", "averaging"])
-@pytest.mark.parametrize("case", FEW)
-def test_other_jobs_do_so_too(job: str, case: str, jobs: Jobs, plain: dict[str, Any]) -> None:
+def test_other_jobs_do_so_too(job: str, jobs: Jobs, plain: dict[str, Any]) -> None:
+    (case,) = JOBS[job]["arguments"]["cases"]
     assert jobs[job].common(case, "logs") == _same(plain[case]["logs"])
 
 

@@ -6,19 +6,15 @@ pytestmark = pytest.mark.timeout(1200)
 
 ON_DEVICES = (
     "python_metric",
-    "minimum",
-    "sum_from_two",
-    "function_of_a_batch",
-    "metrics_that_count_batches",
+    "minimum_and_sum_from_two",
+    "metrics_of_a_batch",
     "metrics_of_a_worker_without_rows",
 )
 AS_IN_ONE_PROCESS = (
     *ON_DEVICES,
     "eager_python_metric",
-    "python_result_in_a_variable",
-    "nonlinear_function_beside_a_summed_loss",
-    "eager_function_of_a_batch",
-    "eager_metrics_that_count_batches",
+    "nonlinear_metrics_beside_a_summed_loss",
+    "eager_metrics_of_a_batch",
     "functions_that_compare_examples",
     "masked_function_of_a_batch",
     "eager_metrics_of_a_worker_without_rows",

@@ -11,9 +11,22 @@ pytestmark = pytest.mark.timeout(900)
 # By setup and name, the fields in which each program differs from the default `Program`.
 PROGRAMS = {
     "deferred": {
-        "reshaped_output": {"output": "inferred_width"},
-        "reshaped_output_with_corrected_loss": {"output": "inferred_width", "loss": "root"},
-        "alias_of_isinstance": {"output": "type_test", "remainder": 5},
+        # The output and the optimizer concern different shortcuts, so one program tests both.
+        "reshaped_output_and_cycled_beta": {
+            "output": "inferred_width",
+            "optimizer": "variable_beta",
+            "change": "momentum",
+        },
+        "corrected_loss_and_lookahead": {
+            "output": "inferred_width",
+            "loss": "root",
+            "optimizer": "lookahead",
+        },
+        "alias_of_isinstance_and_factor_from_apply": {
+            "output": "type_test",
+            "remainder": 5,
+            "optimizer": "factor_from_apply",
+        },
         "integer_branch": {"output": "integer_branch"},
         "unequal_parts_in_loop": {
             "output": "known_size",
@@ -22,7 +35,6 @@ PROGRAMS = {
         },
         "gathered_loss": {"loss": "pairs_if_static", "labels": "column"},
         "frozen_variable": {"change": "freeze", "training": "two_sizes"},
-        "changed_attribute": {"optimizer": "adam", "change": "momentum", "remainder": 5},
         "third_size": {
             "body": "split_heads",
             "change": "layers",
@@ -35,13 +47,10 @@ PROGRAMS = {
             "training": "two_sizes",
             "remainder": 1,
         },
-        "cycled_beta": {"optimizer": "variable_beta", "change": "momentum"},
         "own_clipping": {"optimizer": "own_clipping"},
         "own_accumulation": {"optimizer": "own_backend_apply", "option": "accumulation"},
         "own_backend_update": {"optimizer": "own_backend_update", "body": "embedding"},
         "wrapped_apply": {"optimizer": "wrapped_apply", "loss": "summed"},
-        "lookahead": {"optimizer": "lookahead"},
-        "factor_from_apply": {"optimizer": "factor_from_apply"},
         "norm_from_apply": {"optimizer": "norm_from_apply"},
         "noisy_optimizer": {"optimizer": "noisy"},
     },
