@@ -8,7 +8,7 @@ from beside_plain import STRATEGY, fit, scope
 from keras import layers
 
 RANDOM = np.random.default_rng(0)
-X, Y = (RANDOM.normal(size=(15, width)).astype("float32") for width in (4, 1))
+X, Y = (RANDOM.normal(size=(16, width)).astype("float32") for width in (4, 1))
 BATCH_SIZE = 8
 
 
@@ -67,7 +67,8 @@ def late_head():
     with scope():
         model = LateHead()
         model.compile(keras.optimizers.SGD(0.01, momentum=0.5))
-    return fit(model, X, Y, batch_size=BATCH_SIZE)
+    # The short last batch traces the step again, after the head exists.
+    return fit(model, X[:15], Y[:15], batch_size=BATCH_SIZE)
 
 
 class HeadForTraining(keras.Model):
@@ -141,7 +142,7 @@ def lazy_optimizer(eagerly=False):
         model = keras.Sequential([keras.Input((), dtype="int32"), layers.Embedding(20, 1)])
         model.compile(LazyDecay(), "mse", run_eagerly=eagerly)
     # The last batch has one example, so one worker replays its update.
-    return fit(model, np.arange(15), Y, batch_size=7)
+    return fit(model, np.arange(15), Y[:15], batch_size=7)
 
 
 def error_of(build, **options):

@@ -37,7 +37,9 @@ def scope() -> contextlib.AbstractContextManager:
 
 def classifier(normalise: bool = False, policy: str = "float32") -> keras.Model:
     layers = [keras.Input((8,)), keras.layers.Dense(16, activation="tanh", dtype=policy)]
-    layers += [task.FallsBehind(pause, strategy, dtype=policy)]
+    # A custom layer costs further traces, so only a job with a straggler has one.
+    if "backup_workers" in task.ARGUMENTS:
+        layers += [task.FallsBehind(pause, strategy, dtype=policy)]
     layers += [keras.layers.BatchNormalization()] if normalise else []
     return keras.Sequential([*layers, keras.layers.Dense(4, dtype="float32")])
 

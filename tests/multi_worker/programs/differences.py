@@ -32,7 +32,7 @@ def build() -> keras.Model:
             [
                 keras.Input((5,)),
                 keras.layers.Dense(6, activation="tanh", name="first"),
-                task.Pause(pause),
+                *([task.Pause(pause)] if task.ARGUMENTS["backup_workers"] else []),
                 keras.layers.Dense(2, name="second"),
             ],
             name="model",

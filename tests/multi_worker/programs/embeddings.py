@@ -89,7 +89,10 @@ def train(case, strategy, pause):
         hidden = keras.layers.Flatten()(table(ids) + table(ids[:, :1]))
         if case == "adagrad":
             hidden = keras.layers.Dense(176)(hidden)  # Large enough for the fused update.
-        outputs = keras.layers.Dense(1)(task.FallsBehind(pause, strategy)(hidden))
+        # A custom layer costs further traces, so only a job with a straggler has one.
+        if task.ARGUMENTS.get("backup_workers"):
+            hidden = task.FallsBehind(pause, strategy)(hidden)
+        outputs = keras.layers.Dense(1)(hidden)
         model = (keras.Model if strategy else DenseGradients)(ids, outputs)
         model.compile(CASES[case](), "mse")
         model.optimizer.build(model.trainable_variables)

@@ -36,8 +36,12 @@ def counts(build, optimizer):
     }
 
 
-def resnet():
-    return keras.applications.ResNet50(weights=None, input_shape=(32, 32, 3))
+def convolutional():
+    """Has about as many weights as ResNet-50, in 48 variables."""
+    x = inputs = keras.Input((4, 4, 3))
+    for _ in range(12):
+        x = keras.layers.BatchNormalization()(keras.layers.Conv2D(512, 3, padding="same")(x))
+    return keras.Model(inputs, x)
 
 
 def table():
@@ -49,7 +53,7 @@ def table():
 results = {}
 if strategy.is_chief:
     results = {
-        "resnet": counts(resnet, keras.optimizers.Adam),
+        "convolutional": counts(convolutional, keras.optimizers.Adam),
         "table": counts(table, keras.optimizers.Adagrad),
     }
 strategy.barrier()

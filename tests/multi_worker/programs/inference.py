@@ -77,11 +77,15 @@ class Applies(keras.Model):
         return self.function(tf.nest.map_structure(self.counted, inputs))
 
 
-def classifier(metric: type = Largest, **options: Any) -> keras.Model:
+def auc() -> keras.Metric:
+    return keras.metrics.AUC(name="auc")
+
+
+def classifier(metric: Callable = Largest, **options: Any) -> keras.Model:
     dense = keras.layers.Dense(1, "sigmoid", kernel_initializer=keras.initializers.HeNormal(1))
     layers = [Counted(), keras.layers.BatchNormalization(), keras.layers.Dropout(0.1), dense]
     model = keras.Sequential([keras.Input((4,)), *layers])
-    metrics = ["accuracy", keras.metrics.AUC(name="auc"), metric()]
+    metrics = ["accuracy", metric()]
     model.compile("sgd", "binary_crossentropy", metrics=metrics, **options)
     return model
 
@@ -158,7 +162,7 @@ def inputs() -> None:
     both("PyDataset", Batches)
     both("generator", lambda: (batch for batch in BATCHES))
     both("progress bar", X, Y, verbose=int(WORKER == 0))
-    both("executions", X, Y, pair(classifier, steps_per_execution=3), batch_size=8)
+    both("executions", X, Y, pair(classifier, auc, steps_per_execution=3), batch_size=8)
     evaluate("weighted", MODELS, X, y=Y, sample_weight=WEIGHTS, return_dict=True)
     with mock.patch.object(Counted, "call", side_effect=AssertionError("traced again")):
         both("without retracing", X, Y, batch_size=8)

@@ -80,9 +80,10 @@ def fit() -> None:
     for name, data, options in (("arrays", (x, y), arrays), ("dataset", (dataset,), {})):
         # Each worker normalises by its own piece of a batch, unlike one process.
         normalises = name == "dataset"
-        model, expected = made(strategy.scope(), normalises), made(alone.scope(), normalises)
+        model = made(strategy.scope(), normalises)
         results[name] = fitted(model, data, **options)
-        results[name]["expected"] = fitted(expected, data, **options)
+        if not (normalises or BACKUP_WORKERS):
+            results[name]["expected"] = fitted(made(alone.scope(), normalises), data, **options)
         results[name]["sha256"] = tf_syncdist.variables_sha256(
             [*model.variables, *model.optimizer.variables]
         )

@@ -20,6 +20,8 @@ random = np.random.default_rng(0)
 # The last batch has a single example, so one worker has none.
 X = random.normal(size=(15, 4)).astype("float32")
 Y = random.normal(size=(15, 2)).astype("float32")
+# Without that batch, a step is traced once. The workers still get unequal parts.
+FULL_BATCHES = X[:14], Y[:14]
 TOKENS = random.integers(1, 9, (15, 6)) * (np.arange(6) < random.integers(1, 7, (15, 1)))
 
 
@@ -137,17 +139,16 @@ CASES = {
     "masks": (tagger, CROSS_ENTROPY, (TOKENS, TOKENS), False),
     "masks_eager": (tagger, CROSS_ENTROPY, (TOKENS, TOKENS), True),
     "clipped": (lambda: network(kind=Clipped), "mse", (X, Y), False),
-    "clipped_embedding": (lambda: tagger(Clipped), CROSS_ENTROPY, (TOKENS, TOKENS), False),
-    "sharpness_aware": (lambda: network(kind=SharpnessAware), "mse", (X, Y), False),
-    "gradient_penalty": (lambda: network(kind=GradientPenalty), None, (X, Y), False),
-    "layer_with_batch_mean": (lambda: network(Centers()), "mse", (X, Y), False),
-    "layer_with_tensordot": (lambda: network(AddsTotal()), "mse", (X, Y), False),
+    "clipped_embedding": (lambda: tagger(Clipped), CROSS_ENTROPY, (TOKENS[:14],) * 2, False),
+    "sharpness_aware": (lambda: network(kind=SharpnessAware), "mse", FULL_BATCHES, False),
+    "gradient_penalty": (lambda: network(kind=GradientPenalty), None, FULL_BATCHES, False),
+    "layers_with_batch_sums": (lambda: network(Centers(), AddsTotal()), "mse", (X, Y), False),
     "state_in_loss": (lambda: network(MovingSum(True)), "mse", (X, Y), False),
     "moving_sum": (lambda: network(MovingSum(False)), "mse", (X[:7], Y[:7]), False),
     "untraceable": (lambda: network(kind=ReadsValues), root, (X, Y), True),
     "python_counter": (lambda: network(kind=CountsInPython), None, (X, Y), True),
     "functions_eagerly": (network, root, (X, Y), False),
-    "ctc": (transcriber, keras.losses.CTC(), (TOKENS, TOKENS[:, :2]), False),
+    "ctc": (transcriber, keras.losses.CTC(), (TOKENS[:14], TOKENS[:14, :2]), False),
     "scaled_loss": (network, root, (X, Y), False),
     "noise": (
         lambda: network(layers.Dense(400), kind=Noisy),
@@ -164,7 +165,8 @@ CASES = {
 }
 for source, gradients in gradient_sources.SOURCES.items():
     builder = functools.partial(gradient_sources.model_with, gradients)
-    CASES[source] = (builder, None, (X, Y), False)
+    has_short_batch = source in ("divided_afterwards", "by_hand", "clipped_per_example", "map_fn")
+    CASES[source] = (builder, None, (X, Y) if has_short_batch else FULL_BATCHES, False)
 for source in ("divided_afterwards", "summed_jacobian"):
     CASES[f"{source}_eager"] = (*CASES[source][:-1], True)
 

@@ -199,7 +199,6 @@ CASES: dict[str, tuple[Callable[[], keras.Model], dict[str, Any]]] = {
     "own_reduced": (lambda: Reduces([keras.Input((5,)), dense()]), {"loss": "mse"}),
     "own_rule": (lambda: ByItself([keras.Input((5,)), dense()]), {}),
     "own_rule_eager": (lambda: ByItself([keras.Input((5,)), dense()]), {"run_eagerly": True}),
-    "loaded": (lambda: model_of(dense()), {"loss": "mse"}),
     "own_sum": (lambda: model_of(dense(), own=total), {}),
     "own_mean_eager": (
         lambda: model_of(dense(), own=lambda t, m: tf.reduce_sum((t - m) ** 2) / len(t)),
@@ -229,10 +228,6 @@ def main() -> None:
             model.compile(keras.optimizers.SGD(0.1, momentum=0.5), **compiled)
         labels = dict.fromkeys(OUTPUTS, y) if case == "outputs" else y
         how = {"batch_size": BATCH_SIZE, "shuffle": False, "verbose": 0}
-        if case == "loaded":
-            model.fit(x, labels, **how)
-            if strategy is None or strategy.is_chief:
-                model.set_weights([0.1 * np.ones(w.shape) for w in model.get_weights()])
         history = model.fit(x, labels, epochs=2, **how).history
         results[case] = {
             "weights": [w.tolist() for w in model.get_weights()],

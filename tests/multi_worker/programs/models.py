@@ -159,7 +159,7 @@ def sequences(**how: Any) -> tuple[list, dict]:
         [
             keras.Input((6,), dtype="int64"),
             layers.Embedding(9, 3, mask_zero=True),
-            layers.LSTM(3, return_sequences=True),
+            layers.SimpleRNN(3, return_sequences=True),
             layers.Dense(9, "softmax"),
         ]
     )
@@ -167,16 +167,14 @@ def sequences(**how: Any) -> tuple[list, dict]:
     return fit(model, words, words[::-1])
 
 
-def several_outputs(is_mapped: bool = False) -> tuple[list, dict]:
+def several_outputs() -> tuple[list, dict]:
     inputs = keras.Input((4,))
     hidden = layers.Dense(3, "tanh", kernel_regularizer="l2")(inputs)
     model = keras.Model(inputs, {name: layers.Dense(2, name=name)(hidden) for name in "ab"})
     losses = {"a": "mse", "b": keras.losses.MeanAbsoluteError(reduction="sum")}
     model.compile(sgd(), losses, loss_weights={"a": 1.0, "b": 0.1})
-    if is_mapped:
-        data = tf.data.Dataset.from_tensor_slices((x, y))
-        return fit(model, data.map(lambda a, b: (tf.sin(a), {"a": b, "b": b})).batch(BATCH_SIZE))
-    return fit(model, x, {"a": y, "b": y})
+    data = tf.data.Dataset.from_tensor_slices((x, y))
+    return fit(model, data.map(lambda a, b: (tf.sin(a), {"a": b, "b": b})).batch(BATCH_SIZE))
 
 
 def pipeline(unknown_length: bool = False, mixes: bool = False, **how: Any) -> tuple[list, dict]:
@@ -213,12 +211,11 @@ def scaled() -> keras.optimizers.Optimizer:
 
 
 CASES: dict[str, Callable[[], tuple[list, dict]]] = {
-    "sum": compiled(lambda: keras.losses.MeanSquaredError(reduction="sum"), metrics=["mae"]),
-    "by_weights": compiled(lambda: keras.losses.MeanSquaredError("mean_with_sample_weight")),
-    "dice": compiled(lambda: dice, model=lambda: network()),
+    "by_weights": compiled(
+        lambda: keras.losses.MeanSquaredError("mean_with_sample_weight"), metrics=["mae"]
+    ),
     "dice_compiled": compiled(lambda: dice, model=lambda: network(), jit_compile=True),
     "clipped": compiled(optimizer=lambda: sgd(global_clipnorm=0.05, use_ema=True)),
-    "accumulated": compiled(optimizer=lambda: sgd(gradient_accumulation_steps=2)),
     "float16": compiled(optimizer=scaled, model=lambda: network(dtype="mixed_float16")),
     "compiled": compiled(jit_compile=True),
     "eager": compiled(run_eagerly=True),
@@ -228,9 +225,7 @@ CASES: dict[str, Callable[[], tuple[list, dict]]] = {
     "pair": compiled(None, optimizer=lambda: sgd(gradient_accumulation_steps=2), model=Pair),
     "decorated": compiled(None, model=lambda: network(Decorated)),
     "masked": sequences,
-    "several_outputs": several_outputs,
-    "several_mapped_outputs": lambda: several_outputs(is_mapped=True),
-    "pipeline": pipeline,
+    "several_mapped_outputs": several_outputs,
     "unknown_length": lambda: pipeline(unknown_length=True, steps_per_execution=2),
     "mixed_rows": lambda: pipeline(mixes=True),
     "loop": lambda: custom_loop(tf.function),

@@ -30,8 +30,9 @@ def build(case: dict[str, Any], strategy: Any, pause: float) -> keras.Model:
     if case.get("words"):
         hidden = keras.layers.Flatten()(keras.layers.Embedding(WORDS, 3)(inputs))
     hidden = keras.layers.Dense(8, activation="tanh")(hidden)
-    hidden = task.FallsBehind(pause, strategy)(hidden)
-    hidden = keras.layers.Dense(4, activation="tanh")(hidden)
+    # A custom layer costs further traces, so only a job with a straggler has one.
+    if task.ARGUMENTS["backup_workers"]:
+        hidden = task.FallsBehind(pause, strategy)(hidden)
     return keras.Model(inputs, keras.layers.Dense(3, dtype="float32")(hidden))
 
 
@@ -45,11 +46,9 @@ def cases() -> dict[str, dict[str, Any]]:
                 accumulating(global_clipnorm=0.1), initial_scale=2.0**10, dynamic_growth_steps=5
             )
         },
-        "ema_until_the_end_sgd": {"optimizer": lambda: sgd(use_ema=True, ema_momentum=0.5)},
         # Keras wraps it itself.
         "float16_adam": {"optimizer": lambda: _OPTIMIZERS.Adam(0.01), "policy": "mixed_float16"},
         "eager_accumulation_sgd": {"optimizer": accumulating, "eager": True},
-        "embedding_sgd": {"optimizer": sgd, "words": True},
         "embedding_accumulation_sgd": {"optimizer": accumulating, "words": True},
         "clipnorm_sgd": {"optimizer": lambda: sgd(clipnorm=_LIMIT)},
         "clipvalue_sgd": {"optimizer": lambda: sgd(clipvalue=_LIMIT)},

@@ -63,9 +63,13 @@ def sparse_sums(axis: int) -> keras.Model:
     return Pooled(centered)
 
 
-def recurrent() -> keras.Model:
+def fixed_width() -> keras.Model:
     pad = layers.Lambda(lambda ids: ids.to_tensor(shape=[None, 5]), output_shape=(5,))
-    head = [layers.Embedding(12, 4, mask_zero=True), layers.LSTM(3), layers.Dense(1)]
+    head = [
+        layers.Embedding(12, 4, mask_zero=True),
+        layers.GlobalAveragePooling1D(),
+        layers.Dense(1),
+    ]
     return keras.Sequential([keras.Input((None,), dtype="int32", ragged=True), pad, *head])
 
 
@@ -93,12 +97,10 @@ def setup(model: keras.Model, x: Any = IDS, y: Any = LABELS, loss: Any = "mse") 
 
 
 CASES = {
-    "mean": lambda: setup(Pooled(mean)),
+    "mean_and_segments": lambda: setup(Pooled(lambda t, x: mean(t, x) + segments(t, x))),
     "nonlinear_loss": lambda: setup(Pooled(mean), loss=root_mean_square),
-    "segments": lambda: setup(Pooled(segments)),
     "sparse_lookup": lambda: setup(Pooled(tf.nn.safe_embedding_lookup_sparse), IDS.to_sparse()),
     "sparse_features": lambda: setup(keras.Sequential([layers.Dense(1)]), (IDS / 9).to_sparse()),
-    "fixed_width": lambda: setup(Pooled(lambda t, x: mean(t, x.to_tensor(shape=[None, 5])))),
     "ragged_text": lambda: setup(ragged_text(), TEXT),
     "token_labels": lambda: setup(
         Tagger(lambda y, y_pred: tf.reduce_mean(tf.square(y - y_pred))),
@@ -118,7 +120,7 @@ CASES = {
     "centered": lambda: setup(Pooled(lambda t, x: mean(t, x) - tf.reduce_mean(mean(t, x), 0))),
     "sparse_row_sums": lambda: setup(sparse_sums(1), (IDS / 9).to_sparse()),
     "sparse_column_sums": lambda: setup(sparse_sums(0), (IDS / 9).to_sparse()),
-    "lstm": lambda: setup(recurrent()),
+    "fixed_width": lambda: setup(fixed_width()),
     "padded": lambda: setup(Pooled(lambda t, x: mean(t, x.to_tensor()))),
     "padded_text": lambda: setup(padded_text(), TEXT),
     "row_count": lambda: setup(Pooled(lambda t, x: mean(t, x) / tf.cast(x.nrows(), "float32"))),
@@ -130,13 +132,15 @@ def main() -> None:
     log.setLevel(logging.WARNING)
     logging.getLogger("tf_syncdist").addHandler(log)
     results = {}
-    for name in task.ARGUMENTS.get("cases", CASES):
+    for name in task.ARGUMENTS["cases"]:
         keras.utils.set_random_seed(1)
         log.flush()
         try:
             with strategy.scope() if strategy else contextlib.nullcontext():
                 model, dataset = CASES[name]()
-            model.fit(dataset, shuffle=False, verbose=0)
+            # A warning appears in the first step; the short batch would cost another trace.
+            steps = 1 if name in task.ARGUMENTS.get("warned", ()) else None
+            model.fit(dataset, steps_per_epoch=steps, shuffle=False, verbose=0)
             results[name] = {"weights": [w.tolist() for w in model.get_weights()], "error": None}
         except Exception:  # noqa: BLE001 - the test of this case reports it
             results[name] = {"error": traceback.format_exc()}

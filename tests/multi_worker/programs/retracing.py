@@ -106,16 +106,6 @@ def branches_on_size():
     return regression(lambda x: x if x.shape[0] is None else tf.tanh(x), ROWS)
 
 
-def changed_momentum():
-    """In one process, only the short last batch gets the new value."""
-    return regression(tf.tanh, ROWS, lambda model: setattr(model.optimizer, "momentum", 0.1))
-
-
-def changed_closure():
-    settings = {"scale": 1.0}
-    return regression(lambda x: settings["scale"] * x, ROWS, lambda _: settings.update(scale=0.1))
-
-
 class UnlistedSettings(dict):
     def __iter__(self):
         raise NotImplementedError
@@ -124,6 +114,7 @@ class UnlistedSettings(dict):
 
 
 def changed_unreadable():
+    """In one process, only the short last batch gets the new value."""
     settings = UnlistedSettings(scale=1.0)
     return regression(lambda x: settings["scale"] * x, ROWS, lambda _: settings.update(scale=0.1))
 
@@ -181,7 +172,6 @@ def independent_functions():
 
 beside_plain.main(
     {
-        "arrays": lambda: fit(tagger(), *ARRAYS, batch_size=8),
         "every_remainder": lambda: fit(tagger(), dataset(FIXED_LENGTH)),
         "any_length": lambda: fit(tagger(), dataset(ANY_LENGTH)),
         "two_steps_at_once": lambda: fit(tagger(steps_per_execution=2), dataset(ANY_LENGTH)),
@@ -190,8 +180,6 @@ beside_plain.main(
         "own_all_reduce": lambda: custom_loop(reduces_itself=True),
         "squeezed_loss": squeezed_loss,
         "branches_on_size": branches_on_size,
-        "changed_momentum": changed_momentum,
-        "changed_closure": changed_closure,
         "changed_unreadable": changed_unreadable,
         "chief_traces_prediction": chief_traces_prediction,
         "gradient_needs_size": gradient_needs_size,

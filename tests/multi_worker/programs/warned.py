@@ -62,7 +62,7 @@ def attacking(direction):
             _, x = tf.while_loop(lambda number, _: number < 2, attack, (0, data[0]))
             return super().train_step((x, data[1]))
 
-    return fit(compiled(kind=Model), X, Y, batch_size=8)
+    return fit(compiled(kind=Model), X[:24], Y[:24], batch_size=8)
 
 
 def counting():
@@ -70,7 +70,7 @@ def counting():
         def train_step(self, data):
             return super().train_step(data) | {"positive": tf.math.count_nonzero(data[1] > 0)}
 
-    return fit(compiled(kind=Model), X, Y, batch_size=8)
+    return fit(compiled(kind=Model), X[:24], Y[:24], batch_size=8)
 
 
 def unsaved_optimizer():
@@ -199,7 +199,7 @@ def loss_in_scope():
 
 beside_plain.main(
     {
-        "flipping": lambda: fit(compiled(flipping), X, Y, batch_size=2, epochs=1),
+        "flipping": lambda: fit(compiled(flipping), X[:4], Y[:4], batch_size=2, epochs=1),
         "flipping_looped": lambda: fit(compiled(flipping, steps_per_execution=2), X, Y),
         "flipping_eager": lambda: fit(compiled(flipping, run_eagerly=True), X, Y),
         "flipping_on_batch": on_batch,

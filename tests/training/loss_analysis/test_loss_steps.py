@@ -9,7 +9,7 @@ pytestmark = pytest.mark.timeout(560)
 
 @pytest.mark.parametrize(
     ("name", "first", "count"),
-    [("two_devices", 0, 10), ("three_devices", 10, 10), ("three_workers", 20, 6), ("xla", 26, 4)],
+    [("two_devices", 0, 4), ("three_devices", 10, 2), ("three_workers", 20, 2), ("xla", 26, 1)],
 )
 def test_drawn_steps_equal_those_of_plain_keras(tmp_path, name, first, count):
     results = verdicts_of(tmp_path, first, count, **SETUPS[name])

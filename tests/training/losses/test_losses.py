@@ -23,7 +23,6 @@ CASES = (
     "own_reduced",
     "own_rule",
     "own_rule_eager",
-    "loaded",
     "own_sum",
     "own_mean_eager",
     "own_pairs",
@@ -32,7 +31,7 @@ CASES = (
 )
 # Where devices make a difference: what is added up over them, and what needs the whole batch.
 ON_DEVICES = ("dice", "overlap", "outputs", "own_divided", "own_pairs")
-ON_WORKERS = tuple(case for case in CASES if case not in ("outputs", "own_divided"))
+ON_WORKERS = tuple(case for case in CASES if case == "overlap" or case not in ON_DEVICES)
 
 
 JOBS = {

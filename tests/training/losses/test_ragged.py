@@ -8,9 +8,8 @@ from ...multi_worker.harness import Jobs
 pytestmark = pytest.mark.timeout(400)
 
 EXACT = (
-    "mean",
+    "mean_and_segments",
     "nonlinear_loss",
-    "segments",
     "sparse_lookup",
     "sparse_features",
     "fixed_width",
@@ -18,7 +17,6 @@ EXACT = (
     "flat_token_labels",
     "token_mean",
     "sparse_row_sums",
-    "lstm",
 )
 WARNED = {
     "padded": "pads to the longest example",
@@ -32,7 +30,10 @@ WARNED = {
 }
 JOBS = {
     "plain": {"workers": 0, "arguments": {"plain": True, "cases": EXACT}},
-    "workers": {"workers": 2, "arguments": {"plain": False}},
+    "workers": {
+        "workers": 2,
+        "arguments": {"plain": False, "cases": [*EXACT, *WARNED], "warned": [*WARNED]},
+    },
 }
 
 

@@ -11,6 +11,7 @@ JOBS = comparison.jobs_for(
 )
 JOBS["3"]["arguments"]["options"] = {"synchronize_batch_norm": True}
 JOBS["2"]["arguments"]["prioritized"] = True
+JOBS["plain"]["arguments"]["cases"].remove("local")
 JOBS["elastic"] = {
     "workers": 2,
     "arguments": {

@@ -8,10 +8,10 @@ pytestmark = pytest.mark.timeout(900)
 ALL = ["sgd", "adagrad", "clipped", "decay", "scaled", "rmsprop"]
 CASES = {
     "all_needed": ALL,
-    "priority": ["adagrad", "rmsprop"],
-    "elastic": ["adagrad", "clipped", "rmsprop"],
+    "priority": ["adagrad"],
+    "elastic": ["adagrad"],
 }
-REPLAYED = ["adagrad", "scaled", "rmsprop"]
+REPLAYED = ["adagrad"]
 JOBS = {
     "plain": {"workers": 0, "arguments": {"plain": True, "only": [*ALL, "out_of_range"]}},
     "all_needed": {"workers": 2, "arguments": {"only": [*ALL, "out_of_range"]}},

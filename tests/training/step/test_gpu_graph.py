@@ -7,14 +7,14 @@ DEVICES = 2
 WITHOUT_KERNEL = ("Const", "Identity", "NoOp", "Placeholder", "ReadVariableOp")
 
 
-def test_resnet_gradients_reach_the_host_once_and_in_few_calls(job):
-    counts = job.results[0]["resnet"]
+def test_dense_gradients_reach_the_host_once_and_in_few_calls(job):
+    counts = job.results[0]["convolutional"]
     assert counts["dense values to the host"] == counts["weights"] > 25e6
     assert counts["python calls"] <= 25
 
 
-def test_each_resnet_variable_is_updated_by_one_kernel(job):
-    counts = job.results[0]["resnet"]
+def test_each_dense_variable_is_updated_by_one_kernel(job):
+    counts = job.results[0]["convolutional"]
     kernels = {op: n for op, n in counts["update"].items() if op not in WITHOUT_KERNEL}
     assert kernels.pop("ResourceApplyAdam") == DEVICES * counts["variables"]
     assert sum(kernels.values()) <= DEVICES * 8, kernels

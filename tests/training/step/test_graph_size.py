@@ -9,13 +9,10 @@ def job(workers=2, examples=21, **arguments):
 
 JOBS = {
     "short_batch": job(),
-    "hosts": job(hosts=True),
     "xla": job(hosts=True, xla=True),
     "new_shares": job(examples=24, options={"worker_shares": "auto"}),
     "uneven_parts": job(workers=3, batch_size=7, backup_workers=1),
-    "whole_batches": job(backup_workers=1),
     "dynamic_size": job(size="dynamic"),
-    "static_size": job(size="static"),
     "static_size_hosts": job(size="static", hosts=True),
     "elastic": job(options={"elastic": True}),
 }

@@ -7,12 +7,11 @@ from ...multi_worker.harness import Jobs
 
 pytestmark = pytest.mark.timeout(560)
 
-# What goes another way in a fixed job than in `test_losses.py`.
-FIXED = (
-    "sum",
+# test_losses.py and test_loss_programs.py train the other kinds of steps in a fixed job.
+FIXED = ("dice_compiled", "annealed", "adversaries", "decorated")
+ON_THREE_WORKERS = ("by_weights", "pair")
+ELASTIC = (
     "by_weights",
-    "dice",
-    "dice_compiled",
     "annealed",
     "by_itself",
     "adversaries",
@@ -20,33 +19,22 @@ FIXED = (
     "decorated",
     "masked",
     "clipped",
-)
-ELASTIC = (
-    *(case for case in FIXED if case != "dice_compiled"),
-    "accumulated",
     "float16",
     "compiled",
     "eager",
-    "several_outputs",
-    "pipeline",
     "unknown_length",
     "mixed_rows",
     "loop",
     "eager_loop",
     "several_mapped_outputs",
 )
-
-# In one job, the elastic cases would come close to the time limit on a busy machine.
-CASES = {"elastic": ELASTIC[::2], "more_elastic": ELASTIC[1::2], "fixed": FIXED}
+CASES = {"elastic": ELASTIC, "fixed": FIXED, "three_workers": ON_THREE_WORKERS}
+ALL = sorted({*FIXED, *ON_THREE_WORKERS, *ELASTIC})
 JOBS = {
-    "plain": {"workers": 0, "arguments": {"how": "plain", "cases": sorted({*FIXED, *ELASTIC})}},
-    **{
-        name: {
-            "workers": 3 if name == "fixed" else 2,
-            "arguments": {"how": name.removeprefix("more_"), "cases": cases},
-        }
-        for name, cases in CASES.items()
-    },
+    "plain": {"workers": 0, "arguments": {"how": "plain", "cases": ALL}},
+    "elastic": {"workers": 2, "arguments": {"how": "elastic", "cases": ELASTIC}},
+    "fixed": {"workers": 2, "arguments": {"how": "fixed", "cases": FIXED}},
+    "three_workers": {"workers": 3, "arguments": {"how": "fixed", "cases": ON_THREE_WORKERS}},
 }
 
 

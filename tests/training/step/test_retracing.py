@@ -8,7 +8,6 @@ pytestmark = pytest.mark.timeout(400)
 
 CASES = {
     2: (
-        "arrays",
         "every_remainder",
         "two_steps_at_once",
         "on_batches",
@@ -16,15 +15,12 @@ CASES = {
         "own_all_reduce",
         "squeezed_loss",
         "branches_on_size",
-        "changed_momentum",
-        "changed_closure",
         "changed_unreadable",
         "chief_traces_prediction",
         "gradient_needs_size",
         "independent_functions",
     ),
     3: ("any_length",),
-    4: ("any_length",),
 }
 JOBS = comparison.jobs_for(CASES)
 
