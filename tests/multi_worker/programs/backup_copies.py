@@ -13,7 +13,6 @@ import tf_syncdist
 STRATEGIES = {
     "backup workers": lambda: tf_syncdist.SyncReplicasStrategy(1, print_report=False),
     "averaging": lambda: tf_syncdist.ModelAveragingStrategy(print_report=False),
-    "asynchronous": lambda: tf_syncdist.AsyncStrategy(print_report=False),
 }
 name = task.ARGUMENTS["strategy"]
 strategy = STRATEGIES[name]()
@@ -38,10 +37,10 @@ def fit(epochs):
 
 
 first = fit(2)
-if worker == 0 and name != "asynchronous":
+if worker == 0:
     shutil.rmtree(folder)
     (root / "waiting").touch()
-elif name != "asynchronous":
+else:
     # The only worker with a checkpoint is a straggler, for which a step would not wait.
     while not (root / "waiting").exists():
         time.sleep(0.02)

@@ -30,7 +30,8 @@ def fail_in(hook, failing):
 
     callback = keras.callbacks.Callback()
     setattr(callback, hook, fail)
-    return {"x": X, "y": X, "batch_size": 4, "validation_data": (X, X), "callbacks": [callback]}
+    validation = (X, X) if hook.startswith("on_test") else None
+    return {"x": X, "y": X, "batch_size": 4, "validation_data": validation, "callbacks": [callback]}
 
 
 def fail_in_input(failing):
@@ -86,5 +87,6 @@ for place, failing, is_by_batch in task.ARGUMENTS["cases"]:
         # The program does not train again until the other worker has its exception as well.
         task.meet(strategy, place)
     results[f"{place} {failing}"] = {"raised": raised, "loss": train_again(is_by_batch)}
-results["expected"] = [train_again(False), train_again(True)]
+ways = sorted({is_by_batch for _, _, is_by_batch in task.ARGUMENTS["cases"]})
+results["expected"] = {str(is_by_batch): train_again(is_by_batch) for is_by_batch in ways}
 task.write(WORKER, results)

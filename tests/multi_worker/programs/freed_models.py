@@ -40,7 +40,7 @@ def alive(references):
 
 
 results = {}
-for case in ("plain", "backup"):
+for case in task.ARGUMENTS["cases"]:
     with strategy.scope():
         layers = [keras.layers.Dense(3), keras.layers.BatchNormalization(), keras.layers.Dense(4)]
         model = keras.Sequential([keras.Input((4,)), *layers, keras.layers.Dropout(0.1)])

@@ -1,10 +1,10 @@
 """Scripts with several `fit` calls. The `victims` are killed once in each of the given `phases`."""
 
+import contextlib
 import json
 import os
 import shutil
 import signal
-import sys
 import time
 from pathlib import Path
 
@@ -135,11 +135,8 @@ def search():
     for trial in range(3):
         name, model = f"trial {trial}", new_model()
         pruners = [keras.callbacks.LambdaCallback(on_epoch_end=prune)] if trial == 2 else []
-        try:
+        with contextlib.suppress(LookupError):
             fit(name, model, X, Y, batch_size=16, callbacks=pruners)
-        except LookupError:
-            if FAULTS.get("gives_up"):
-                sys.exit(3)
         save(name, model)
 
 

@@ -7,7 +7,8 @@ from ...multi_worker.harness import JobResult
 
 pytestmark = pytest.mark.slow
 
-RESUMING = ["AsyncStrategy", "ElasticAveragingStrategy", "GossipStrategy", "new_job", "large"]
+# Cases that are not named after a strategy use `AsyncStrategy`.
+RESUMING = ["ElasticAveragingStrategy", "GossipStrategy", "new_job", "large"]
 CASES = [*RESUMING, "late_worker", "damaged", "late_chief", "absent_chief"]
 JOBS = {"all": {"workers": 2, "arguments": {"cases": CASES}}}
 
@@ -36,6 +37,10 @@ def test_the_file_of_a_model_checkpoint_keeps_its_weights(job: JobResult) -> Non
 
 def test_a_worker_that_misses_the_backup_warns(job: JobResult) -> None:
     assert "has missed the chief's backup" in job.results[1]["late_worker"]["after"]["messages"]
+
+
+def test_only_the_chief_writes_backups(job: JobResult) -> None:
+    assert [file.parent.name for file in job.directory.glob("damaged-*/*.npz")] == ["damaged-0"]
 
 
 def test_no_worker_trains_if_the_backup_is_damaged(job: JobResult) -> None:

@@ -81,9 +81,3 @@ def test_a_job_resumes_from_a_straggler_and_copies_its_checkpoint(
     job = run_job("backup_copies.py", tmp_path, workers=2, arguments={"strategy": strategy})
     assert job.common("second", "epochs") == [2, 3]
     assert job.results[1]["first"]["files"][-1] in job.results[0]["second"]["files"]
-
-
-def test_with_an_asynchronous_strategy_all_workers_resume(tmp_path: Path) -> None:
-    job = run_job("backup_copies.py", tmp_path, workers=2, arguments={"strategy": "asynchronous"})
-    assert job.common("second", "epochs") == [2, 3]
-    assert job.results[1]["second"]["files"] == []

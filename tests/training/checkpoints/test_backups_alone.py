@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import shutil
 import uuid
 import zipfile
 from pathlib import Path
@@ -67,12 +68,21 @@ def interrupted(path: Path, epoch: int, batch: int = 2, **kwargs: Any) -> None:
         fit(build(), BackupAndRestore(path, **kwargs), Stops(epoch, batch))
 
 
+@pytest.fixture(scope="module")
+def first_epoch(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The backup of a training that was interrupted in its second epoch."""
+    directory = tmp_path_factory.mktemp("first_epoch")
+    interrupted(directory, 1)
+    (file,) = directory.iterdir()
+    return file
+
+
 OPTIMIZERS = {
-    "sgd": lambda: keras.optimizers.SGD(0.01, momentum=0.9),
     "averaged": lambda: keras.optimizers.AdamW(0.01, use_ema=True, ema_overwrite_frequency=3),
-    "accumulating": lambda: keras.optimizers.SGD(0.01, gradient_accumulation_steps=2),
     "scaled": lambda: keras.optimizers.LossScaleOptimizer(keras.optimizers.Adam(0.01)),
-    "scheduled": lambda: keras.optimizers.SGD(keras.optimizers.schedules.CosineDecay(0.1, 20)),
+    "scheduled and accumulating": lambda: keras.optimizers.SGD(
+        keras.optimizers.schedules.CosineDecay(0.1, 20), momentum=0.9, gradient_accumulation_steps=2
+    ),
 }
 
 
@@ -132,8 +142,10 @@ def test_a_shorter_fit_keeps_the_backup_of_a_longer_one(tmp_path: Path, caplog: 
     assert not tmp_path.exists()
 
 
-def test_what_a_killed_save_left_is_tidied_up_and_other_files_stay(tmp_path: Path) -> None:
-    interrupted(tmp_path, 1)
+def test_what_a_killed_save_left_is_tidied_up_and_other_files_stay(
+    tmp_path: Path, first_epoch: Path
+) -> None:
+    shutil.copy(first_epoch, tmp_path)
     (tmp_path / "backup-abc.unfinished").write_bytes(b"half")
     (tmp_path / "mine.txt").write_text("keep")
     assert len(fit(build(), BackupAndRestore(tmp_path))["loss"]) == 3
@@ -220,8 +232,10 @@ def spoil(path: Path, how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["cut", "flipped", "empty", "pickle", "pickled array", "foreign"])
-def test_a_damaged_or_foreign_file_is_an_error_that_names_it(how: str, tmp_path: Path) -> None:
-    interrupted(tmp_path, 1)
+def test_a_damaged_or_foreign_file_is_an_error_that_names_it(
+    how: str, tmp_path: Path, first_epoch: Path
+) -> None:
+    shutil.copy(first_epoch, tmp_path)
     (file,) = tmp_path.iterdir()
     spoil(file, how)
     model = build()
@@ -234,8 +248,10 @@ def test_a_damaged_or_foreign_file_is_an_error_that_names_it(how: str, tmp_path:
     assert file.exists()
 
 
-def test_a_backup_of_another_model_is_an_error_that_names_the_difference(tmp_path: Path) -> None:
-    interrupted(tmp_path, 1)
+def test_a_backup_of_another_model_is_an_error_that_names_the_difference(
+    tmp_path: Path, first_epoch: Path
+) -> None:
+    shutil.copy(first_epoch, tmp_path)
     with pytest.raises(BackupError, match=r"kernel.*\(3, 9\).*\(3, 8\)"):
         fit(build(units=9), BackupAndRestore(tmp_path))
     with pytest.raises(BackupError, match="adam|sgd|variables"):

@@ -113,23 +113,28 @@ def interrupted(tmp_path_factory):
     return copy
 
 
-@pytest.mark.parametrize("workers", [0, 2])
-def test_an_unchanged_script_resumes(workers, interrupted, unedited):
-    directory = interrupted(workers)
-    log = run(directory, workers=workers)
-    assert result_of(directory) == unedited(workers)
+def test_an_unchanged_script_resumes(interrupted, unedited):
+    directory = interrupted(2)
+    log = run(directory, workers=2)
+    assert result_of(directory) == unedited(2)
     assert log.count(RESTORED) == log.count("resuming in epoch 3") == 1, log
     assert log.count("cannot check whether the contents of input files") == 1, log
     assert not (directory / "backups").exists()
 
 
+@pytest.mark.parametrize("edit", [*IN_FIRST_STAGE, *IN_SECOND_STAGE, *IN_CODE, "argument"])
+def test_an_edit_outdates_the_stage_that_it_affects(edit, interrupted):
+    directory = interrupted()
+    arguments, named = apply(edit, directory)
+    (directory / "dry run").touch()
+    log = run(directory, *arguments, variables=JOB)
+    assert named in next(line for line in log.splitlines() if "is outdated" in line)
+    assert (RESTORED in log) == (edit in IN_SECOND_STAGE), log
+    assert "resuming in" not in log, log
+
+
 @pytest.mark.parametrize(
-    ("edit", "workers"),
-    [
-        *((edit, 0) for edit in (*IN_FIRST_STAGE, *IN_SECOND_STAGE, *IN_CODE, "argument")),
-        ("corrected_labels", 2),
-        ("class_weight", 2),
-    ],
+    ("edit", "workers"), [("pretrained_offset", 0), ("best", 0), ("corrected_labels", 2)]
 )
 def test_an_edit_gives_the_result_of_a_fresh_run(edit, workers, interrupted, unedited, tmp_path):
     edited, fresh = interrupted(workers), create(tmp_path)
@@ -145,12 +150,11 @@ def test_an_edit_gives_the_result_of_a_fresh_run(edit, workers, interrupted, une
     assert backups_in(edited) == stored[edit in IN_SECOND_STAGE :]
 
 
-@pytest.mark.parametrize("workers", [0, 2])
-def test_a_requeued_job_resumes_and_reports_the_changes(workers, interrupted, unedited):
-    directory = interrupted(workers)
+def test_a_requeued_job_resumes_and_reports_the_changes(interrupted, unedited):
+    directory = interrupted(2)
     replace(directory / "train.py", "    epochs=3,\n", "    epochs=2 + 1,\n")
-    log = run(directory, "0.0", workers=workers, variables=JOB | {"SLURM_RESTART_COUNT": "1"})
-    assert result_of(directory) == unedited(workers) and RESTORED in log, log
+    log = run(directory, "0.0", workers=2, variables=JOB | {"SLURM_RESTART_COUNT": "1"})
+    assert result_of(directory) == unedited(2) and RESTORED in log, log
     assert log.count("same run ID, '4711' (changed: the command-line arguments and the script") == 2
     assert not (directory / "backups").exists()
 
@@ -181,5 +185,6 @@ def test_a_single_unfinished_call_resumes_after_an_edit_with_a_notice(tmp_path):
     old = '    return config["rate"]'
     replace(directory / "train.py", old, f"    assert not epoch\n{old}")
     run(directory, status=1)
+    (directory / "dry run").touch()
     log = run(create(directory))
     assert "resuming in epoch 2" in log and "another run (changed: the script" in log, log

@@ -1,5 +1,7 @@
 """SIGTERM makes a job with `BackupAndRestore` save its last step before it exits."""
 
+import dataclasses
+import functools
 import importlib.util
 import time
 from pathlib import Path
@@ -28,11 +30,26 @@ def positions(folder):
     return [(backup.epoch, backup.step) for backup in backups]
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_a_job_that_is_preempted_repeatedly_ends_with_the_same_bits(tmp_path, workers):
-    expected = run(tmp_path / "whole", workers).common("arrays", "sha256")
+@pytest.fixture(scope="module")
+def uninterrupted(tmp_path_factory):
+    @functools.cache
+    def sha256(workers):
+        return run(tmp_path_factory.mktemp("whole") / "job", workers).common("arrays", "sha256")
+
+    return sha256
+
+
+# By the number of workers: the epoch and step of each signal, and the step that is then saved.
+SIGNALS = {1: [(0, 0, 1), (1, 4, 5)], 2: [(0, 0, 1), (0, "validation", 5)]}
+
+
+@pytest.mark.parametrize("workers", SIGNALS)
+def test_a_job_that_is_preempted_repeatedly_ends_with_the_same_bits(
+    tmp_path, workers, uninterrupted
+):
+    expected = uninterrupted(workers)
     shared = {"backups": str(tmp_path)}
-    for epoch, step, saved in [(0, 0, 1), (0, "validation", 5), (1, 4, 5)]:
+    for epoch, step, saved in SIGNALS[workers]:
         signal = {"epoch": epoch, "step": step}
         job = run(tmp_path / f"{epoch}-{step}", workers, range(workers), signal=signal, **shared)
         assert "received SIGTERM and saved" in job.logs["worker 0"]
@@ -42,28 +59,23 @@ def test_a_job_that_is_preempted_repeatedly_ends_with_the_same_bits(tmp_path, wo
     assert run(tmp_path / "rest", workers, **shared).common("arrays", "sha256") == expected
 
 
-def test_a_job_that_is_preempted_while_it_saves_an_epoch_ends_with_the_same_bits(tmp_path):
-    expected = run(tmp_path / "whole").common("arrays", "sha256")
+def test_workers_that_notice_their_signals_apart_end_with_the_same_bits(tmp_path, uninterrupted):
     # Either worker could continue alone.
     shared = {"backups": str(tmp_path), "options": {"min_workers": 1}}
     run(tmp_path / "start", terminated=range(2), signal_in_save=True, **shared)
     ((epoch, step),) = positions(tmp_path / "arrays")
     assert epoch == 1 and step >= 1
-    rest = run(tmp_path / "rest", backups=str(tmp_path))
-    assert "took part" not in rest.logs["worker 0"]
-    assert rest.common("arrays", "sha256") == expected
 
-
-def test_a_worker_that_leaves_during_validation_stays_in_the_backup_of_the_epoch(tmp_path):
-    expected = run(tmp_path / "whole").common("arrays", "sha256")
-    shared = {"backups": str(tmp_path), "options": {"min_workers": 1}}
+    # A worker that leaves during validation stays in the backup of the epoch.
     signals = [
-        {"epoch": 0, "step": "validation", "workers": [1]},
-        {"epoch": 1, "step": 0, "workers": [0]},
+        {"epoch": 1, "step": "validation", "workers": [1]},
+        {"epoch": 2, "step": 0, "workers": [0]},
     ]
-    run(tmp_path / "start", terminated=range(2), signals=signals, **shared)
-    assert positions(tmp_path / "arrays") == [(1, 0)]
-    assert run(tmp_path / "rest", backups=str(tmp_path)).common("arrays", "sha256") == expected
+    second = run(tmp_path / "second", terminated=range(2), signals=signals, **shared)
+    assert "took part" not in second.logs["worker 0"]
+    assert positions(tmp_path / "arrays") == [(2, 0)]
+    rest = run(tmp_path / "rest", backups=str(tmp_path))
+    assert rest.common("arrays", "sha256") == uninterrupted(2)
 
 
 def test_the_others_train_on_and_warn_if_one_worker_is_preempted(tmp_path):
@@ -107,21 +119,22 @@ def test_a_job_saves_although_its_loaders_are_signaled_too(tmp_path, loader):
         time.sleep(0.1)
 
 
-def test_a_timer_saves_within_an_epoch(tmp_path):
+@pytest.fixture(scope="module")
+def timed_checkpoints(tmp_path_factory):
     backup = {"save_seconds": 1e-6, "keep": 100, "delete_checkpoint": False}
-    run(tmp_path / "job", cases=["accumulation"], backup=backup)
-    folder = tmp_path / "job" / "accumulation"
-    assert any(step for _, step in positions(folder))
-    directory = BackupDirectory(folder, keep=1)
-    assert all(len(directory.load(file.name).local) == 2 for file in folder.iterdir())
+    job = run(tmp_path_factory.mktemp("timer") / "job", cases=["accumulation"], backup=backup)
+    folder = job.directory / "accumulation"
+    return [BackupDirectory(folder, keep=1).load(file.name) for file in sorted(folder.iterdir())]
 
 
-def test_a_job_warns_if_it_resumes_from_a_backup_that_lacks_a_worker(tmp_path):
-    shared, signal = {"backups": str(tmp_path)}, {"epoch": 0, "step": 0}
-    run(tmp_path / "start", terminated=range(2), signal=signal, **shared)
-    directory = BackupDirectory(tmp_path / "arrays", keep=1)
-    (file,) = (tmp_path / "arrays").iterdir()
-    checkpoint = directory.load(file.name)
-    del checkpoint.local[1]
-    directory.save(checkpoint)
-    assert "only 1 of 2 workers took part" in run(tmp_path / "rest", **shared).logs["worker 0"]
+def test_a_timer_saves_within_an_epoch(timed_checkpoints):
+    assert any(checkpoint.step for checkpoint in timed_checkpoints)
+    assert all(len(checkpoint.local) == 2 for checkpoint in timed_checkpoints)
+
+
+def test_a_job_warns_if_it_resumes_from_a_backup_that_lacks_a_worker(tmp_path, timed_checkpoints):
+    whole = next(checkpoint for checkpoint in timed_checkpoints if checkpoint.step)
+    partial = dataclasses.replace(whole, local={0: whole.local[0]})
+    BackupDirectory(tmp_path / "accumulation", keep=1).save(partial)
+    job = run(tmp_path / "rest", cases=["accumulation"], backups=str(tmp_path))
+    assert "only 1 of 2 workers took part" in job.logs["worker 0"]

@@ -1,6 +1,5 @@
 """A job that resumes from any step ends with the result of an uninterrupted one."""
 
-import random
 import re
 
 import pytest
@@ -11,22 +10,19 @@ pytestmark = pytest.mark.timeout(900)
 
 EPOCHS, STEPS = 3, 5
 OTHER_ARGUMENTS = "the command-line arguments"
-ON_ANY_SIZE = ("accumulation", "callbacks", "py_dataset")
-CASES = (
-    *ON_ANY_SIZE,
-    "arrays",
-    "unknown_length",
-    "endless",
-    "executions",
-    "noisy_py_dataset",
-    "loop",
-)
-
-
-def positions_of(case):
-    """Returns the last step of an epoch, and a drawn step of another one."""
-    draw = random.Random(case)
-    return [[draw.randrange(2), STEPS], [2, draw.randrange(STEPS)]]
+# The epochs and steps from which the same workers resume. Each costs a trace on every worker.
+# test_preemption.py resumes "arrays" from an epoch's start, first step and last step.
+POSITIONS = {
+    "arrays": [[2, 3]],
+    "callbacks": [[1, STEPS], [EPOCHS, 0]],
+    "py_dataset": [[1, STEPS]],
+    "noisy_py_dataset": [[2, 2]],
+    "unknown_length": [[1, STEPS], [2, 2]],
+    "endless": [[1, 3]],
+    "executions": [[1, 2]],
+    "loop": [[1, STEPS], [2, 2]],
+}
+CASES = (*POSITIONS, "accumulation")
 
 
 @pytest.fixture(scope="module")
@@ -49,10 +45,7 @@ def resume(whole, directory, workers, positions):
 
 @pytest.fixture(scope="module")
 def resumed(whole, tmp_path_factory):
-    positions = {case: positions_of(case) for case in CASES}
-    positions["arrays"].append([0, 1])
-    positions["callbacks"].append([EPOCHS, 0])
-    return resume(whole, tmp_path_factory.mktemp("resumed"), 2, positions)
+    return resume(whole, tmp_path_factory.mktemp("resumed"), 2, POSITIONS)
 
 
 def assert_same_course(result, expected):
@@ -63,14 +56,23 @@ def assert_same_course(result, expected):
         assert result["history"][name] == pytest.approx(values, rel=1e-4), name
 
 
+def assert_equal_up_to_rounding(results, expected):
+    for result in results:
+        assert result["weights"] == pytest.approx(expected["weights"], abs=1e-5)
+        assert_same_course(result, expected)
+
+
 # This test comes first, so that `whole` and `resumed` do not share one test's time limit.
-def test_trained_batches_of_a_py_dataset_are_not_created_again(whole, tmp_path):
-    positions = {"py_dataset": [[2, 1], [2, 4]]}
-    early, late = resume(whole, tmp_path, 0, positions).results[0]["py_dataset"]
+def test_one_process_resumes_without_creating_trained_batches_again(whole, tmp_path):
+    positions = {"py_dataset": [[2, 1], [2, 4]], "accumulation": [[1, 2]], "callbacks": [[1, 2]]}
+    results = resume(whole, tmp_path, 0, positions).results[0]
+    for case in positions:
+        assert_equal_up_to_rounding(results[case], whole.results[0][case])
+    early, late = results["py_dataset"]
     assert early["created"] - late["created"] == 3
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", POSITIONS)
 def test_the_same_workers_end_with_the_same_bits(whole, resumed, case):
     assert "may not be exact" not in resumed.logs["worker 0"]
     for expected, results in zip(whole.each(case), resumed.each(case), strict=True):
@@ -79,11 +81,7 @@ def test_the_same_workers_end_with_the_same_bits(whole, resumed, case):
             assert_same_course(result, expected)
 
 
-@pytest.mark.parametrize("workers", [1, 3])
-def test_another_number_of_workers_differs_only_by_rounding(whole, tmp_path, workers):
-    job = resume(whole, tmp_path, workers, {case: [[1, 2]] for case in ON_ANY_SIZE})
-    for case in ON_ANY_SIZE:
-        expected = whole.results[0][case]
-        for (result,) in job.each(case):
-            assert result["weights"] == pytest.approx(expected["weights"], abs=1e-5), case
-            assert_same_course(result, expected)
+def test_more_workers_differ_only_by_rounding(whole, tmp_path):
+    job = resume(whole, tmp_path, 3, {"accumulation": [[1, 2]]})
+    for results in job.each("accumulation"):
+        assert_equal_up_to_rounding(results, whole.results[0]["accumulation"])

@@ -40,7 +40,6 @@ ENDINGS = {
     "launcher, one worker": ("code = 0; sys.exit(code)", 1, 0, DELETED),
     "launcher, sys.exit": ("sys.exit(3 * strategy.is_chief)", 2, 3, SET_ASIDE),
     "launcher, a peer raises": ("assert strategy.is_chief", 2, 1, SET_ASIDE),
-    "launcher, giving up": ("pruned_trial(); sys.exit(3)", 1, 3, (2, 0)),
 }
 
 
@@ -55,6 +54,15 @@ def test_the_ending_decides_the_fate_of_the_results(line, workers, status, outco
     log = run(tmp_path, workers=workers, status=status)
     assert stored(tmp_path) == outcome, log
     assert log.count("TF_SYNCDIST_ACCEPT_BACKUPS=1") == (outcome == SET_ASIDE), log
+
+
+def test_a_script_that_gives_up_after_a_failed_fit_keeps_its_results(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT + "pruned_trial(); sys.exit(3)")
+    log = run(tmp_path, workers=1, status=3)
+    assert stored(tmp_path) == (2, 0) and "TF_SYNCDIST_ACCEPT_BACKUPS=1" not in log, log
+    # The launcher repeats the last line of a failed worker.
+    log, _, _ = run(tmp_path, workers=1, status=3).partition("Its last output")
+    assert log.count(RESTORED) == 2, log
 
 
 def test_results_that_are_set_aside_are_restored_only_on_request(tmp_path):

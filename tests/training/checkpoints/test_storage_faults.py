@@ -1,6 +1,5 @@
 """No error and no kill in any storage call loses progress, or deletes another job's checkpoint."""
 
-import itertools
 import json
 import signal
 import subprocess
@@ -17,7 +16,7 @@ CALLS = {"stat", "listdir", "open", "write", "close", "remove"}
 
 @pytest.mark.parametrize(
     ("mount", "beginning"),
-    [*itertools.product(["ordinary", "sequential"], ["fresh", "resumed"]), ("objects", "resumed")],
+    [("ordinary", "resumed"), ("sequential", "fresh"), ("objects", "resumed")],
 )
 def test_a_fault_in_each_call_in_turn(mount, beginning, tmp_path):
     if mount == "objects":

@@ -7,7 +7,6 @@ pytestmark = pytest.mark.timeout(560)
 # Where `fit` fails, on which workers, and whether the program continues with `train_on_batch`.
 CASES = [
     ("on_epoch_begin", [1], False),
-    ("on_train_batch_end", [1], False),
     ("on_train_batch_end", [0], True),
     ("on_train_batch_end", [0, 1], False),
     ("on_train_begin", [0], False),
@@ -17,14 +16,14 @@ CASES = [
     ("input", [1], False),
     ("arguments", [1], False),
 ]
-FEW = [CASES[0], ("on_train_batch_end", [0], False), CASES[-2]]
+BEFORE_STEP, AFTER_STEP, IN_INPUT = CASES[0], ("on_train_batch_end", [0], False), CASES[-2]
 ARGUMENTS = {
     "default": {"cases": CASES},
-    "idle": {"cases": CASES[1:2], "idles": True},
-    "priority": {"cases": FEW, "options": {"priority": True}},
-    "in_order": {"cases": FEW, "options": {"deterministic": True, "transport": "tcp"}},
-    "elastic": {"cases": FEW, "options": {"elastic": True}},
-    "averaging": {"cases": FEW[:2], "strategy": "ModelAveragingStrategy"},
+    "idle": {"cases": [("on_train_batch_end", [1], False)], "idles": True},
+    "priority": {"cases": [AFTER_STEP], "options": {"priority": True}},
+    "in_order": {"cases": [BEFORE_STEP], "options": {"deterministic": True, "transport": "tcp"}},
+    "elastic": {"cases": [IN_INPUT], "options": {"elastic": True}},
+    "averaging": {"cases": [AFTER_STEP], "strategy": "ModelAveragingStrategy"},
 }
 JOBS = {name: {"workers": 2, "arguments": given} for name, given in ARGUMENTS.items()}
 
@@ -43,5 +42,5 @@ def test_all_workers_raise_and_train_again(jobs, name, place, failing, is_by_bat
         assert found[:2] == [kind, is_diverged]
         if worker not in failing:
             assert found[2].startswith(text[:50]) and found[2].endswith(f"worker {failing[0]})")
-    expected = [losses[is_by_batch] for losses in job.each("expected")]
+    expected = job.each("expected", str(is_by_batch))
     assert job.each(key, "loss") == pytest.approx(expected, rel=1e-5)

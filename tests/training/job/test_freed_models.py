@@ -23,7 +23,10 @@ IN_DEFAULT_GRAPH = {"mean_absolute_error/total", "mean_absolute_error/count"}
     ],
 )
 def test_a_deleted_model_is_freed(tmp_path, strategy, workers):
-    job = run_job("freed_models.py", tmp_path, workers=workers, arguments={"strategy": strategy})
-    for alive in job.results.values():
-        assert set(alive["plain"]) <= IN_DEFAULT_GRAPH
-        assert set(alive["backup"]) <= IN_DEFAULT_GRAPH
+    # Only a single process takes another path through `fit` if it has no backups.
+    cases = ["backup"] if workers else ["plain", "backup"]
+    arguments = {"strategy": strategy, "cases": cases}
+    job = run_job("freed_models.py", tmp_path, workers=workers, arguments=arguments)
+    for case in cases:
+        for alive in job.each(case):
+            assert set(alive) <= IN_DEFAULT_GRAPH, case

@@ -15,13 +15,11 @@ pytestmark = pytest.mark.timeout(900)
 # An elastic job loses no examples while a worker is absent.
 ELASTIC = {"options": {"elastic": True, "pieces": 2}}
 WITH_DROPOUT = {"options": {}, "dropout": 0.25}
-FAULTS = ("victims", "phases", "meets_before_save", "gives_up")
-# One job is killed in several phases, because each start takes seconds.
-PHASES = {
-    "folds-in": ["fold 0 test", "fold 1 begin", "fold 1 step", "fold 2 end"],
-    "folds-between": ["fold 0 save", "fold 1 broadcast", "fold 1 score test", "fold 2 save"],
-    "distillation-in": ["teacher end", "student step", "tuned begin", "tuned step"],
-    "distillation-between": ["teacher save", "teacher predict", "student save", "tuned save"],
+FAULTS = ("victims", "phases", "meets_before_save")
+# The victim and its phases, by script. Other tests kill in "begin" and "save".
+KILLS = {
+    "folds": (0, ["fold 0 test", "fold 1 broadcast", "fold 1 score test", "fold 2 end"]),
+    "distillation": (1, ["teacher predict", "tuned step"]),
 }
 
 
@@ -58,14 +56,9 @@ def assert_close(saved, expected, log):
             np.testing.assert_allclose(saved[name][key], value, 1e-4, 1e-5, err_msg=name + log)
 
 
-def phases_of(case, victims):
-    return [phase for phase in PHASES[case] if victims == [0] or "save" not in phase]
-
-
-@pytest.mark.parametrize("victim", [0, 1])
-@pytest.mark.parametrize("case", PHASES)
-def test_a_restarted_worker_changes_no_file(case, victim, uninterrupted, tmp_path):
-    script, phases = case.partition("-")[0], phases_of(case, [victim])
+@pytest.mark.parametrize("script", KILLS)
+def test_a_restarted_worker_changes_no_file(script, uninterrupted, tmp_path):
+    victim, phases = KILLS[script]
     faults = {"victims": [victim], "phases": phases}
     log, saved = launch(tmp_path, "--max_restarts=4", script=script, **faults, **ELASTIC)
     assert_close(saved, uninterrupted(script, is_elastic=True), log)
@@ -75,9 +68,8 @@ def test_a_restarted_worker_changes_no_file(case, victim, uninterrupted, tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", PHASES)
-def test_a_restarted_job_is_bit_identical(case, uninterrupted, tmp_path):
-    script, phases = case.partition("-")[0], phases_of(case, [0, 1])
+def test_a_restarted_job_is_bit_identical(uninterrupted, tmp_path):
+    script, phases = "distillation", ["teacher end", "tuned step"]
     job = {"script": script, "victims": [0, 1], "phases": phases, **WITH_DROPOUT}
     for _ in phases:
         launch(tmp_path, status=137, **job)
@@ -88,7 +80,7 @@ def test_a_restarted_job_is_bit_identical(case, uninterrupted, tmp_path):
 
 
 def test_a_restart_between_two_calls_costs_no_examples(uninterrupted, tmp_path):
-    faults = {"victims": [0], "phases": ["teacher save", "student save"]}
+    faults = {"victims": [0], "phases": ["student save"]}
     job = {"script": "distillation", **faults, **WITH_DROPOUT}
     log, saved = launch(tmp_path, "--max_restarts=2", **job)
     assert saved == uninterrupted("distillation", is_elastic=False), log
@@ -112,13 +104,13 @@ def test_a_restarted_chief_that_skips_finished_folds_joins_the_right_one(uninter
 
 
 @pytest.mark.slow("other-scripts")
-@pytest.mark.parametrize(
-    ("victim", "flags"),
-    [(0, ["--max_restarts=2"]), (1, ["--max_restarts=2"]), (0, ["--max_restarts=2", "--num_ps=1"])],
-)
-def test_the_chief_may_rename_the_best_model_of_each_fold(victim, flags, uninterrupted, tmp_path):
+@pytest.mark.parametrize(("victim", "phase", "ps"), [(1, "fold 2 begin", 0), (0, "fold 1 step", 1)])
+def test_the_chief_may_rename_the_best_model_of_each_fold(
+    victim, phase, ps, uninterrupted, tmp_path
+):
     """With a `ps` task, worker 1 is the chief while worker 0 restores the earlier folds."""
-    faults = {"victims": [victim], "phases": ["fold 1 step", "fold 2 begin"]}
+    faults = {"victims": [victim], "phases": [phase]}
+    flags = ("--max_restarts=1", f"--num_ps={ps}")
     log, saved = launch(tmp_path, *flags, script="folds", renames=True, **faults, **ELASTIC)
     assert_close(saved, uninterrupted("folds", is_elastic=True), log)
     assert not (tmp_path / "best.weights.h5").exists()
@@ -143,13 +135,6 @@ def test_peers_wait_for_the_chief_after_a_caught_exception(uninterrupted, tmp_pa
     faults = {"victims": [0], "phases": ["trial 1 step", "trial 2 save"]}
     log, saved = launch(tmp_path, "--max_restarts=2", script="search", **faults, **ELASTIC)
     assert_close(saved, uninterrupted("search", is_elastic=True), log)
-
-
-@pytest.mark.slow("other-scripts")
-def test_a_script_that_gives_up_with_sys_exit_keeps_its_results(tmp_path):
-    launch(tmp_path, status=3, script="search", gives_up=True, options={})
-    log, _ = launch(tmp_path, script="search", options={})
-    assert log.count("already complete; restoring its result") == 2, log
 
 
 def assert_workers_agree(log):

@@ -1,6 +1,10 @@
-"""Trains a head, then fine-tunes. It stops in the second stage if the file "interrupt" exists."""
+"""Trains a head, then fine-tunes. It stops in the second stage if the file "interrupt" exists.
+
+If the file "dry run" exists, it exits before its first step, when it has chosen its backups.
+"""
 
 import json
+import os
 import sys
 from pathlib import Path
 
@@ -41,6 +45,11 @@ def interrupt(epoch, logs):
         raise KeyboardInterrupt
 
 
+def end_dry_run(batch, logs):
+    if Path("dry run").exists():
+        os._exit(0)
+
+
 with strategy.scope():
     base = keras.layers.Dense(4, config["activation"], trainable=False)
     layers = [base, project_layers.Gain(config["gain"]), keras.layers.Dropout(config["dropout"])]
@@ -53,7 +62,11 @@ first = model.fit(
     data.map(preprocess).batch(config["batch_size"]),
     epochs=config["epochs"],
     verbose=0,
-    callbacks=[keras.callbacks.LearningRateScheduler(schedule), BackupAndRestore("backups")],
+    callbacks=[
+        keras.callbacks.LearningRateScheduler(schedule),
+        keras.callbacks.LambdaCallback(on_train_batch_begin=end_dry_run),
+        BackupAndRestore("backups"),
+    ],
 )
 
 base.trainable = True
@@ -73,7 +86,7 @@ second = model.fit(
     validation_data=(x[: config["validation_rows"]], y[: config["validation_rows"]]),
     callbacks=[
         best,
-        keras.callbacks.LambdaCallback(on_epoch_begin=interrupt),
+        keras.callbacks.LambdaCallback(on_epoch_begin=interrupt, on_train_batch_begin=end_dry_run),
         BackupAndRestore("backups"),
     ],
 )
