@@ -1,21 +1,25 @@
 """Simulated jobs that save checkpoints and receive SIGTERM.
 
-The schedule, the decisions and the collectives are the package's own. `_Checkpointer` calls them in
-the order in which `Checkpointer` does, which itself needs TensorFlow and real signals.
+The `SaveMachine`, the decisions and the collectives are the package's own. Only the machine's
+effects are simulated: the contents of a snapshot, the disk, and the signal handler.
 """
 
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.checkpoints.backup_schedule import (
-    SIGNAL_SKEW_SECONDS,
-    BackupOptions,
-    BackupSchedule,
-    complete_epoch,
-)
+from tf_syncdist.training.checkpoints.backup_roster import SavePlan
+from tf_syncdist.training.checkpoints.backup_schedule import SIGNAL_SKEW_SECONDS, BackupOptions
+from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.training.checkpoints.checkpoint_team import SAVING
+from tf_syncdist.training.checkpoints.save_effects import (
+    SaveEffects,
+    SavePoint,
+    SnapshotRequest,
+    Taken,
+)
+from tf_syncdist.training.checkpoints.save_machine import SaveMachine, SavePolicy
 
 from .fits import FitProgram
 from .hosts import Host
@@ -71,94 +75,131 @@ def drawn_scenario(seed: int) -> Scenario:
     )
 
 
-class _Taken(NamedTuple):
-    saved: Saved
-    states: dict[int, bool]
-    is_writer: bool
-    is_for_signal: bool
+class _Snapshots:
+    """Stands for `SyncParticipant` and `SnapshotTaker`.
+
+    A worker's own state is whether all its steps had the gradients of all workers.
+    """
+
+    def __init__(self, host: "PreemptedHost") -> None:
+        self._host = host
+        self._collectives, self._controller = host.session.collectives, host.program.controller
+
+    @property
+    def is_chief(self) -> bool:
+        return self._host.session.chief == self._host.index
+
+    @property
+    def is_catching_up(self) -> bool:
+        return self._controller.is_ahead
+
+    def has_common_weights(self, epoch: int) -> bool:
+        return True
+
+    def meet(self, point: SavePoint, epoch: int) -> None:
+        self._collectives.barrier(self._collective(point, 0))
+
+    def take(self, team: None, request: SnapshotRequest) -> Taken:
+        host, gather = self._host, self._collectives.all_gather
+        roster = gather(self._collective(request.point, 1), request.is_signaled).values
+        host.reach("roster")
+        local = gather(self._collective(request.point, 2), host.program.has_all_gradients).values
+        plan = SavePlan(None, [min(roster)], min(roster) == host.index, set(), any(roster.values()))
+        checkpoint = Checkpoint(request.epoch, request.step, local=local)
+        return Taken(checkpoint if plan.is_writer else None, plan, local)
+
+    def _collective(self, point: SavePoint, number: int):
+        step = self._controller.run
+        return SAVING.at(step, step, list(SavePoint).index(point), number)
 
 
-class _Checkpointer(FitProgram):
-    """Trains for several epochs, and saves them."""
+class _Disk:
+    """Stands for `CheckpointStore`."""
+
+    def __init__(self, host: "PreemptedHost") -> None:
+        self._host = host
+
+    def write(self, checkpoint: Checkpoint, plan: SavePlan, result: dict | None) -> None:
+        job = self._host.job
+        self._host.reach("write")
+        job.world.sleep(job.scenario.write_seconds)
+        is_exact = len(checkpoint.local) == len(job.hosts) and all(checkpoint.local.values())
+        job.saved_checkpoints.append(Saved(checkpoint.epoch * STEPS + checkpoint.step, is_exact))
+
+    def _ignore(self, announces: bool = False) -> None:
+        """No write is ever pending, because `write` blocks."""
+
+    wait_before_exit = flush = detach = close = _ignore
+
+
+class _Sigterm:
+    """Stands for `GracePeriod`."""
+
+    is_deferred = True
+
+    def __init__(self, host: "PreemptedHost") -> None:
+        self.signaled_at: float | None = None
+        self._host = host
+        self._save: Callable[[], None] | None = None
+
+    def deliver(self) -> None:
+        self.signaled_at = self._host.job.world.monotonic()
+        self.hold(self._save)
+
+    def hold(self, save: Callable[[], None] | None) -> None:
+        self._host.wait_if_leaving()
+        self._save = save
+        if save is not None and self.signaled_at is not None:
+            self._host.is_leaving = True
+            save()
+            self.close()
+
+    def close(self) -> None:
+        if self.signaled_at is not None:
+            self._host.leave()
+            self._host.wait_if_leaving()
+
+
+class _SavingProgram(FitProgram):
+    """Trains for several epochs, and sends the events of `fit` to a `SaveMachine`."""
 
     host: "PreemptedHost"
-    # Whether every step so far had the gradients of all workers.
-    _has_all_gradients = True
-    # What SIGTERM saves at once, between an epoch's last step and its end.
-    _held: _Taken | None = None
-    _signaled_at: float | None = None
-
-    def on_sigterm(self) -> None:
-        self._signaled_at = self.host.job.world.monotonic()
-        self._serve_held()
+    has_all_gradients = True
 
     def _train_epoch(self, fit, compute, on_batch_end) -> None:
         scenario, world = self.host.job.scenario, self.host.job.world
-        options = BackupOptions("backups", scenario.save_freq, 1, False, None, 25.0)
-        self._schedule = BackupSchedule(options, needs_all=True)
-        self._schedule.begin(world.monotonic(), range(self._workers))
+        machine = self._create_machine(fit)
+        machine.begin(range(self._workers))
         for epoch in range(EPOCHS):
             self.lifecycle.begin_epoch(fit, epoch)
-            fit.decisions.ignore_past_checkpoints()
+            machine.begin_epoch(epoch, 0)
             for step in range(STEPS):
-                self._step(fit, step, compute)
-            last = self._held = self._take("last step", {})
-            self._serve_held()
+                self._step(compute)
+                machine.after_step(step + 1)
+                fit.decisions.after_step()
+            machine.after_last_step()
             self.host.reach("validation")
             world.sleep(scenario.validation_seconds * world.random.random())
-            self._save(self._take("epoch", last.states), is_final=epoch + 1 == EPOCHS)
+            machine.after_epoch(epoch + 1 == EPOCHS, EPOCHS)
             fit.decisions.after_epoch()
+        machine.save_result(self.capture)
+        machine.close()
 
-    def _step(self, fit, step: int, compute) -> None:
+    def _create_machine(self, fit) -> SaveMachine:
+        host, job = self.host, self.host.job
+        options = BackupOptions("backups", job.scenario.save_freq, 1, False, None, 25.0)
+        policy = SavePolicy(options, is_data_parallel=True, needs_all=True, saves_result=True)
+        snapshots = _Snapshots(host)
+        effects = SaveEffects(
+            snapshots, snapshots, _Disk(host), host.sigterm, fit.decisions, job.world.monotonic
+        )
+        return SaveMachine(policy, effects)
+
+    def _step(self, compute) -> None:
         self.host.reach("step")
         self.do_run(compute)
         self.steps += 1
-        self._has_all_gradients &= {*map(len, self.contributors(self._workers))} == {self._workers}
-        is_due = self._schedule.is_due_by_steps(step, step + 1)
-        is_urgent = not is_due and self._signaled_at is not None
-        if fit.decisions.is_checkpoint_due(False, is_urgent) or is_due:
-            self._save(self._take("step", {}), is_final=False)
-        fit.decisions.after_step()
-
-    def _take(self, point: str, at_last_step: dict[int, bool]) -> _Taken:
-        collectives, step = self._session.collectives, self.controller.run
-        kind = ("step", "last step", "epoch").index(point)
-        collectives.barrier(SAVING.at(step, step, kind, 0))
-        self._held = None
-        self.host.wait_if_leaving()
-        own = self._signaled_at is not None
-        roster = collectives.all_gather(SAVING.at(step, step, kind, 1), own).values
-        self.host.reach("roster")
-        present = collectives.all_gather(SAVING.at(step, step, kind, 2), True).values
-        states, has_shrunk = complete_epoch(at_last_step, present)
-        saved = Saved(self.steps, self._has_all_gradients and len(states) == self._workers)
-        is_for_signal = any(roster.values()) or has_shrunk
-        return _Taken(saved, states, min(roster) == self.host.index, is_for_signal)
-
-    def _submit(self, taken: _Taken) -> None:
-        job = self.host.job
-        now = job.world.monotonic()
-        is_admitted = self._schedule.admit(
-            now, taken.states, taken.is_for_signal, self._signaled_at
-        )
-        if is_admitted and taken.is_writer:
-            self.host.reach("write")
-            job.world.sleep(job.scenario.write_seconds)
-            job.saved_checkpoints.append(taken.saved)
-
-    def _save(self, taken: _Taken, is_final: bool) -> None:
-        self._submit(taken)
-        if self._signaled_at and self._schedule.may_leave(taken.is_for_signal, is_final):
-            self.host.leave()
-            self.host.wait_if_leaving()
-
-    def _serve_held(self) -> None:
-        if self._signaled_at is not None and self._held is not None:
-            taken, self._held = self._held, None
-            self.host.is_leaving = True
-            self._submit(taken)
-            self.host.leave()
-            self.host.wait_if_leaving()
+        self.has_all_gradients &= {*map(len, self.contributors(self._workers))} == {self._workers}
 
 
 class PreemptedHost(Host):
@@ -180,7 +221,7 @@ class PreemptedHost(Host):
     def signal_in(self, seconds: float) -> None:
         def deliver() -> None:
             self._world.sleep(seconds)
-            self.program.on_sigterm()
+            self.sigterm.deliver()
 
         self._world.start(deliver, self.worker)
 
@@ -189,10 +230,11 @@ class PreemptedHost(Host):
             self._world.sleep(_DEADLINE_SECONDS)
 
     def _train(self) -> None:
+        self.sigterm = _Sigterm(self)
         self._join()
         job, say = self.job, self._world.printer(self.worker)
         self.session = session = job.open_session(self, say)
-        self.program = program = _Checkpointer(session, say, self._world.monotonic)
+        self.program = program = _SavingProgram(session, say, self._world.monotonic)
         program.host = self
         program.fit(job.compute, lambda step: None)
         session.goodbye(pb.FINISHED, program.controller.run)

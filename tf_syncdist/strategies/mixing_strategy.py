@@ -11,7 +11,7 @@ from tf_syncdist.cutoff import FullSync, serialize
 from tf_syncdist.propagation import FifoPropagation
 from tf_syncdist.propagation import serialize as serialize_propagation
 from tf_syncdist.strategies.base import KerasStrategy
-from tf_syncdist.training.checkpoints.checkpointer import Setting
+from tf_syncdist.training.checkpoints.trainee import Setting
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.batches import rows
 from tf_syncdist.training.data.input_plan import Reading

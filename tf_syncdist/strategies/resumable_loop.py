@@ -14,6 +14,7 @@ from tf_syncdist.training.checkpoints.backup_matching import CallIdentity
 from tf_syncdist.training.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
 from tf_syncdist.training.checkpoints.checkpointer import Checkpointer
 from tf_syncdist.training.checkpoints.result_keeper import CallDescription
+from tf_syncdist.training.checkpoints.trainee import TrainingInput
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.input_plan import InputStart
 from tf_syncdist.training.data.loader_shield import shielding_loaders
@@ -160,10 +161,10 @@ class ResumableLoop:
                 shielding_loaders(self._options.grace_seconds > 0),
                 contextlib.closing(checkpointer),
             ):
-                result.order = self._restore(checkpointer, fit, dataset, count)
+                result.order = order = self._restore(checkpointer, fit, dataset, count)
                 result.is_training = fit.result is None
                 if fit.result is None:
-                    yield from self._remaining_epochs(checkpointer, fit, dataset, count)
+                    yield from self._remaining_epochs(checkpointer, fit, dataset, order, count)
                 lifecycle.end_training(fit)
                 checkpointer.finish()
         checkpointer.keep_until_script_ends()
@@ -181,43 +182,50 @@ class ResumableLoop:
         checkpointer.load()
         inputs = Inputs([dataset], is_per_worker=sharding.is_per_worker(dataset))
         order = self._strategy._hooks.order_of(inputs, fit, checkpointer.stored_order)
-        checkpointer.order = order
-        checkpointer.settings = {
+        settings = {
             "batch size": adapter.static_batch_size(dataset),
             "number of batches": max(int(dataset.cardinality()), 0) or None,
         }
-        checkpointer.restore(count)
+        checkpointer.restore(count, TrainingInput(settings, order=order))
         fit.result = fit.result or checkpointer.stored_result(count)
         if order.start is not None and any(order.start):
             fit.resume(*order.start)
         return order
 
     def _remaining_epochs(
-        self, checkpointer: Checkpointer, fit: Fit, dataset: tf.data.Dataset, count: int
+        self,
+        checkpointer: Checkpointer,
+        fit: Fit,
+        dataset: tf.data.Dataset,
+        order: InputOrder,
+        count: int,
     ) -> Iterator[tuple[int, Iterator[Any]]]:
-        assert checkpointer.order is not None
         first, steps = fit.start.epoch, fit.start.step
         start = InputStart(first, steps, is_resumed=bool(first or steps), is_late=fit.start.is_late)
-        distributed = self._strategy._resumable_input(dataset, checkpointer.order, start)
+        distributed = self._strategy._resumable_input(dataset, order, start)
         checkpointer.begin()
         for epoch in range(first, count):
             self._worker.lifecycle.begin_epoch(fit, epoch)
             yield (
                 epoch,
-                self._batches(checkpointer, distributed, epoch, fit.start.steps_done(epoch)),
+                self._batches(checkpointer, distributed, order, epoch, fit.start.steps_done(epoch)),
             )
             checkpointer.after_epoch(epoch + 1 >= count, count)
             if fit.decisions.stopped:
                 return
 
     def _batches(
-        self, checkpointer: Checkpointer, distributed: Any, epoch: int, steps: int
+        self,
+        checkpointer: Checkpointer,
+        distributed: Any,
+        order: InputOrder,
+        epoch: int,
+        steps: int,
     ) -> Iterator[Any]:
-        assert checkpointer.order is not None
         checkpointer.begin_epoch(epoch, steps)
         for step, batch in enumerate(distributed, start=steps + 1):
             yield batch
-            checkpointer.order.marks.publish()
+            order.marks.publish()
             checkpointer.after_step(step)
         self._strategy.synchronize()
         checkpointer.finish_without_steps()

@@ -41,6 +41,24 @@ Roster = Mapping[int, RosterEntry]
 """By worker index, the workers that take part."""
 
 
+class SavePlan(NamedTuple):
+    """How one checkpoint is written.
+
+    Attributes:
+        name: Its name; `None` if the directory chooses one.
+        writers: The workers that write it, as all workers see them.
+        is_writer: Whether this worker does. A straggler may, although the others do not know.
+        earlier_writers: This worker skips the write if it finds the claim of one of these tokens.
+        is_for_signal: Whether any worker has received SIGTERM.
+    """
+
+    name: BackupName | None
+    writers: list[int]
+    is_writer: bool
+    earlier_writers: set[int]
+    is_for_signal: bool
+
+
 def awaited(roster: Roster) -> Roster:
     """Returns the workers that can search for checkpoints, because the others wait for them."""
     return {worker: entry for worker, entry in roster.items() if not entry.is_catching_up} or roster

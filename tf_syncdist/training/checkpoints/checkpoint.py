@@ -72,6 +72,10 @@ class Checkpoint:
         ]
         return dataclasses.replace(self, result=result | {"variables": variables})
 
+    def first_epoch_or(self, default: int) -> int:
+        """Returns `first_epoch`, or `default` if the file's format does not record it."""
+        return default if self.first_epoch is None else self.first_epoch
+
     def is_past(self, epochs: int) -> bool:
         """Returns whether training has gone on beyond a number of epochs."""
         return (self.epoch, self.step) > (epochs, 0)

@@ -10,7 +10,7 @@ import hashlib
 import os
 import secrets
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from tf_syncdist.errors import BackupError
 from tf_syncdist.training.checkpoints import backup_names, backup_roster, result_cleanup
@@ -21,7 +21,7 @@ from tf_syncdist.training.checkpoints.backup_matching import (
     CallIdentity,
 )
 from tf_syncdist.training.checkpoints.backup_names import BackupName
-from tf_syncdist.training.checkpoints.backup_roster import Roster, RosterEntry
+from tf_syncdist.training.checkpoints.backup_roster import Roster, RosterEntry, SavePlan
 from tf_syncdist.training.checkpoints.backup_search import (
     BackupSearch,
     FoundBackup,
@@ -47,24 +47,6 @@ class TeamOfOne:
 
     def broadcast(self, value: Any) -> Any:
         return value
-
-
-class SavePlan(NamedTuple):
-    """How one checkpoint is written.
-
-    Attributes:
-        name: Its name; `None` if the directory chooses one.
-        writers: The workers that write it, as all workers see them.
-        is_writer: Whether this worker does. A straggler may, although the others do not know.
-        earlier_writers: This worker skips the write if it finds the claim of one of these tokens.
-        is_for_signal: Whether any worker has received SIGTERM.
-    """
-
-    name: BackupName | None
-    writers: list[int]
-    is_writer: bool
-    earlier_writers: set[int]
-    is_for_signal: bool
 
 
 class JobBackups:

@@ -9,7 +9,7 @@ import keras
 
 from tf_syncdist.errors import ModelMismatchError
 from tf_syncdist.training.checkpoints.checkpoint_team import SAVING, CheckpointTeam
-from tf_syncdist.training.checkpoints.checkpointer import Setting
+from tf_syncdist.training.checkpoints.trainee import Setting
 from tf_syncdist.training.checks import batch_logs, training_settings
 from tf_syncdist.training.checks.common_warnings import CommonWarnings
 from tf_syncdist.training.data.order.input_order import InputOrder, Inputs, StoredOrder

@@ -7,7 +7,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.training.checkpoints.checkpointer import Setting
+from tf_syncdist.training.checkpoints.trainee import Setting
 from tf_syncdist.training.checks import common_warnings
 from tf_syncdist.training.checks.first_examples import FirstBatch
 from tf_syncdist.training.data import input_warnings

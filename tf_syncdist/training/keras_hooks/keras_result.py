@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from tf_syncdist.cluster import departures
 from tf_syncdist.errors import ResultUnavailableError
-from tf_syncdist.training.checkpoints.checkpointer import Setting
+from tf_syncdist.training.checkpoints.trainee import Setting
 from tf_syncdist.training.data.py_datasets import OrderedPyDataset
 from tf_syncdist.training.job.fit_lifecycle import Fit, FitResult
 from tf_syncdist.training.job.membership import say

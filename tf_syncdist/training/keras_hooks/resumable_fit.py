@@ -11,8 +11,9 @@ import tensorflow as tf
 
 from tf_syncdist.training.checkpoints.backup_matching import CallIdentity
 from tf_syncdist.training.checkpoints.backup_schedule import BackupOptions
-from tf_syncdist.training.checkpoints.checkpointer import Checkpointer, Setting
+from tf_syncdist.training.checkpoints.checkpointer import Checkpointer
 from tf_syncdist.training.checkpoints.result_keeper import CallDescription
+from tf_syncdist.training.checkpoints.trainee import Setting, TrainingInput
 from tf_syncdist.training.checks import training_settings
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.py_datasets import OrderedPyDataset
@@ -142,34 +143,41 @@ class ResumableFit(keras.callbacks.Callback):
     def restore(self, params: Mapping[str, Any]) -> None:
         """Restores the variables, and tells Keras the first epoch."""
         self.set_params(params)
-        model, call, checkpointer = self.model, self._call, self.checkpointer
+        model, call = self.model, self._call
         if not model.built:
             raise ValueError(
                 "`BackupAndRestore` needs a model whose variables exist. Received: "
                 f"{model.name!r}, which is not built. Give it a `keras.Input`, or call it on a "
                 "batch before `fit`."
             )
-        checkpointer.settings = {"number of steps per epoch": params.get("steps")}
-        if call is not None:
-            checkpointer.settings = _settings_of(call) | checkpointer.settings
-            checkpointer.data_sums = training_settings.of_arrays(call.arguments, compares=True)
-            checkpointer.first_epoch = call.first_epoch
-            checkpointer.order = call.order if self._setting.is_data_parallel else None
-        restored = checkpointer.restore(self._epochs)
+        data = self._describe_input(params.get("steps"))
+        restored = self.checkpointer.restore(self._epochs, data)
         # Keras would otherwise keep the epoch of an earlier `fit`.
         epoch_iterators.set_initial_epoch(model, restored and restored.epoch or None)
         if restored is None:
             return
+        first_epoch = restored.first_epoch_or(data.first_epoch)
         if call is not None and call.can_seek:
-            call.first_epoch = checkpointer.first_epoch
+            call.first_epoch = first_epoch
         worker = self._setting.worker
         if restored.epoch < self._epochs and (worker is None or worker.is_chief):
             if doubt := self._why_inexact(restored.step, restored.num_workers):
                 say(doubt)
             if worker is not None and self._setting.has_learners:
                 say(_LEARNERS_RESTART if worker.is_synchronous else _WORKERS_RESTART)
-            if restored.epoch > checkpointer.first_epoch:
+            if restored.epoch > first_epoch:
                 self._warn_of_unsaved_callbacks()
+
+    def _describe_input(self, steps: int | None) -> TrainingInput:
+        call, settings = self._call, {"number of steps per epoch": steps}
+        if call is None:
+            return TrainingInput(settings)
+        return TrainingInput(
+            settings=_settings_of(call) | settings,
+            data_sums=training_settings.of_arrays(call.arguments, compares=True),
+            first_epoch=call.first_epoch,
+            order=call.order if self._setting.is_data_parallel else None,
+        )
 
     def _warn_of_unsaved_callbacks(self) -> None:
         callbacks = each_callback(self._call and self._call.arguments.get("callbacks"))

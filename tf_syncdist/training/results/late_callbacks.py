@@ -15,7 +15,7 @@ import tensorflow as tf
 from tf_syncdist.errors import ResultUnavailableError
 from tf_syncdist.training.checkpoints import callback_state
 from tf_syncdist.training.checkpoints.checkpoint_team import CheckpointTeam
-from tf_syncdist.training.checkpoints.checkpointer import Trainee
+from tf_syncdist.training.checkpoints.trainee import Trainee
 from tf_syncdist.training.job.membership import say
 from tf_syncdist.training.job.worker import Worker
 from tf_syncdist.training.results import log_replay

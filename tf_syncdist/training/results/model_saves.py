@@ -19,7 +19,7 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.training.checkpoints import callback_state
-from tf_syncdist.training.checkpoints.checkpointer import Trainee
+from tf_syncdist.training.checkpoints.trainee import Trainee
 from tf_syncdist.training.results import displaced_files, private_copies
 from tf_syncdist.training.saving.staging import staged
 from tf_syncdist.training.tf_internals import adapter, variables

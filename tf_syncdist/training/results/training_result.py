@@ -11,8 +11,8 @@ from tf_syncdist.errors import ModelMismatchError, ResultUnavailableError
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.training.checkpoints.checkpoint_team import CheckpointTeam
-from tf_syncdist.training.checkpoints.checkpointer import Setting, Trainee
 from tf_syncdist.training.checkpoints.script_backups import script_backups
+from tf_syncdist.training.checkpoints.trainee import Setting, Trainee
 from tf_syncdist.training.data.order.input_order import InputOrder
 from tf_syncdist.training.job.fit_lifecycle import FitResult
 from tf_syncdist.training.results.late_callbacks import LateCallbacks
