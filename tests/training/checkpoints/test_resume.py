@@ -13,11 +13,12 @@ OTHER_ARGUMENTS = "the command-line arguments"
 # The epochs and steps from which the same workers resume. Each costs a trace on every worker.
 # test_preemption.py resumes "arrays" from an epoch's start, first step and last step.
 POSITIONS = {
+    # It comes first, because earlier steps of the job would hide an empty first pass.
+    "unknown_length": [[1, STEPS], [2, 2]],
     "arrays": [[2, 3]],
     "callbacks": [[1, STEPS], [EPOCHS, 0]],
     "py_dataset": [[1, STEPS]],
     "noisy_py_dataset": [[2, 2]],
-    "unknown_length": [[1, STEPS], [2, 2]],
     "endless": [[1, 3]],
     "executions": [[1, 2]],
     "loop": [[1, STEPS], [2, 2]],

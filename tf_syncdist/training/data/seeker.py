@@ -146,7 +146,18 @@ class Seeker:
         elements = found.as_dataset(count_reads)
         if origin or count_reads:
             elements = self._until_pass_ends(elements, steps)
-        return self.for_steps(elements), steps - origin
+        batches = self.for_steps(elements)
+        if found.has_ended and self._all_find_the_same_end:
+            # The job identifies a pass by its first step. If workers reported the end of a pass
+            # without steps, that would end all later passes too.
+            batches = batches.take(0)
+        return batches, steps - origin
+
+    @property
+    def _all_find_the_same_end(self) -> bool:
+        """Whether all workers resume at the same batch of one input of unknown length."""
+        is_in_step = self._is_common and self.is_aligned and not self.start.is_late
+        return is_in_step and self.batches == UNKNOWN_LENGTH and not self.only_seeks
 
     def _until_pass_ends(self, data: tf.data.Dataset, steps: int) -> tf.data.Dataset:
         """Keeps a new pass, or the batches reused in replayed steps, from prolonging an epoch."""
