@@ -21,6 +21,11 @@ import labels
 print("process", os.getpid(), flush=True)
 
 class Pace(keras.callbacks.Callback):
+    def on_train_batch_begin(self, batch, logs=None):
+        if os.path.exists("slow"):
+            print("slow step", flush=True)
+            time.sleep(4)
+
     def on_epoch_end(self, epoch, logs=None):
         print("epoch ended", flush=True)
         time.sleep(0.3)
@@ -103,6 +108,9 @@ def test_a_job_with_a_refused_worker_0_warns_and_saves_on_sigterm(tmp_path, proj
         # Within ten seconds of a checkpoint of all workers, the job would keep that one.
         # These epochs sleep for longer.
         job.wait_for("job", "epoch ended", count=job.text("job").count("epoch ended") + 40)
+        # At the end of an epoch, worker 1 could save without the aggregator.
+        (tmp_path / "slow").touch()
+        job.wait_for("job", "slow step")
         launcher.send_signal(signal.SIGTERM)
         job.wait(500, {"job": 128 + signal.SIGTERM})
     assert "received SIGTERM and saved" in job.text("job")
