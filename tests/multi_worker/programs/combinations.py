@@ -12,12 +12,17 @@ from beside_plain import fit, scope, trained
 from keras import layers, ops
 
 import tf_syncdist
+from tf_syncdist.training.data.batches import rotation
 
 RANDOM = np.random.default_rng(0)
 X, Y = RANDOM.normal(size=(16, 4)).astype("float32"), RANDOM.normal(size=(16, 1)).astype("float32")
 IDS = RANDOM.integers(1, 4, (16, 4)) * (np.arange(4) <= RANDOM.integers(0, 4, (16, 1)))
 # `partial=True` requires it.
 ACCUMULATION = task.ARGUMENTS.get("accumulation")
+HAS_STRAGGLER = task.ARGUMENTS.get("has_straggler")
+if HAS_STRAGGLER:
+    # Otherwise each `fit` would start with another assignment of batch pieces to workers.
+    rotation.aperiodic = lambda number, count: 0
 
 
 def sgd(**options):
@@ -33,9 +38,39 @@ def compiled(*middle, inputs=None, kind=keras.Sequential, loss="mse", optimizer=
     return model
 
 
+class Straggle(keras.callbacks.Callback):
+    """Keeps worker 2 from starting the second step until the other workers have completed it."""
+
+    def on_train_batch_begin(self, batch, logs=None):
+        if batch == 1 and beside_plain.STRATEGY.worker_index == 2:
+            task.meet(beside_plain.STRATEGY, self.model.name)
+
+    def on_train_batch_end(self, batch, logs=None):
+        if batch == 1 and beside_plain.STRATEGY.worker_index != 2:
+            task.meet(beside_plain.STRATEGY, self.model.name)
+
+
+def fit_with_straggler(model, x, y):
+    """Trains two steps whose result does not depend on timing, although each drops a gradient.
+
+    Any worker may be last in the first step, so all get the same examples. In the second step, each
+    has its own, and worker 2 is late. Plain Keras gets only the examples of workers 0 and 1.
+    """
+    a, b, c, d = np.arange(16).reshape(4, 4)
+    if beside_plain.STRATEGY:
+        rows, callbacks = np.concatenate([a, a, a, b, c, d]), [Straggle()]
+    else:
+        rows, callbacks = np.concatenate([a, a, b, c]), []
+    x, y = tf.gather(x, rows), y[rows]
+    return fit(model, x, y, batch_size=8, epochs=1, steps_per_epoch=2, callbacks=callbacks)
+
+
 def train(*middle, x=X, y=Y, **options):
+    model = compiled(*middle, **options)
+    if HAS_STRAGGLER:
+        return fit_with_straggler(model, x, y)
     # With `partial=True`, only the first update is certain to contain all microbatches.
-    return fit(compiled(*middle, **options), x, y, batch_size=8, epochs=1)
+    return fit(model, x, y, batch_size=8, epochs=1)
 
 
 def ranking(y, p):
