@@ -16,18 +16,24 @@ from tf_syncdist.control.job_state import JobState
 from tf_syncdist.strategies import replica_options
 
 IS_PLAIN = "TF_CONFIG" not in os.environ
+SCHEDULES = task.ARGUMENTS.get("schedules", ["default"])
 # Examples per device. After a second size, Keras traces the step for any size.
-SIZES = [16, 16, 16, 15, 15, 15]
-STEADY_STEPS = {"static": 2, "dynamic": 5}
+SIZES = {"static": 16, "dynamic": 15}
+# One `fit` has a phase for each size and schedule. The last step of a phase is steady.
+PHASE_STEPS = 3
+
+
+def schedule_of(step: int) -> str:
+    return SCHEDULES[step // PHASE_STEPS % len(SCHEDULES)]
 
 
 def create_strategy() -> tf.distribute.Strategy:
     if IS_PLAIN:
         return tf.distribute.get_strategy()
-    if schedule := task.ARGUMENTS.get("schedule"):
+    if "layers" in SCHEDULES:
         # A job on several hosts chooses its schedule by timing.
         replica_options.spans_hosts = lambda role: True
-        JobState.is_layered = lambda self, step: schedule == "layers"
+        JobState.is_layered = lambda self, step: schedule_of(step) == "layers"
     options = {name: value for name, value in task.patience().items() if name != "bucket_bytes"}
     return tf_syncdist.SyncReplicasStrategy(detection_seconds=60.0, **options)
 
@@ -40,10 +46,10 @@ def cnn() -> keras.Model:
 
 def transformer() -> keras.Model:
     inputs = hidden = keras.Input((32, 192))
-    for _ in range(2):
-        normalized = layers.LayerNormalization()(hidden)
-        hidden += layers.MultiHeadAttention(4, 48)(normalized, normalized)
-        hidden += layers.Dense(192)(layers.Dense(768, "gelu")(layers.LayerNormalization()(hidden)))
+    normalized = layers.LayerNormalization()(hidden)
+    hidden += layers.MultiHeadAttention(4, 48)(normalized, normalized)
+    # A step is cut into segments only if its gradients exceed 2 MiB.
+    hidden += layers.Dense(192)(layers.Dense(1024, "gelu")(layers.LayerNormalization()(hidden)))
     return keras.Model(inputs, layers.GlobalAveragePooling1D()(hidden))
 
 
@@ -73,17 +79,20 @@ def measure(create_model: Any) -> dict[str, Any]:
         model.compile("adam", "mse")
     models.append(model)  # Freeing it later would lower the next model's baseline.
     shapes = model.input_shape[1:], model.output_shape[1:]
-    sizes = np.multiply(SIZES, 1 if IS_PLAIN else strategy.num_replicas_in_job)
+    sizes = np.repeat(list(SIZES.values()), PHASE_STEPS * len(SCHEDULES))
+    sizes *= 1 if IS_PLAIN else strategy.num_replicas_in_job
     with tf.device("/CPU:0"):
         data = tf.data.Dataset.from_tensor_slices(sizes)
         data = data.map(lambda size: tuple(tf.ones((size, *shape)) for shape in shapes))
     model.fit(data, shuffle=False, verbose=0, callbacks=[meter])
+    steady = iter(meter.steps[PHASE_STEPS - 1 :: PHASE_STEPS])
     return {
         "gradient_bytes": [4 * int(np.prod(v.shape)) for v in model.trainable_variables],
-        "batch_bytes": [4 * n * int(np.prod(shape)) for n in set(SIZES) for shape in shapes],
-    } | {name: meter.steps[step] for name, step in STEADY_STEPS.items()}
+        "batch_bytes": [4 * n * int(np.prod(shape)) for n in SIZES.values() for shape in shapes],
+    } | {name: {schedule: next(steady) for schedule in SCHEDULES} for name in SIZES}
 
 
+MODELS = {"cnn": cnn, "transformer": transformer}
 strategy, models = create_strategy(), []
-results = {create.__name__: measure(create) for create in (cnn, transformer)}
+results = {name: measure(MODELS[name]) for name in task.ARGUMENTS.get("models", MODELS)}
 task.write(0 if IS_PLAIN else strategy.worker_index, results)
