@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ..multi_worker import worker_slots
-from ..multi_worker.harness import Processes, run_job
+from ..multi_worker.harness import Processes, fork_server, run_job
 from .gpu_jobs import on_gpus
 
 pytestmark = pytest.mark.timeout(900)
@@ -39,8 +39,12 @@ def test_an_example_learns(tmp_path: Path, script: str) -> None:
 @pytest.mark.slow("recommender")
 def test_the_recommender_learns(tmp_path: Path) -> None:
     flags = ["--users=300", "--items=100", "--ratings=30000", "--batch_size=256"]
-    script = str(EXAMPLES / "recommender.py")
-    output = run_module(tmp_path, "tf_syncdist.launch", "--num_workers=2", script, *flags)
+    script = fork_server().proxy_for(EXAMPLES / "recommender.py")
+    command = ["-m", "tf_syncdist.launch", "--num_workers=2", *script, *flags]
+    with worker_slots.reserved(2), Processes(tmp_path) as processes:
+        processes.start("job", command, {"TF_SYNCDIST_TEST_GPUS": "1"})
+        processes.wait(800, {})
+        output = processes.text("job")
     errors = re.search(r"test RMSE: ([\d.]+) \(always the mean: ([\d.]+)\)", output)
     assert float(errors[1]) < float(errors[2]) / 2
     assert "not compiled by XLA" not in output

@@ -6,7 +6,7 @@ import pytest
 pytestmark = pytest.mark.timeout(560)
 
 STEPS = 12
-DEFERRED = ["random", "masked", "unknown_length", "compiled"]
+DEFERRED = ["random_masked", "unknown_length", "compiled"]
 NOT_DEFERRED = ["optimizer_state", "clipnorm", "loss_scaling", "two_updates"]
 UNCOMPILED = sorted({*DEFERRED, *NOT_DEFERRED, "python_read"} - {"compiled"})
 

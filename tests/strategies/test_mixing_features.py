@@ -4,17 +4,22 @@ from pathlib import Path
 
 import pytest
 
-from ..multi_worker import feature_checks
-from ..multi_worker.feature_checks import FEATURES, MIXING
+from ..gpu.simulator import simulated_gpu
+from ..multi_worker import comparison, feature_checks
+from ..multi_worker.feature_checks import AVERAGING, FEATURES, MIXING
 from ..multi_worker.harness import Jobs
 
 PROGRAM = feature_checks.PROGRAM
-JOBS = {name: {"workers": 2, "arguments": {"cases": {name: FEATURES}}} for name in MIXING}
+if simulated_gpu.why_unavailable():
+    CASES = dict.fromkeys(MIXING, FEATURES)
+else:
+    # gpu/test_features.py runs every feature under every strategy.
+    CASES = {AVERAGING: ["mixed_precision"], "AsyncStrategy": ["workflow"]}
+JOBS = {name: {"workers": 2, "arguments": {"cases": {name: CASES[name]}}} for name in CASES}
 
 
 @pytest.mark.slow("features")
-@pytest.mark.parametrize("case", FEATURES)
-@pytest.mark.parametrize("strategy", MIXING)
+@pytest.mark.parametrize(("strategy", "case"), comparison.pairs(CASES))
 def test_a_feature_works(jobs: Jobs, strategy: str, case: str) -> None:
     feature_checks.assert_feature_works(jobs[strategy], strategy, case)
 

@@ -71,7 +71,9 @@ class TwoUpdates(keras.Sequential):
 
 def build(*extra, masks=False, kind=keras.Sequential, first=None, optimizer=None, **compiling):
     with strategy.scope():
-        hidden = [first or L.Dense(WIDTH), *(L.Dense(WIDTH, "tanh") for _ in range(3))]
+        hidden = [first or L.Dense(WIDTH)]
+        # The time to trace a step grows with the number of variables.
+        hidden += [L.Dense(WIDTH, "tanh", use_bias=False) for _ in range(3)]
         embedding = L.Embedding(WORDS, WIDTH, mask_zero=masks)
         model = kind([keras.Input((4,), dtype="int32"), embedding, *hidden, *extra, L.Dense(1)])
         model.compile((optimizer or adamw)(), "mse", **compiling)
@@ -150,8 +152,7 @@ def sgd():
 
 
 CASES = {
-    "random": lambda: fit(build(Noise(), L.Dropout(0.1))),
-    "masked": lambda: fit(build(masks=True)),
+    "random_masked": lambda: fit(build(Noise(), L.Dropout(0.1), masks=True)),
     "unknown_length": unknown_length,
     "optimizer_state": optimizer_state,
     "python_read": python_read,

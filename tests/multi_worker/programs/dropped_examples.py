@@ -54,15 +54,17 @@ def examples_of_updates(*data, calls=1, **options):
 rows = tf.data.Dataset.from_tensor_slices((X, Y))
 own = tf.data.Options()
 own.experimental_distribute.auto_shard_policy = tf.data.experimental.AutoShardPolicy.OFF
-results = {
-    "arrays": examples_of_updates(X, Y, batch_size=10, epochs=3),
-    "cached": examples_of_updates(
+CASES = {
+    "arrays": lambda: examples_of_updates(X, Y, batch_size=10, epochs=3),
+    "cached": lambda: examples_of_updates(
         rows.shuffle(COUNT).cache().map(lambda *e: e).batch(10), epochs=3
     ),
-    "calls": examples_of_updates(rows.batch(10), calls=3),
-    "repeated": examples_of_updates(rows.repeat().batch(10), steps_per_epoch=30),
-    "unknown": examples_of_updates(rows.filter(lambda *_: True).batch(6), epochs=3),
-    "one_batch": examples_of_updates(X, Y, batch_size=COUNT),
-    "own": examples_of_updates(rows.batch(6).repeat().with_options(own), steps_per_epoch=40),
+    "calls": lambda: examples_of_updates(rows.batch(10), calls=3),
+    "repeated": lambda: examples_of_updates(rows.repeat().batch(10), steps_per_epoch=30),
+    "unknown": lambda: examples_of_updates(rows.filter(lambda *_: True).batch(6), epochs=3),
+    "one_batch": lambda: examples_of_updates(X, Y, batch_size=COUNT),
+    "own": lambda: examples_of_updates(
+        rows.batch(6).repeat().with_options(own), steps_per_epoch=40
+    ),
 }
-task.write(strategy.worker_index, results)
+task.write(strategy.worker_index, {name: CASES[name]() for name in task.ARGUMENTS["cases"]})

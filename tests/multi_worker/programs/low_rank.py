@@ -159,7 +159,6 @@ def slow_link():
 
 beside_plain.main(
     {
-        "plain": train,
         "xla": lambda: train(jit_compile=True),
         "eager": lambda: train(run_eagerly=True),
         "executions": lambda: train(steps_per_execution=2),

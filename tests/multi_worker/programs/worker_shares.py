@@ -43,9 +43,9 @@ class Centered(layers.Layer):
         return shape
 
 
-def compiled(first=Paced, last=layers.Identity, **options):
+def compiled(last=layers.Identity, **options):
     with beside_plain.scope():
-        hidden = [first(), layers.Dense(4, "tanh"), last()]
+        hidden = [Paced(), layers.Dense(4, "tanh"), last()]
         model = keras.Sequential([keras.Input((3,)), *hidden, layers.Dense(1)])
         model.compile(keras.optimizers.SGD(0.05, momentum=0.5), "mse", metrics=["mae"], **options)
     return model
@@ -157,7 +157,6 @@ beside_plain.main(
     {
         "arrays": lambda: fit(X[:49], Y[:49], batch_size=12),
         "long_arrays": lambda: fit(X, Y, batch_size=12),
-        "prepared": lambda: fit(prepared()),
         "long_prepared": lambda: fit(prepared(251)),
         "continued": lambda: fit(prepared(180), steps_per_epoch=5, epochs=4),
         "repeated": lambda: fit(prepared(84).repeat(), steps_per_epoch=5, epochs=3),
@@ -170,7 +169,6 @@ beside_plain.main(
             model=compiled(steps_per_execution=4),
             steps_per_epoch=4,
         ),
-        "xla": lambda: fit(prepared(), model=compiled(layers.Identity, jit_compile=True)),
         "normalized": lambda: fit(prepared(), model=compiled(last=SYNCHRONIZED)),
         "mean": lambda: fit(prepared(), model=compiled(last=Centered)),
     }

@@ -2,13 +2,19 @@
 
 import pytest
 
+from ...multi_worker import comparison
+
 pytestmark = pytest.mark.timeout(600)
 
-JOBS = {"backup": {"workers": 3}, "deadline": {"workers": 3, "arguments": {"deadline": True}}}
+# test_division.py checks the rotation for many lengths, with and without backup workers.
+CASES = {"backup": ["repeated", "arrays", "unknown"], "deadline": ["repeated", "cached", "calls"]}
+JOBS = {
+    "backup": {"workers": 3, "arguments": {"cases": [*CASES["backup"], "one_batch", "own"]}},
+    "deadline": {"workers": 3, "arguments": {"cases": CASES["deadline"], "deadline": True}},
+}
 
 
-@pytest.mark.parametrize("case", ["arrays", "cached", "calls", "repeated", "unknown"])
-@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize(("name", "case"), comparison.pairs(CASES))
 def test_no_example_is_dropped_forever(jobs, name, case):
     updates = jobs[name].results[0][case]["updates"]
     assert {example for update in updates for example in update} == set(range(30))
@@ -27,7 +33,6 @@ def test_backup_workers_warn_if_a_step_reads_the_only_batch_twice(jobs):
     assert warned == ["one_batch"]
 
 
-@pytest.mark.parametrize("name", JOBS)
-def test_a_straggler_with_its_own_data_warns(jobs, name):
-    warnings = [text.count("may never be trained") for text in jobs[name].each("own", "messages")]
-    assert warnings == [0, 0, 1]
+def test_a_straggler_with_its_own_data_warns(jobs):
+    messages = jobs["backup"].each("own", "messages")
+    assert [text.count("may never be trained") for text in messages] == [0, 0, 1]

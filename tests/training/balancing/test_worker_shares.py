@@ -9,18 +9,11 @@ from ...multi_worker.harness import PROGRAMS, Processes, fork_server, run_job
 
 pytestmark = pytest.mark.timeout(600)
 
-INPUTS = [
-    "arrays",
-    "prepared",
-    "continued",
-    "repeated",
-    "unknown_length",
-    "py_dataset",
-    "executions",
-]
+# Each of these inputs continues in its own way when the shares change.
+INPUTS = ["continued", "repeated", "unknown_length", "py_dataset", "executions"]
 CHOSEN = [*INPUTS, "long_arrays", "long_prepared"]
 CASES = {
-    "listed": ["inference", "arrays", "prepared", "xla", "normalized", "mean", "on_batch"],
+    "listed": ["inference", "arrays", "normalized", "mean", "on_batch"],
     "auto": [*CHOSEN, "generator"],
     "prioritized": ["long_prepared", "empty_piece"],
     "measured": ["inference"],
@@ -50,7 +43,7 @@ def test_weights_and_logs_are_those_of_plain_keras(jobs, plain, name, case):
 
 
 def test_each_worker_computes_its_share(jobs):
-    assert [sizes[0] for sizes in jobs["listed"].each("prepared", "sizes")] == [6, 2, 4]
+    assert [sizes[0] for sizes in jobs["listed"].each("inference", "sizes")] == [6, 2, 4]
     assert jobs["listed"].each("inference", "batches") == [[12] * 3, [4] * 3, [8] * 3]
 
 

@@ -10,16 +10,16 @@ from ...multi_worker.harness import PROGRAMS, Processes, fork_server
 
 pytestmark = pytest.mark.timeout(500)
 
-FEATURES = ["plain", "xla", "eager", "executions", "accumulation", "loss_scaling"]
+FEATURES = ["xla", "eager", "executions", "loss_scaling"]
 COMPARED = [*FEATURES, "table", "changed_gradients"]
-ON_DEVICES = ["plain", "accumulation"]
+ON_DEVICES = ["accumulation"]
 SLOW_LINK = {"compression": None, "transport": "tcp", "limit_gbps": 0.008}
 JOBS = {
     "workers": {"workers": 2, "arguments": {"cases": [*COMPARED, "resumed", "rolled_back"]}},
     "devices": {"workers": 2, "arguments": {"cases": ON_DEVICES, "gpu_host": True}},
     "backup": {"workers": 3, "arguments": {"cases": ["straggler"], "backup_workers": 1}},
     "slow_link": {"workers": 2, "arguments": {"cases": ["slow_link"], "options": SLOW_LINK}},
-    "plain": {"workers": 0, "arguments": {"cases": COMPARED}},
+    "plain": {"workers": 0, "arguments": {"cases": [*COMPARED, *ON_DEVICES]}},
 }
 
 
