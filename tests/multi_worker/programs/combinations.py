@@ -203,6 +203,12 @@ def resumed():
             )
 
 
+def idle_device():
+    """Evaluates a last batch of one example, so that the other device's mean loss is NaN."""
+    model = compiled(loss=lambda y, p: ops.mean((y - p) ** 2), jit_compile=False)
+    return trained(model, {"loss": model.evaluate(X, Y, batch_size=15, verbose=0)})
+
+
 def device_state():
     model = compiled(layers.BatchNormalization, lambda: layers.Dropout(0.5))
     model.fit(X, Y, batch_size=8, verbose=0)
@@ -238,6 +244,7 @@ ON_DEVICES = {
         steps_per_execution=2, optimizer=lambda: keras.optimizers.RMSprop(0.01)
     ),
     "resumed": resumed,
+    "idle_device": idle_device,
     "device_state": device_state,
     "outside_variable": outside_variable,
 }

@@ -33,9 +33,9 @@ JOBS = cells.jobs_for(CELLS)
 
 # By the number of workers, each with two devices.
 ON_GPU_HOSTS = {
-    1: ["adam", "masked_loss", "whole_batch_metric", "sparse_gradients", "resumed"],
-    # gpu/test_combinations.py trains the same cases if it can.
-    2: cells.DEVICE_CASES if simulated_gpu.why_unavailable() else [],
+    1: ["adam", "masked_loss", "whole_batch_metric", "sparse_gradients", "resumed", "idle_device"],
+    # gpu/test_combinations.py trains all of these cases if it can.
+    2: cells.DEVICE_CASES if simulated_gpu.why_unavailable() else ["adam"],
 }
 for workers, cases in ON_GPU_HOSTS.items():
     JOBS[f"plain-gpus-{workers}"] = {"workers": 0, "arguments": {"cases": cases}}
