@@ -24,12 +24,12 @@ from tf_syncdist.training.inference.calls import Inference
 from tf_syncdist.training.job.membership import Membership, say
 from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.training.job.worker import Worker
-from tf_syncdist.training.keras_hooks import compiled_steps, keras_call, method_hooks, patches
+from tf_syncdist.training.keras_hooks import keras_call, method_hooks, patches
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.losses import loss_hooks
 from tf_syncdist.training.metrics import combining
 from tf_syncdist.training.results import private_copies
+from tf_syncdist.training.runners.step_compiler import StepCompiler
 from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.training.saving.writers import writers
 from tf_syncdist.training.step.common_variables import CommonState, optimizer_variables
@@ -63,6 +63,9 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         self._collective_key_base = replicas.unused_collective_key()
         super().__init__(replicas.WorkerExtended(self, devices, tracer, hooks))
         self._lifted = replicas.Lifted(self.run)
+        # Several devices sum their gradients only after all of them are complete.
+        overlaps = bool(tracer.capabilities.overlaps) and len(devices) == 1
+        self._compiler = StepCompiler(self._worker, hooks.why_not_compiled, overlaps)
         self._inference = Inference(hooks)
         patches.install()
         if self.num_workers > 1:
@@ -138,37 +141,6 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
     def _owned(self, traced_step: TracedStep) -> list[tf.Variable]:
         """Returns the variables that a step writes but that epoch-end averaging must skip."""
         return optimizer_variables(traced_step)
-
-    def _converted(self, fn: Callable, args: tuple) -> Callable:
-        """Prepares a step function for tracing, with XLA compilation where possible."""
-        converted = loss_hooks.with_plan(self._tracer, adapter.convert(fn))
-        call, hooks = keras_call.current(), self._hooks
-        if call is None or not call.trains or fn != call.model.train_step:
-            return self._divided(converted, compiled_model=None)
-        # In `train_on_batch`, workers have not agreed on this, so each one finds out for itself.
-        why_not = hooks.why_not_compiled(call.model, hooks.batch_like(args[0]))
-        scale = self._tracer.replica_weighting
-        communicates = scale is not None and scale.planned.plan.all_reduces_in_step
-        if communicates and not hooks.is_elastic and compiled_steps.compiles(call.model):
-            why_not = why_not or "the step needs values from all workers before its update"
-        if why_not:
-            worker = self._worker
-            compiled_steps.give_up(call.model, worker, why_not if worker.is_chief else "")
-        return self._divided(converted, call.model if compiled_steps.compiles(call.model) else None)
-
-    def _divided(self, step: Callable, compiled_model: Any) -> Callable:
-        """Returns the function that computes this worker's part of a step.
-
-        Args:
-            step: The replica function.
-            compiled_model: The model whose step it is, if XLA is to compile it.
-        """
-        if compiled_model is None:
-            return step
-        tracer = self._tracer
-        # Several devices sum their gradients only after all of them are complete.
-        overlaps = tracer.capabilities.overlaps and len(self.extended.worker_devices) == 1
-        return compiled_steps.compiled(compiled_model, step, tracer.replica_weighting, overlaps)
 
     # Values.
 

@@ -26,6 +26,7 @@ from tf_syncdist.training.keras_hooks.compiled_inference import compile_if_reque
 from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.model_mixing.learners import Learners, LearnerStep, LearnerTracer, Mixer
+from tf_syncdist.training.runners.request import StepInput, StepKind, StepRequest
 from tf_syncdist.training.step.step_graph import run_in_graph
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.devices import local_devices
@@ -207,13 +208,15 @@ class MixingStrategy(KerasStrategy):
         Returns:
             The result of `fn`, as `PerReplica` values if this worker has several learners.
         """
-        kwargs = kwargs or {}
+        kwargs, call = kwargs or {}, keras_call.current()
         if self._is_alone or self._tracer.site is not None or keras_call.is_local():
-            return super().run(compile_if_requested(fn, fn, self._worker), args, kwargs, options)
+            step = compile_if_requested(call, fn, fn, self._worker)
+            return super().run(step, args, kwargs, options)
         legacy_keras.check(fn)
         if adapter.is_tf_function(fn) or tf.executing_eagerly():
             return self._lifted(fn)(*args, **kwargs)
-        converted = self._converted(fn, args)
+        request = StepRequest(StepKind.REPLICA, fn, StepInput(args, kwargs), call)
+        converted = self._compiler.compiled(request, adapter.convert(fn), weighting=None)
         once = super().run
         args, kwargs = self._cut((args, kwargs))
         emit = functools.partial(

@@ -117,12 +117,6 @@ class ReplicaFitHooks(FitHooks):
             count_steps=lambda: self.tracer.counted_alone()[0],
         )
 
-    def batch_like(self, batch: Any) -> Any:
-        if not isinstance(batch, Unprepared):
-            return super().batch_like(batch)
-        assert self.preparer is not None
-        return self.preparer.spec
-
     @property
     def tests_layers(self) -> bool:
         worker = self.worker
@@ -146,7 +140,8 @@ class ReplicaFitHooks(FitHooks):
     def _examples_in(self, element: Any) -> Any:
         if isinstance(element, Unprepared):
             is_prepared = elastic_batches.has_value(element.prepared)
-            spec = self.batch_like(element)
+            assert self.preparer is not None
+            spec = self.preparer.spec
             return elastic_batches.unwrapped(element.prepared, spec) if is_prepared else None
         return element.batch if isinstance(element, Part) else element
 

@@ -1,20 +1,17 @@
 """Synchronous SGD with backup workers, as a tf.distribute strategy."""
 
-import contextlib
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import keras
-import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.cluster.ports import machine_of
 from tf_syncdist.cutoff import CutoffPolicy, waits_for_all
-from tf_syncdist.observability import advice
 from tf_syncdist.propagation import AutoPropagation, Propagation
-from tf_syncdist.propagation.policies import NetworkPropagation, is_divided
+from tf_syncdist.propagation.policies import NetworkPropagation
 from tf_syncdist.strategies.base import KerasStrategy
+from tf_syncdist.strategies.final_report import FinalReport
 from tf_syncdist.strategies.replica_fit_hooks import ReplicaFitHooks
 from tf_syncdist.strategies.replica_input.division import InputDivision
 from tf_syncdist.strategies.replica_options import ReplicaOptions
@@ -24,11 +21,9 @@ from tf_syncdist.training.balancing.turns import TurnPolicy
 from tf_syncdist.training.checks.loop_batches import LoopBatches
 from tf_syncdist.training.checks.loop_losses import LoopChecks
 from tf_syncdist.training.compression.low_rank_tracer import LowRankTracer
-from tf_syncdist.training.compression.savings import dense_bytes
 from tf_syncdist.training.compression.settings import LowRankCompression
 from tf_syncdist.training.data import input_warnings, sharding
 from tf_syncdist.training.data.batches import rows
-from tf_syncdist.training.data.batches.rows import Part
 from tf_syncdist.training.data.input_plan import (
     InputStart,
     ReplicaLayout,
@@ -36,46 +31,32 @@ from tf_syncdist.training.data.input_plan import (
 from tf_syncdist.training.data.iterators import WorkerDataset
 from tf_syncdist.training.data.lone_input import lone_input
 from tf_syncdist.training.data.order.input_order import InputOrder
-from tf_syncdist.training.elastic.elastic_batches import Unprepared
-from tf_syncdist.training.elastic.elastic_controller import SUBDIVISION, ElasticController
+from tf_syncdist.training.elastic.elastic_controller import ElasticController
 from tf_syncdist.training.elastic.elastic_steps import ElasticTracer
-from tf_syncdist.training.elastic.pieces import PiecesOfBatch, max_equal_pieces
 from tf_syncdist.training.job import joining, options
 from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.keras_hooks import compiled_steps, keras_call, legacy_keras, patches
-from tf_syncdist.training.keras_hooks.compiled_inference import compile_if_requested
+from tf_syncdist.training.keras_hooks import keras_call, legacy_keras, patches
 from tf_syncdist.training.keras_hooks.frame_filter import filter_frames
 from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.known_code.stock_steps import StaticSizeNeededError
-from tf_syncdist.training.losses import loss_hooks, planning
-from tf_syncdist.training.losses.replica_weighting import ReplicaWeighting, UnknownSize
-from tf_syncdist.training.metrics.whole_batch_metrics import with_whole_batches
+from tf_syncdist.training.runners.elastic_runner import ElasticRunner
+from tf_syncdist.training.runners.local_runner import LocalRunner
+from tf_syncdist.training.runners.replica_runner import ReplicaRunner
+from tf_syncdist.training.runners.request import StepInput, StepKind, StepRequest, StepRunner
+from tf_syncdist.training.runners.step_executor import StepExecutor
+from tf_syncdist.training.runners.step_losses import StepLosses
 from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.training.step.batch_statistics import MIN_NORMALIZED_ROWS
 from tf_syncdist.training.step.common_variables import CommonState
 from tf_syncdist.training.step.eager_steps import EagerSteps
 from tf_syncdist.training.step.partial_steps import PartialController, PartialTracer
-from tf_syncdist.training.step.step_graph import run_in_graph
 from tf_syncdist.training.step.step_tracing import StepTracer
 from tf_syncdist.training.step.traced_step import TracedStep
-from tf_syncdist.training.step.update import sums_gradients_first
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.devices import (
     allow_concurrent_operations,
     are_gpus,
     local_devices,
 )
-from tf_syncdist.training.tf_internals.variables import is_batch_statistic, optimizers_of
-
-# Batch normalization learns badly from the statistics of fewer examples.
-_NORMALIZED_ROWS = 16
-
-
-def _has_narrow_gradients(model: keras.Model) -> bool:
-    """Returns whether gradients are scaled to fit float16 or float8."""
-    scaler = keras.optimizers.LossScaleOptimizer
-    return any(isinstance(optimizer, scaler) for optimizer in optimizers_of(model).values()) or any(
-        getattr(variable, "overwrite_with_gradient", False) for variable in model.trainable_weights
-    )
 
 
 def _normalizes_batches(call: KerasCall) -> bool:
@@ -227,6 +208,8 @@ class SyncReplicasStrategy(KerasStrategy):
         Chen et al.: Revisiting Distributed Synchronous SGD (backup workers), arXiv 1604.00981.
     """
 
+    _hooks: ReplicaFitHooks
+
     def __init__(
         self,
         backup_workers: int | None = None,
@@ -302,10 +285,8 @@ class SyncReplicasStrategy(KerasStrategy):
         )
         role = joining.resolve(cluster_resolver, given.connection, elastic, max_workers)
         chosen = given.in_cluster(role)
-        self._pieces, self._chooses_pieces = chosen.pieces, given.pieces is None
         self._aggregate = chosen.parts_of_batch(role.num_workers)
-        self._is_input_for_fit = self._optimizer_sums_gradients = False
-        self._has_loop_update = False
+        self._is_input_for_fit = False
         config = functools.partial(chosen.session_config, role, type(self).__name__)
         trace = options.record_trace(record_trace, role)
         if chosen.capabilities(role.num_workers).overlaps:
@@ -322,8 +303,19 @@ class SyncReplicasStrategy(KerasStrategy):
             chosen.worker_shares,
         )
         super().__init__(tracer, hooks, devices)
+        losses = StepLosses(tracer, hooks.test_layers)
+        local = LocalRunner(
+            losses, self._compiler, super().run, self._worker, hooks.is_alone_on_devices
+        )
+        self._runners: dict[StepKind, StepRunner] = {StepKind.LOCAL: local}
+        self._training_kind = StepKind.LOCAL
         if self._member is not None:
             self._start_training(chosen)
+            self._member.attach(self._controller, self._final_report.text)
+            self._training_kind = StepKind.ELASTIC if chosen.pieces else StepKind.REPLICA
+            self._runners[self._training_kind] = self._make_runner(
+                losses, chosen.pieces, adapts_pieces=given.pieces is None
+            )
 
     def _make_tracer(self, chosen: ReplicaOptions, devices: Sequence[str]) -> StepTracer:
         host, capabilities = (
@@ -331,9 +323,11 @@ class SyncReplicasStrategy(KerasStrategy):
             chosen.capabilities(self.num_workers),
         )
         options.check_devices(devices, capabilities.uses_several_devices)
+        tracer: StepTracer
         if (low_rank := chosen.low_rank()) is not None:
             tracer = LowRankTracer(host, capabilities, low_rank.rank)
         else:
+            assert not isinstance(chosen.compression, LowRankCompression)
             kind = (
                 PartialTracer if chosen.partial else ElasticTracer if chosen.pieces else StepTracer
             )
@@ -343,7 +337,8 @@ class SyncReplicasStrategy(KerasStrategy):
 
     def _start_training(self, chosen: ReplicaOptions) -> None:
         """Creates the parts that only a job of several workers has."""
-        make_controller, tracer = RunController, self._tracer
+        tracer = self._tracer
+        make_controller: Callable[..., RunController] = RunController
         if chosen.partial:
             make_controller = PartialController
         elif chosen.pieces:
@@ -359,14 +354,25 @@ class SyncReplicasStrategy(KerasStrategy):
             must_defer=tracer.capabilities.must_defer,
             has_schedules=isinstance(chosen.propagation, AutoPropagation | NetworkPropagation),
         )
-        self._member.attach(self._controller, self._final_report)
         self._loop_checks = LoopChecks(lambda: tracer.replicas_in_update, tracer.say)
         self._loop_batches = LoopBatches(
             self._worker.session.say_first_batch, self._worker.inputs.count_steps
         )
         self._worker.inputs.on_uneven_batch = self._on_uneven_batch
-        self._eager_runs = EagerSteps(tracer, self._controller)
         self._start_balancing(chosen)
+        self._final_report = FinalReport(self._worker, tracer, self._advice)
+
+    def _make_runner(
+        self, losses: StepLosses, pieces: int | None, adapts_pieces: bool
+    ) -> StepRunner:
+        """Returns the runner for the training steps of a job of several workers."""
+        tracer, compiler, checks = self._tracer, self._compiler, self._loop_checks
+        eager_steps = EagerSteps(tracer, self._controller)
+        executor = StepExecutor(tracer, eager_steps, super().run, self._lifted)
+        if not pieces:
+            return ReplicaRunner(losses, compiler, executor, checks, self._loop_batches)
+        assert isinstance(tracer, ElasticTracer)
+        return ElasticRunner(losses, compiler, executor, checks, tracer, pieces, adapts_pieces)
 
     def _start_balancing(self, chosen: ReplicaOptions) -> None:
         """Creates the parts that divide the work, and that watch for stragglers."""
@@ -375,7 +381,7 @@ class SyncReplicasStrategy(KerasStrategy):
             self._aggregate,
             tuple(devices),
             has_gpus=are_gpus(devices),
-            is_elastic=bool(self._pieces),
+            is_elastic=bool(chosen.pieces),
             whole_batches=chosen.deals_batches,
             waits_for_all=waits_for_all(chosen.cutoff),
             changes_shares=shares.is_auto,
@@ -396,47 +402,17 @@ class SyncReplicasStrategy(KerasStrategy):
         call = keras_call.current()
         if traced_step.updates and call is None:
             check_equal_parts(self._tracer.capabilities.has_equal_parts, "a custom loop")
-            self._has_loop_update = True
+            self._loop_batches.record_update()
         super()._on_traced(traced_step)
         self._advice.record_step(call, bool(self._hooks.why_input_moves_rows))
-        self._optimizer_sums_gradients = (
-            bool(traced_step.updates) and not traced_step.changes_gradients
-        )
-
-    def _final_report(self) -> str:
-        report, capabilities = self.report(), self._tracer.capabilities
-        machines = [machine_of(address) for address in self._role.workers]
-        can_merge = are_gpus(self.extended.worker_devices) and capabilities.uses_several_devices
-        can_factorize = capabilities.keeps_compression_error and self._optimizer_sums_gradients
-        choices = ["low_rank", "bfloat16"] if can_factorize else ["bfloat16"]
-        if isinstance(self._tracer, LowRankTracer):
-            choices = []
-        plans = self._controller.last_plans
-        specs = [spec for plan in plans for spec in plan.specs]
-        hosts = {*machines, *map(machine_of, self._role.aggregators)}
-        setup = advice.JobSetup(
-            uses_network=len(hosts) > 1 or bool(self.limit_gbps),
-            sent_bytes=dense_bytes(specs),
-            compressed_bytes={name: dense_bytes(specs, name) for name in choices},
-            all_reduces=max(len(plans), 1),
-            gpu_workers_on_host=machines.count(machine_of(self._role.address)) if can_merge else 0,
-            why_not_deferred=self._controller.why_not_deferred if is_divided(specs) else "",
-        )
-        delays = self._advice.aggregator_delays.recurring()
-        lines = [*self._advice.lines(), *advice.about_communication(report, setup, delays)]
-        if self._worker.has_nonfinite_loss:
-            lines.append(
-                "The loss of the last epoch is nan or inf. Check the input for missing values, "
-                "and try a lower learning rate."
-            )
-        return "\n".join([str(report), *lines])
+        self._final_report.record_step(traced_step)
 
     def scope(self) -> Any:
         """Returns a context manager: build and compile models within it."""
         patches.install_for_legacy_keras()
         return super().scope()
 
-    # Runs.
+    # Steps.
 
     @adapter.own_code
     @filter_frames
@@ -454,190 +430,22 @@ class SyncReplicasStrategy(KerasStrategy):
         Returns:
             The result of `fn`, or its previous result if this worker skips the step to catch up.
         """
-        kwargs = kwargs or {}
         if self._tracer.site is not None:
+            # A nested call belongs to the step in progress.
             return super().run(fn, args, kwargs, options)
-        keyed = args[0] if args and isinstance(args[0], rows.KeyedBatch) else None
-        if keyed is not None:
-            args = (keyed.batch, *args[1:])
-        given = args = self._as_part(args) if args else args
-        if keyed is not None:
-            given = (keyed._replace(batch=args[0]), *args[1:])
-        share = None
-        if args and isinstance(args[0], Part):
-            args, share = (args[0].batch, *args[1:]), args[0].share
-        with contextlib.ExitStack() as stack:
-            stack.callback(self._warn_of_local_statistics)
-            call = keras_call.current()
-            if call is not None and not call.is_legacy and not call.method.startswith("predict"):
-                stack.enter_context(with_whole_batches(call.model, self._tracer))
-            hides_size = keyed is not None and not keyed.static_sizes
-            scale = self._scale_of_losses(fn, args, keyed)
-            if scale is not None and hides_size:
-                is_for_all_sizes = self._hooks.general_trace is not None
-                scale.unknown_size = UnknownSize(keyed.first_size, is_for_all_sizes)
-            if scale is not None and scale.replicas > 1:
-                scale.shares = self._shares(args[0], share)
-            if scale is not None and scale.planned.warning:
-                stack.enter_context(self._warning_on_success(scale.planned.warning))
-            stack.enter_context(self._tracer.scaling(scale))
-            if self._member is None or keras_call.is_local():
-                if self._hooks.is_alone_on_devices:
-                    # Afterwards, because the step may create its generators.
-                    stack.callback(self._worker.seeds.fold)
-                if call is not None and call.trains and compiled_steps.compiles(call.model):
-                    step = self._converted(fn, args)
-                else:
-                    step = loss_hooks.with_plan(self._tracer, adapter.convert(fn))
-                    step = compile_if_requested(fn, step, self._worker)
-                return super().run(step, args, kwargs, options)
+        request = self._request(fn, StepInput.unwrap(args, kwargs or {}))
+        return self._runners[request.kind].run(request)
+
+    def _request(self, fn: Callable, given: StepInput) -> StepRequest:
+        """Decides the kind of a step, and collects the context that Keras cannot pass to `run`."""
+        call, hooks = keras_call.current(), self._hooks
+        kind = self._training_kind if call is None or call.trains else StepKind.LOCAL
+        if kind is not StepKind.LOCAL:
             legacy_keras.check(fn)
-            if adapter.is_tf_function(fn):
-                return self._lifted(fn)(*(args if fn.input_signature else given), **kwargs)
-            once = functools.partial(super().run, self._converted(fn, args), args, kwargs, options)
-            # An elastic step divides the global batch itself.
-            if call is None and not self._pieces:
-                stack.enter_context(self._comparing_batches((args, kwargs)))
-            if not tf.executing_eagerly():
-                return run_in_graph(self._tracer, once, (args, kwargs))
-            is_standard = call is not None and call.is_standard
-            return self._eager_runs.run(fn, once, call.model if is_standard else None)
-
-    @contextlib.contextmanager
-    def _warning_on_success(self, warning: str) -> Iterator[None]:
-        yield
-        self._tracer.say(warning)
-
-    @contextlib.contextmanager
-    def _comparing_batches(self, arguments: Any) -> Iterator[None]:
-        """Compares the workers' arguments of `run`, if the function turns out to update a model."""
-        self._has_loop_update = False
-        yield
-        if self._has_loop_update:
-            self._loop_batches.after_step(arguments)
-
-    def _warn_of_local_statistics(self) -> None:
-        tracer = self._tracer
-        statistics, can_synchronize = (
-            tracer.batch_statistics,
-            tracer.capabilities.all_reduces_in_loss,
-        )
-        attempt = None if self._pieces else self._hooks.general_trace
-        own_size = attempt and rows.size_of_arrays(self._hooks.batch_like(attempt.first_batch))
-        if warning := statistics.take_warning(tracer.replicas_in_update, can_synchronize, own_size):
-            tracer.say(warning)
-
-    def _scale_of_losses(
-        self, step: Callable, batch: tuple, keyed: rows.KeyedBatch | None
-    ) -> ReplicaWeighting | None:
-        """Returns how the losses of a step of Keras add up; `None` in a custom loop."""
-        call, tracer = keras_call.current(), self._tracer
-        if call is None or call.is_legacy:
-            return None
-        in_update = tracer.replicas_in_update
-        count = in_update if call.trains else len(self.extended.worker_devices)
-        if count == 1 or call.method.startswith("predict"):
-            return ReplicaWeighting(count, in_update)
-        attempt = self._hooks.general_trace
-        given = attempt.first_batch if attempt else batch[0]
-        like = self._hooks.batch_like(given)
-        if keyed is None:
-            static_size = self._static_global_size(call, given, int(count))
-            if isinstance(given, Unprepared):
-                like = rows.with_static_size(like, static_size)
-        elif attempt or keyed.static_sizes:
-            static_size = keyed.first_size if attempt else keyed.static_sizes[0]
-        else:
-            like, static_size = loss_hooks.with_unknown_batch_size(like), None
-        kind = "train" if call.trains else "test"
-        step = adapter.convert(step)
-        planned = planning.plan_of(tracer, call.model, kind, step, like, count, static_size)
-        if attempt and not planned.holds_for_all_sizes:
-            raise StaticSizeNeededError
-        if call.trains:
-            self._hooks.test_layers(call, planned)
-        scale = ReplicaWeighting(count, in_update, planned)
-        scale.is_narrow = _has_narrow_gradients(call.model)
-        # Only in Keras' own step is it certain that no other code sees the weighted gradients.
-        if call.is_standard and planned.plan.has_one_update and not self._pieces:
-            is_direct = sums_gradients_first(call.model.optimizer)
-            is_direct &= not planned.plan.reduced_gradients
-            scale.may_weight_loss = is_direct and not scale.is_narrow
-        # A custom gradient that clips must see each example's gradient at its usual scale.
-        scale.is_narrow |= planned.plan.has_custom_gradient and not scale.may_weight_loss
-        return scale
-
-    def _static_global_size(self, call: KerasCall, batch: Any, replicas: int) -> int | None:
-        """Returns the size of a global batch, if one process would trace with it as a constant."""
-        own = batch.source if isinstance(batch, Unprepared) else adapter.select_replica(0, batch)
-        size = rows.static_size(own)
-        if size is None:
-            return call.static_batch_size
-        if self._pieces and call.trains:
-            return size
-        return call.global_batch_size or call.batch_size or size * replicas
-
-    def _as_part(self, args: tuple) -> tuple:
-        """Lets what `train_on_batch` or `test_on_batch` has left be a `Part` for each device."""
-        call, devices = keras_call.current(), len(self.extended.worker_devices)
-        if call is None or call.is_legacy or not call.method.endswith("_on_batch") or self._pieces:
-            return args
-        is_shared = self._member is not None and call.trains
-        if isinstance(args[0], Part) or not (is_shared or devices > 1):
-            return args
-        share = 1.0
-        if is_shared:
-            # Another one for each batch, but there is one trace for all.
-            like = tf.TensorSpec((), tf.float32)
-            (share,) = adapter.call_python(lambda: [np.float32(self._hooks.share)], [], [like])
-        part = Part(args[0], share, 0)
-        return (part if devices == 1 else rows.for_devices(part, devices), *args[1:])
-
-    def _shares(self, batch: Any, share: Any) -> Sequence[tf.Tensor]:
-        """Returns how much of the batch of one of Keras' steps each device has, if that varies."""
-        if share is None and (self._member is None or keras_call.is_local()):
-            # TensorFlow has cut the batch.
-            return rows.shares_of(self.experimental_local_results(batch))
-        return () if share is None or self._pieces else self.experimental_local_results(share)
-
-    def _divided(self, step: Callable, compiled_model: Any) -> Callable:
-        if keras_call.current() is None:
-            step = self._loop_checks.watched(step)
-        if not self._pieces:
-            return super()._divided(step, compiled_model)
-        compiles = compiled_model is not None
-        call = keras_call.current()
-        how: dict[str, Any] = {"max_pieces": self._pieces}
-        if call is not None and not call.is_legacy:
-            how |= {"preparer": self._hooks.preparer, "is_of_keras": True}
-            if self._chooses_pieces and any(
-                is_batch_statistic(v.value) for v in call.model.weights
-            ):
-                how["min_rows"] = _NORMALIZED_ROWS
-            elif self._chooses_pieces and not compiles and self._allows_any_size():
-                how["subdivision"] = SUBDIVISION
-            how["equal_sizes"] = self._needs_equal_pieces(call)
-        cut = functools.partial(PiecesOfBatch, **how)
-        return self._tracer.in_pieces(step, cut, compiles, call and call.model.train_function)
-
-    def _needs_equal_pieces(self, call: KerasCall) -> bool:
-        """Returns whether pieces must have a static size, and warns if that leaves workers idle."""
-        scale, size = self._tracer.replica_weighting, call.global_batch_size
-        if scale is None or not (scale.planned.depends_on_size or scale.planned.needs_static_size):
-            return False
-        if size and (count := max_equal_pieces(size, self._pieces)) < self.num_workers:
-            self._tracer.say(
-                f"only {count} worker(s) can share a batch of {size}, because the step needs "
-                f"pieces of one static size. Use a multiple of {self._pieces} as the batch size"
-            )
-        return True
-
-    def _allows_any_size(self) -> bool:
-        """Returns whether a step depends neither on the size nor on the number of its pieces."""
-        scale = self._tracer.replica_weighting
-        if scale is None or not scale.planned.holds_for_all_sizes:
-            return False
-        return not scale.planned.plan.all_reduces_in_step
+        if call is not None and not call.is_legacy and call.method.endswith("_on_batch"):
+            read_share = (lambda: hooks.share) if kind is StepKind.REPLICA else None
+            given = given.with_shares(len(self.extended.worker_devices), read_share)
+        return StepRequest(kind, fn, given, call, hooks.general_trace, hooks.preparer)
 
     # Input.
 
@@ -659,7 +467,7 @@ class SyncReplicasStrategy(KerasStrategy):
             call.global_batch_size = call.batch_size or adapter.static_batch_size(dataset)
             call.static_batch_size = rows.static_size(dataset.element_spec)
             synchronizes = self._tracer.batch_statistics.synchronizes_all
-            min_rows = 1 if synchronizes or not _normalizes_batches(call) else _NORMALIZED_ROWS
+            min_rows = 1 if synchronizes or not _normalizes_batches(call) else MIN_NORMALIZED_ROWS
             of_fit = {
                 "division": self._division.for_fit(dataset, order, call, found, min_rows),
                 "input_advice": self._division.advice(call, found),

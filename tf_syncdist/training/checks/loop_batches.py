@@ -5,7 +5,8 @@ as it does those of input pipelines. Equal arguments cause a warning and not an 
 step may select its own examples from them.
 """
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -35,8 +36,20 @@ class LoopBatches:
     ) -> None:
         self._send, self._count_steps = send, count_steps
         self._eager_steps = 0
+        self._has_update = False
         with tf.init_scope(), tf.device("/CPU:0"):
             self._graph_steps = adapter.plain_variable(0, dtype=tf.int64, trainable=False)
+
+    @contextlib.contextmanager
+    def comparing(self, arguments: Any) -> Iterator[None]:
+        """Wraps a call of `strategy.run`, and reports its arguments if it updates a model."""
+        self._has_update = False
+        yield
+        if self._has_update:
+            self.after_step(arguments)
+
+    def record_update(self) -> None:
+        self._has_update = True
 
     def after_step(self, arguments: Any) -> None:
         """Reports the arguments if that is due; in a graph, emits the operations that do so."""

@@ -10,19 +10,22 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.training.job.worker import Worker
-from tf_syncdist.training.keras_hooks import compiled_steps, keras_call
+from tf_syncdist.training.keras_hooks import compiled_steps
+from tf_syncdist.training.keras_hooks.keras_call import KerasCall
 from tf_syncdist.training.tf_internals import adapter
 
 
-def compile_if_requested(fn: Callable, step: Callable, worker: Worker) -> Callable:
+def compile_if_requested(
+    call: KerasCall | None, fn: Callable, step: Callable, worker: Worker
+) -> Callable:
     """Returns `step`, compiled if it is Keras' inference step of a model that asks for XLA.
 
     Args:
+        call: The Keras method that takes the step, if any.
         fn: The function that was passed to `strategy.run`.
         step: The replica function that the strategy has made of `fn`.
         worker: Logs why XLA cannot compile the step.
     """
-    call = keras_call.current()
     if call is None or call.trains or tf.executing_eagerly() or adapter.is_compiled():
         return step
     model = call.model

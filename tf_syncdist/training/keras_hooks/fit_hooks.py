@@ -107,10 +107,6 @@ class FitHooks:
         """
         return ""
 
-    def batch_like(self, batch: Any) -> Any:
-        """Returns tensors or specs that describe one replica's part of a batch."""
-        return adapter.select_replica(0, batch)
-
     def before_training(self) -> None:
         """Called before `fit` or `train_on_batch` in a job of several workers."""
         self.worker.recover()

@@ -46,36 +46,46 @@ class ReplicaWeighting:
         replicas: The number of replicas that share a batch.
         in_update: The number of replicas in an update; an evaluation has fewer.
         planned: The plan of the step. By default, all losses are means.
-
-    Attributes:
         shares: The fraction of the global batch that each device of this worker has; empty if all
             replicas have the same. A device with the share 0 computes a copy of an example.
+        unknown_size: Set if all workers trace the step with an unknown batch size.
         is_narrow: Whether the backward pass needs each example's gradient at the scale of one
             process: to fit float16 or float8, or for a custom gradient that is not linear.
         may_weight_loss: Whether the step passes its gradients straight to their all-reduce.
+
+    Attributes:
         weights_loss: Whether the backward pass has started from the replica's share instead of 1.
             The gradients then need no pass of their own to be weighted.
         graph: The graph of the replica's step, once the step has begun.
         counts: If XLA compiles the step, the counts that are exchanged ahead of it.
-        unknown_size: Set if all workers trace the step with an unknown batch size.
         examples: A tensor with one row for each of the replica's examples.
         static_batch_size: The global batch size of an elastic step, if its trace knows it.
         default_weight: The sample weight of a logged value for which none is given.
         uses: How often the step has read the share.
     """
 
-    def __init__(self, replicas: int, in_update: int, planned: StepPlan | None = None) -> None:
+    def __init__(
+        self,
+        replicas: int,
+        in_update: int,
+        planned: StepPlan | None = None,
+        *,
+        shares: Sequence[tf.Tensor] = (),
+        unknown_size: UnknownSize | None = None,
+        is_narrow: bool = False,
+        may_weight_loss: bool = False,
+    ) -> None:
         self.replicas, self.in_update = replicas, in_update
         self.planned = planned or StepPlan()
-        self.shares: Sequence[tf.Tensor] = ()
+        self.shares, self.unknown_size = shares, unknown_size
+        self.is_narrow, self.may_weight_loss = is_narrow, may_weight_loss
         self.graph: tf.Graph | None = None
         self.counts: CountsAhead | None = None
         self.examples: tf.Tensor | None = None
         self.static_batch_size: int | None = None
         self.default_weight: tf.Tensor | int | None = None
         self.uses = 0
-        self.unknown_size: UnknownSize | None = None
-        self.is_narrow = self.may_weight_loss = self.weights_loss = False
+        self.weights_loss = False
         self._parent: ReplicaWeighting | None = None
         # The gradient of an all-reduce needs all replicas to start from the same output gradient.
         self._has_all_reduced = False
@@ -89,11 +99,17 @@ class ReplicaWeighting:
 
     def for_replica(self) -> "ReplicaWeighting":
         """Returns a copy for a replica that begins its step."""
-        scale = ReplicaWeighting(self.replicas, self.in_update, self.planned)
-        scale.shares, scale.graph = self.shares, tf.compat.v1.get_default_graph()
-        scale.is_narrow, scale.may_weight_loss = self.is_narrow, self.may_weight_loss
+        scale = ReplicaWeighting(
+            self.replicas,
+            self.in_update,
+            self.planned,
+            shares=self.shares,
+            unknown_size=self.unknown_size,
+            is_narrow=self.is_narrow,
+            may_weight_loss=self.may_weight_loss,
+        )
+        scale.graph = tf.compat.v1.get_default_graph()
         scale.counts, scale._parent = self.counts, self
-        scale.unknown_size = self.unknown_size
         scale.static_batch_size = self.static_batch_size
         return scale
 

@@ -11,6 +11,9 @@ from tf_syncdist.training.capabilities.step_capabilities import Capability
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.replicas import WorkerReplicaContext, current_tracer
 
+# Batch normalization learns badly from the statistics of fewer examples.
+MIN_NORMALIZED_ROWS = 16
+
 
 class BatchStatistics:
     """Whether a strategy synchronizes all batch normalization, and which layers it has not.

@@ -1,0 +1,1 @@
+"""Implements `SyncReplicasStrategy.run`: one request, and a runner for each kind of step."""
