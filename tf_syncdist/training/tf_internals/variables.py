@@ -66,6 +66,8 @@ COMPRESSION_STATE = "tf_syncdist_compression_state"
 _MIN_KERNEL_HASH_ELEMENTS = 2**16
 # Larger values are assigned in blocks of this size.
 _ASSIGNED_BYTES = 64 * 2**20
+# Other threads may keep creating garbage.
+_MAX_COLLECTIONS = 10
 
 
 def is_random_state(variable: tf.Variable) -> bool:
@@ -127,6 +129,17 @@ def _last_name(variable: tf.Variable) -> str:
     return variable.name.split(":")[0].rstrip("/").split("/")[-1]
 
 
+def _collect_all_garbage() -> None:
+    """Collects until nothing is left, so that the result does not depend on earlier collections.
+
+    One pass is not enough: freeing a model removes it from weak caches, which releases its
+    optimizer and variables only for the next pass.
+    """
+    for _ in range(_MAX_COLLECTIONS):
+        if not gc.collect():
+            return
+
+
 class VariableRegistry:
     """Remembers weakly which variables were made under a strategy's scope."""
 
@@ -165,7 +178,7 @@ class VariableRegistry:
             if self._has_new:
                 # Variables of a model that is gone live until Python finds them, on each worker
                 # for another time.
-                gc.collect()
+                _collect_all_garbage()
                 self._has_new = False
             return self.alive()
         ids = {id(v) for v in captured}
