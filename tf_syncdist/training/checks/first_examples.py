@@ -2,7 +2,7 @@
 
 import gc
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import tensorflow as tf
@@ -50,6 +50,8 @@ def _peek(iterator: Any, is_looped: bool) -> tuple[Any, Any]:
     """Returns the next batch, and an iterator that starts with it and reads nothing ahead."""
     if isinstance(iterator, FitIterator):
         return iterator.peek(), iterator
+    if isinstance(iterator, tf.distribute.DistributedIterator):
+        iterator = _batches_of(iterator)
     batch = next(iterator)
     if not (is_looped and isinstance(iterator, tf.data.Iterator)):
         return batch, itertools.chain([batch], iterator)
@@ -58,3 +60,9 @@ def _peek(iterator: Any, is_looped: bool) -> tuple[Any, Any]:
     options.autotune.enabled = False
     options.experimental_optimization.inject_prefetch = False
     return batch, lifetime.iterate(peeking.continued(batch, iterator).with_options(options))
+
+
+def _batches_of(iterator: tf.distribute.DistributedIterator) -> Iterator[Any]:
+    """Reads an iterator as Keras does; `next` fails in the scope of another strategy."""
+    while (optional := iterator.get_next_as_optional()).has_value():
+        yield optional.get_value()
