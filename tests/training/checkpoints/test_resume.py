@@ -34,11 +34,11 @@ def whole(tmp_path_factory):
     )
 
 
-def resume(whole, directory, workers, positions):
+def resume(whole, directory, workers, positions, **more):
     arguments = {"cases": list(positions), "source": str(whole.directory), "positions": positions}
     # The backups are copies from a run with other arguments and other calls.
     options = {"seconds": 500, "environment": {"TF_SYNCDIST_ACCEPT_BACKUPS": "1"}}
-    job = run_job("resume.py", directory, workers=workers, arguments=arguments, **options)
+    job = run_job("resume.py", directory, workers=workers, arguments=arguments | more, **options)
     changes = set(re.findall(r"\(changed: (.*?)\), so", job.logs["worker 0"]))
     assert changes and changes <= {OTHER_ARGUMENTS, f"{OTHER_ARGUMENTS} and an earlier `fit` call"}
     return job
@@ -86,3 +86,9 @@ def test_more_workers_differ_only_by_rounding(whole, tmp_path):
     job = resume(whole, tmp_path, 3, {"accumulation": [[1, 2]]})
     for results in job.each("accumulation"):
         assert_equal_up_to_rounding(results, whole.results[0]["accumulation"])
+
+
+def test_backup_workers_keep_training_after_a_resume_at_the_end_of_a_pass(whole, tmp_path):
+    job = resume(whole, tmp_path, 2, {"unknown_length": [[1, STEPS]]}, backup_workers=1)
+    for (result,) in job.each("unknown_length"):
+        assert result["iterations"] >= 2 * STEPS + STEPS // 2

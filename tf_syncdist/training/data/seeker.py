@@ -147,17 +147,19 @@ class Seeker:
         if origin or count_reads:
             elements = self._until_pass_ends(elements, steps)
         batches = self.for_steps(elements)
-        if found.has_ended and self._all_find_the_same_end:
+        if self._resumes_at_end_of_pass(found):
             # The job identifies a pass by its first step. If workers reported the end of a pass
             # without steps, that would end all later passes too.
             batches = batches.take(0)
         return batches, steps - origin
 
-    @property
-    def _all_find_the_same_end(self) -> bool:
-        """Whether all workers resume at the same batch of one input of unknown length."""
-        is_in_step = self._is_common and self.is_aligned and not self.start.is_late
-        return is_in_step and self.batches == UNKNOWN_LENGTH and not self.only_seeks
+    def _resumes_at_end_of_pass(self, found: OpenIterator) -> bool:
+        """Returns whether any worker resumes after its last batch of a pass of unknown length."""
+        if self.job is None or self.batches != UNKNOWN_LENGTH or self.only_seeks:
+            return False
+        if self.start.is_late or not self.start.is_resumed:
+            return False
+        return self._marks.has_any_ended(found.has_ended, self.job.count_steps())
 
     def _until_pass_ends(self, data: tf.data.Dataset, steps: int) -> tf.data.Dataset:
         """Keeps a new pass, or the batches reused in replayed steps, from prolonging an epoch."""

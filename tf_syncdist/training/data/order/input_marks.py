@@ -12,6 +12,7 @@ from tf_syncdist.transport.session.session import Session
 _LENGTH = Collective("length of a pass", pb.WAIT_FOR_NONE, pinned=64)
 _ORIGIN = Collective("new pass", pb.WAIT_FOR_NONE, pinned=2)
 _SKIPPED = Collective("skipped input")
+_ENDED = Collective("end of the resumed pass", pb.WAIT_FOR_ALL)
 
 
 class InputPosition(NamedTuple):
@@ -59,6 +60,10 @@ class InputMarks:
         """Returns the largest value of the workers that resume at `step`."""
         return value
 
+    def has_any_ended(self, has_ended: bool, step: int) -> bool:
+        """Returns whether any of the workers that resume at `step` has no input left."""
+        return has_ended
+
 
 class JobMarks(InputMarks):
     """The marks of a synchronous job. Its state keeps them for workers that join later."""
@@ -88,7 +93,12 @@ class JobMarks(InputMarks):
                 super().move_origin(origin)
 
     def largest(self, value: int, step: int) -> int:
-        collective = _SKIPPED.at(step, self._key)
+        return self._largest(_SKIPPED.at(step, self._key), value)
+
+    def has_any_ended(self, has_ended: bool, step: int) -> bool:
+        return bool(self._largest(_ENDED.at(step, self._key), has_ended))
+
+    def _largest(self, collective: Collective, value: int) -> int:
         reduced = self._session.collectives.reduce(collective, [(Combination.LARGEST, value)])
         return int(reduced.values[0])
 
