@@ -72,7 +72,7 @@ def lines(paths: list[Path]) -> int:
 def test_the_list_of_files_without_checked_types_only_shrinks() -> None:
     settings = (ROOT / "pyproject.toml").read_text()
     exempt = re.findall(r'^    "(tf_syncdist[\w.]+)",$', settings, re.MULTILINE)
-    assert len(exempt) <= 22
+    assert len(exempt) <= 21
     unchecked = [ROOT / f"{name.replace('.', '/')}.py" for name in exempt]
     assert lines(unchecked) <= 0.25 * lines(WRITTEN)
 

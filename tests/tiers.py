@@ -78,6 +78,7 @@ _IN_GATE = (
 _NEED_EXTRAS = (
     "tests/examples/test_ray.py",
     "tests/training/checkpoints/test_s3.py",
+    "tests/training/data/test_whole_batches.py",
     "tests/training/keras_hooks/test_legacy_keras.py",
 )
 

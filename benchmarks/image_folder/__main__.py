@@ -43,7 +43,10 @@ _TIMEOUT_SECONDS = 3600
 
 
 def _write_images(folder: pathlib.Path) -> None:
-    data = mnist_data.load_digits() if quick.QUICK.value else mnist_data.load_mnist(_DATA_DIR.value)
+    if quick.QUICK.value:
+        data = mnist_data.hold_out(np.zeros((300, 8, 8)), np.arange(300) % 2, every=10)
+    else:
+        data = mnist_data.load_mnist(_DATA_DIR.value)
     noise = np.random.default_rng(0).integers(0, 40, (*_SHAPE, 3), np.uint8)
     for index, digit in enumerate(data.x_train[: _IMAGES.value]):
         pixels = tf.image.resize(215 * digit[..., None], _SHAPE).numpy().astype(np.uint8) + noise

@@ -43,6 +43,7 @@ SLOW = (
     "python -m benchmarks.embeddings",
     "python -m benchmarks.endurance",
     "python -m benchmarks.hosts",
+    "python -m benchmarks.image_folder",
     "python -m benchmarks.killed_worker",
     "python -m benchmarks.overlap",
     "python -m benchmarks.peers",
@@ -66,6 +67,7 @@ NOT_FORKED = ("README.md", "python -m tests.matrix")
 OBSTACLES = {
     "kubectl ": lambda: "it needs a Kubernetes cluster; see tests/platforms",
     "python -m benchmarks.hosts": why_not,
+    "python -m benchmarks.image_folder": why_not,
     "python -m benchmarks.overlap": why_not,
     "python -m benchmarks.scale --case=ring": why_not,
     "python -m benchmarks.stragglers": why_not,

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.timeout(280)
 # Pages whose blocks are run elsewhere, or cannot be run here.
 ELSEWHERE = {
     "README.md": "test_commands.py",
+    "docs/input.md": "examples/test_images.py, with files",
     "docs/pretrained.md": "examples/test_finetuning.py, with a model",
     "docs/platforms.md": "examples/test_ray.py",
     "docs/search.md": "examples/test_search.py",

@@ -9,7 +9,7 @@ import tensorflow as tf
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.input_advice import InputAdvice
 from tf_syncdist.training.balancing.share_option import ShareOption, check_equal_parts
-from tf_syncdist.training.checkpoints.checkpointer import Setting
+from tf_syncdist.training.checkpoints.trainee import Setting
 from tf_syncdist.training.checks import example_mixing
 from tf_syncdist.training.compression.low_rank_tracer import LowRankTracer
 from tf_syncdist.training.data import sharding

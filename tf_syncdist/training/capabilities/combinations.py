@@ -1,6 +1,6 @@
 """What happens when a program's feature meets an option of the strategy.
 
-docs/differences.md shows the result of `table`, and a test runs its cells beside plain Keras.
+docs/differences.md shows the result of `table`. Tests run all non-empty cells, and some others.
 """
 
 import enum

@@ -81,7 +81,7 @@ class KerasCall:
     cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 
     def __post_init__(self) -> None:
-        self.data = self.arguments.get("x")
+        self.data: Any = self.arguments.get("x")
         self.first_epoch: int = self.arguments.get("initial_epoch") or 0
         self.has_input = isinstance(self.data, tf.distribute.DistributedDataset)
         loops = self.method in LOOPING_METHODS

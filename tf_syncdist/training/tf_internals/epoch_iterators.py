@@ -137,7 +137,7 @@ def read_until_told(iterator: Any) -> Callable[[], None]:
         A function that ends the epoch after the current step. An exhausted iterator ends it too,
         but only after callbacks have begun another step.
     """
-    batches = weakref.proxy(iterator)
+    batches: Any = weakref.proxy(iterator)
     batches._num_batches = sys.maxsize
     # Keras 3.10 would warn that the input ran out of data.
     batches._interrupted_warning = lambda: None

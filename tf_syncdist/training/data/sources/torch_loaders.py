@@ -105,8 +105,8 @@ class _OwnIndices:
         states = [(each, each.get_state()) for each in common_seed.generators]
         for generator, _ in states:
             generator.continue_from(seed)
-        if hasattr(own := getattr(self._sampler, "generator", None), "manual_seed"):
-            own.manual_seed(seed)
+        if hasattr(getattr(self._sampler, "generator", None), "manual_seed"):
+            self._sampler.generator.manual_seed(seed)
         try:
             yield
         finally:
