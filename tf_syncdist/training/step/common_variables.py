@@ -127,7 +127,9 @@ class CommonState:
     def name_by_path(self, variables: Iterable[Any]) -> None:
         """Adopts the paths of Keras variables, such as "sequential/dense/kernel"."""
         for variable in variables:
-            self._entry(variable.value).name = variable.path
+            # An optimizer may also train a plain `tf.Variable`, which keeps its name.
+            if not isinstance(variable, tf.Variable):
+                self._entry(variable.value).name = variable.path
 
     def record_step(self, traced_step: TracedStep) -> bool:
         self._in_last_step = traced_step.used
