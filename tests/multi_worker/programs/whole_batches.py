@@ -141,4 +141,38 @@ def train(case):
     }
 
 
-task.write(strategy.worker_index, {case: train(case) for case in task.ARGUMENTS["cases"]})
+def sequences():
+    """Each worker pads to its own length, and the metric needs the whole batch."""
+
+    def matches(y_true, y_pred):
+        return y_pred[..., 0] / tf.reduce_sum(y_true)
+
+    def tokens(length):
+        return tf.ones([length + 2], "int32"), tf.ones([length + 2, 1])
+
+    with strategy.scope():
+        model = keras.Sequential([keras.layers.Embedding(2, 1, "zeros", mask_zero=True)])
+        model.compile(keras.optimizers.SGD(0.25), "mse", metrics=[matches])
+    model.fit(tf.data.Dataset.range(18).map(tokens).padded_batch(6), verbose=0)
+    return float(model.get_weights()[0][1, 0])
+
+
+def loop():
+    """A custom loop over a plain `tf.Variable`, which counts the uses of each example."""
+    with strategy.scope():
+        uses, optimizer = tf.Variable(tf.zeros(COUNT)), keras.optimizers.SGD(1.0)
+        optimizer.build([uses])
+
+    def step(labels):
+        counts = tf.reduce_sum(tf.one_hot(tf.cast(labels, "int32"), COUNT), 0)
+        optimizer.apply_gradients([(-counts, uses)])
+
+    run = tf.function(lambda labels: strategy.run(step, (labels,)), reduce_retracing=True)
+    for _, labels in strategy.experimental_distribute_dataset(examples().batch(BATCH)):
+        run(labels)
+    return uses.numpy().tolist()
+
+
+OTHERS = {"sequences": sequences, "loop": loop}
+results = {c: OTHERS[c]() if c in OTHERS else train(c) for c in task.ARGUMENTS["cases"]}
+task.write(strategy.worker_index, results)

@@ -188,12 +188,21 @@ def test_workers_have_their_own_files_if_those_are_balanced(name, files):
     assert sorted(collections.Counter(cut.owners).values()) == files
 
 
-def test_repeated_batches_keep_the_steps_of_a_pass():
+@pytest.mark.parametrize("count", [COUNT, 97])
+def test_repeated_batches_keep_the_steps_of_a_pass(count):
     def make():
-        return numbers().map(decode).cache().shuffle(50).batch(BATCH).repeat().prefetch(1)
+        return Data.range(count).map(decode).cache().shuffle(50).batch(BATCH).repeat().prefetch(1)
 
     workers = [read(worker_input(make(), w), steps=2 * STEPS).passes[0] for w in range(WORKERS)]
-    assert examples(*(pieces[STEPS:] for pieces in workers)) == list(range(COUNT))
+    for steps in (slice(STEPS), slice(STEPS, None)):
+        assert examples(*(pieces[steps] for pieces in workers)) == list(range(count))
+
+
+def test_only_unequal_parts_drop_several_remainders():
+    decodes = numbers().map(decode)
+    sources = [decodes, decodes.filter(lambda n: n > 9), decodes.filter(lambda n: n > 9).repeat()]
+    plans = [worker_input(source.batch(9, True), 0).source for source in sources]
+    assert list(map(source_plan.drops_own_remainders, plans)) == [False, True, False]
 
 
 def test_a_straggler_gets_other_examples_in_each_pass():

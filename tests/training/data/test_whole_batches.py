@@ -7,6 +7,8 @@ import pytest
 
 from ...multi_worker.harness import run_job
 
+pytestmark = pytest.mark.timeout(900)
+
 COUNT, BATCH, STEPS = 100, 8, 13
 # The number of examples, and of steps if it does not depend on a shuffle.
 CASES = {
@@ -28,9 +30,12 @@ INSTALLED = [case for case in OF_LIBRARIES if importlib.util.find_spec(case.spli
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory):
-    arguments = {"cases": [*CASES, *INSTALLED], "options": {"whole_batches": True}}
+    arguments = {
+        "cases": [*CASES, *INSTALLED, "sequences", "loop"],
+        "options": {"whole_batches": True},
+    }
     folder = tmp_path_factory.mktemp("whole")
-    return run_job("whole_batches.py", folder, workers=3, arguments=arguments, seconds=280)
+    return run_job("whole_batches.py", folder, workers=3, arguments=arguments, seconds=500)
 
 
 @pytest.mark.parametrize("case", CASES | OF_LIBRARIES)
@@ -53,6 +58,16 @@ def test_a_worker_loads_a_third(job, case):
     # Keras inspects up to two batches, and Grain reads a whole part ahead for that.
     limit = 34 if case == "cache" else 2 * 34 + 5 * BATCH
     assert max(job.each(case, "loaded")) <= limit
+
+
+def test_workers_may_pad_their_labels_differently(job):
+    # Each of the three steps halves the error.
+    assert job.common("sequences") == pytest.approx(1 - 0.5**3)
+    assert "each worker pads its own batches" in job.logs["worker 0"]
+
+
+def test_a_custom_loop_uses_each_example_once(job):
+    assert job.common("loop") == [1] * COUNT
 
 
 def test_validation_and_messages(job):

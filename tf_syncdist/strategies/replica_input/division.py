@@ -84,6 +84,7 @@ class InputDivision:
         if divided.plan.division is Division.OWN_SOURCE:
             if call is not None:
                 call.has_own_batches = True
+                call.has_own_shapes = _has_labels_of_unknown_shape(dataset.element_spec)
             drops_same = _has_fixed_parts(divided, call) and not self._layout.waits_for_all
             self.unused_data.why_fixed = _FIXED_PARTS if drops_same else ""
         return divided
@@ -168,6 +169,12 @@ class InputDivision:
         else:
             is_stateful = bool(variables.recurrent_states(call.model))
         return "a stateful RNN keeps its part of each batch" if is_stateful else ""
+
+
+def _has_labels_of_unknown_shape(spec: object) -> bool:
+    labels = spec[1:] if isinstance(spec, tuple) and len(spec) > 1 else spec
+    shapes = [leaf.shape for leaf in tf.nest.flatten(labels) if isinstance(leaf, tf.TensorSpec)]
+    return not all(shape[1:].is_fully_defined() for shape in shapes)
 
 
 def _has_fixed_parts(divided: ReplicaInput, call: KerasCall | None) -> bool:

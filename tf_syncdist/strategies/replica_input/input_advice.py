@@ -87,7 +87,7 @@ def advice_text(repeated: list[str], divisible: list[str], conflict: str) -> str
         text += f"`whole_batches=True` divides {what} among the workers{condition}. "
     else:
         text += "No option divides that work. "
-    return text + 'See "What each worker prepares" in docs/input.md'
+    return text + "See docs/input.md"
 
 
 def _listed(names: list[str]) -> str:

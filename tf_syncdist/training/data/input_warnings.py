@@ -61,6 +61,11 @@ def empty_part(worker: int) -> str:
     )
 
 
+OWN_REMAINDERS = (
+    "with `whole_batches=True`, `drop_remainder` drops the short last batch of each worker's part, "
+    "so a pass may lack more examples than in one process. To use all examples, remove "
+    f"`drop_remainder`, or `repeat()` before `batch`. {_SEE}"
+)
 ELASTIC_IGNORES_WHOLE_BATCHES = (
     "`whole_batches=True` has no effect with `elastic=True`, because any worker may have to "
     "compute any example. To divide the input at its source, remove `elastic`, and pass "

@@ -324,6 +324,8 @@ class ReplicaInput:
             WorkerPart(self._assignment.worker, self._assignment.num_workers),
         )
         opened.check.compare()
+        if source_plan.drops_own_remainders(source):
+            self._job.controller.say_once(input_warnings.OWN_REMAINDERS)
         # Repeating the pieces instead of the batches keeps the number of steps in a pass.
         one_pass = source_plan.without_last_repeat(source)
         repeats = self.plan.repeats or one_pass is not None

@@ -55,6 +55,7 @@ class KerasCall:
         input_start: Where the training input starts.
         whole_batches: Whether the training input is to be divided at its source, if it has one.
         has_own_batches: Whether it has been.
+        has_own_shapes: Whether each worker's labels may then have another shape.
         turns: This worker's batches, if such an input has numbered ones.
         cleanup: Is closed when the method returns.
         data: The argument `x` as the program passed it.
@@ -77,6 +78,7 @@ class KerasCall:
     input_start: InputStart = dataclasses.field(default_factory=InputStart)
     whole_batches: bool = False
     has_own_batches: bool = False
+    has_own_shapes: bool = False
     turns: BatchTurns | None = None
     cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 

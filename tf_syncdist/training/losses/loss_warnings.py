@@ -28,6 +28,10 @@ _CONSTANT_SIZE = (
     "If the new shape contains the global batch size as a constant, use `keras.ops.shape(x)[0]` "
     "instead: each worker has only a part of the global batch"
 )
+OWN_SHAPES = (
+    "with `whole_batches=True`, each worker pads its own batches, so their labels cannot be "
+    "gathered. Give the labels a static shape, by padding to a fixed length or `tf.ensure_shape`"
+)
 TOO_LARGE = (
     "its inputs are ragged, strings, or larger than 1 MiB per example, so they are not sent to all "
     "workers"

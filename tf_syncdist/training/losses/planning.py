@@ -42,6 +42,7 @@ class StepPlan:
             step may compute something else without one.
         is_analyzed: Whether the step could be traced for the analysis.
         reductions: In eager execution, how many reductions the first step has executed.
+        has_own_shapes: Whether the workers' labels may differ in shape, and so cannot be gathered.
         is_stale: Whether the step has changed since it was analyzed.
         log_sources: What the logs of a custom step are computed from.
         assumptions: What the plan assumes about layers, until they have been tested.
@@ -56,6 +57,7 @@ class StepPlan:
     is_analyzed: bool = True
     reductions: int | None = None
     is_stale: bool = False
+    has_own_shapes: bool = False
     log_sources: LogSources = dataclasses.field(default_factory=LogSources)
     assumptions: LayerAssumptions | None = None
     warning: str = ""
@@ -74,6 +76,7 @@ def plan_of(
     batch: Any,
     replicas: int,
     global_size: int | None = None,
+    has_own_shapes: bool = False,
 ) -> StepPlan:
     """Returns the loss corrections that make a step match one process; cached by batch spec.
 
@@ -86,12 +89,13 @@ def plan_of(
         replicas: The number of replicas that share a batch.
         global_size: The size of the global batch, if one process would trace with it as a static
             size.
+        has_own_shapes: Whether each worker may pad its labels to another length.
     """
     is_eager = tf.executing_eagerly() and bool(tracer.capabilities.runs_eagerly)
     arrays = [value for value in tf.nest.flatten(batch) if hasattr(value, "shape")]
     shapes = [(tf.TensorShape(value.shape), value.dtype) for value in arrays]
     is_static = is_eager or all(shape[:1].is_fully_defined() for shape, _ in shapes)
-    key = str([is_eager, *((shape[1:], dtype) for shape, dtype in shapes if shape)])
+    key = str([is_eager, has_own_shapes, *((shape[1:], dtype) for shape, dtype in shapes if shape)])
     known = _plans.setdefault(getattr(model, f"{kind}_function"), {})
     # A plan for a static size serves the other batches too, unless it depends on that size.
     for was_compared in (True,) if global_size else (False, True):
@@ -100,11 +104,15 @@ def plan_of(
             continue
         if global_size or not plan.depends_on_size:
             return plan
-    planner = _Planner(tracer, model, kind, step, batch, replicas, is_eager, is_static)
+    planner = _Planner(
+        tracer, model, kind, step, batch, replicas, is_eager, is_static, has_own_shapes
+    )
     with tf.init_scope(), tracer.strategy.scope():
         if global_size:
             planner.compare_sizes(global_size)
-        known[key, bool(global_size)] = planner.choose()
+        known[key, bool(global_size)] = dataclasses.replace(
+            planner.choose(), has_own_shapes=has_own_shapes
+        )
     return known[key, bool(global_size)]
 
 
@@ -165,6 +173,7 @@ class _Planner:
     replicas: int
     is_eager: bool
     is_static: bool
+    has_own_shapes: bool
     _skips_models: bool = True
     _has_skipped_models: bool = False
     _last_probe: StepProbe | None = None
@@ -176,11 +185,14 @@ class _Planner:
             planned, is_dynamic = self._best(gathers=False)
         except Exception as error:  # noqa: BLE001 - the program's code can raise anything
             gathers = self._may_all_reduce and self.model.loss is not None
+            gathers &= not self.has_own_shapes
             warning = loss_warnings.untraceable(error, gathers)
             plan = LossPlan(gathers=gathers, all_reduces_in_step=gathers)
             return StepPlan(plan, is_analyzed=False, warning=warning)
         why_not_gathered = str(self.tracer.capabilities.all_reduces_in_loss)
-        if self._loss_doubt(planned) is not None and self._may_all_reduce:
+        if self.has_own_shapes and self._may_all_reduce:
+            why_not_gathered = loss_warnings.OWN_SHAPES
+        elif self._loss_doubt(planned) is not None and self._may_all_reduce:
             why_not_gathered = loss_warnings.NOT_COMPILED
             try:
                 gathered, is_gathered_dynamic = self._best(gathers=True)

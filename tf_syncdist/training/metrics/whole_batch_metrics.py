@@ -14,6 +14,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
+from tf_syncdist.training.losses.loss_warnings import OWN_SHAPES
 from tf_syncdist.training.losses.probe import MAX_EXAMPLE_BYTES, example_bytes
 from tf_syncdist.training.losses.replica_weighting import ReplicaWeighting
 from tf_syncdist.training.losses.whole_batch import gather_batch
@@ -194,6 +195,8 @@ def _why_not_gathered(tracer: StepTracer, arguments: list[Any]) -> str:
     is_across_workers = tracer.piece is not None or tracer.leaves_worker()
     if is_across_workers and not tracer.capabilities.gathers_for_metrics:
         return tracer.capabilities.gathers_for_metrics.why_not
+    if scale is not None and scale.planned.has_own_shapes:
+        return OWN_SHAPES
     is_nested = scale is None or scale.graph is not tf.compat.v1.get_default_graph()
     if is_nested or adapter.is_compiled():
         return "examples cannot be gathered in a condition, a loop or an XLA-compiled function"

@@ -80,7 +80,9 @@ class StepLosses:
     def _plan(self, request: StepRequest, call: KerasCall, replicas: int) -> StepPlan:
         batch, static_size = _batch_to_analyze(request, call, int(replicas))
         mode, step = "train" if call.trains else "test", adapter.convert(request.fn)
-        plan = planning.plan_of(self._tracer, call.model, mode, step, batch, replicas, static_size)
+        plan = planning.plan_of(
+            self._tracer, call.model, mode, step, batch, replicas, static_size, call.has_own_shapes
+        )
         if request.general_trace and not plan.holds_for_all_sizes:
             raise StaticSizeNeededError
         if call.trains:

@@ -44,6 +44,12 @@ def map_inline(dataset: tf.data.Dataset, function: Callable[[Any], Any]) -> tf.d
     return nodes.copy(map_elements(dataset, function), [dataset], use_inter_op_parallelism=False)
 
 
+def fits_window(spec: Any) -> bool:
+    """Returns whether `window` preserves elements with a spec; it drops `None`, for example."""
+    kinds = (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)
+    return all(isinstance(leaf, kinds) for leaf in tf.nest.flatten(spec))
+
+
 def tensors_of(element: Any) -> list[tf.Tensor]:
     """Returns the tensors of an element that can be passed to Python."""
     leaves = tf.nest.flatten(element, expand_composites=True)

@@ -10,7 +10,12 @@ import tensorflow as tf
 
 from tf_syncdist.training.data.batches import fingerprints, rows
 from tf_syncdist.training.data.batches.assignment import Assignment, bounds
-from tf_syncdist.training.data.batches.elements import after, map_elements, no_autograph
+from tf_syncdist.training.data.batches.elements import (
+    after,
+    fits_window,
+    map_elements,
+    no_autograph,
+)
 from tf_syncdist.training.data.batches.fingerprints import SAMPLED_ROWS, Probe, Sampler
 from tf_syncdist.training.data.batches.ratios import with_ratio
 from tf_syncdist.training.data.batches.rows import Part
@@ -263,7 +268,7 @@ class _Divider:
         deferred = Deferrer(self._rules, self._request.streams).defer(batching.source)
         # `window` buffers the raw examples of one batch.
         fitted = fit_buffer(deferred, batching.size) if deferred.stages else None
-        if fitted is None or not _fits_window(fitted.source.element_spec):
+        if fitted is None or not fits_window(fitted.source.element_spec):
             return None
         return fitted
 
@@ -301,12 +306,6 @@ class _Divider:
 
 def _on_example(stage: DeferredMap, pair: tuple) -> tuple:
     return pair[0], stage.apply(pair[1], CallSite.OWN_ROWS)
-
-
-def _fits_window(spec: Any) -> bool:
-    """Returns whether `window` preserves elements with a spec; it drops `None`, for example."""
-    kinds = (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)
-    return all(isinstance(leaf, kinds) for leaf in tf.nest.flatten(spec))
 
 
 def samplers(examples: tf.data.Dataset, deferred: Deferred) -> tuple[Sampler, Sampler | None]:

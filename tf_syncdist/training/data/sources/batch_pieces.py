@@ -1,6 +1,7 @@
 """Splits each of a worker's own batches into pieces for consecutive steps."""
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -24,12 +25,12 @@ class ShortBatch(NamedTuple):
     Attributes:
         full_size: The size of the other batches.
         first_index: A smaller batch before this index is due to a `map`, and counts as full.
-        min_pieces: The number of steps that remain of one process's pass, if that is known.
+        steps: The length of one process's pass, if the workers' parts are even enough to keep it.
     """
 
     full_size: int
     first_index: int = 0
-    min_pieces: int = 1
+    steps: int | None = None
 
 
 def short_batch_of(plan: SourcePlan, batches: int, num_workers: int) -> ShortBatch | None:
@@ -43,9 +44,9 @@ def short_batch_of(plan: SourcePlan, batches: int, num_workers: int) -> ShortBat
     size = nodes.argument(plan.node, "batch_size")
     if batches < 0:
         return ShortBatch(size, 0 if keeps_size else tf.int64.max)
-    cycles, rest = divmod(batches - 1, num_workers)
+    cycles = (batches - 1) // num_workers
     is_even = all(cut.block == 1 and not cut.owners for cut in cuts_of(plan))
-    return ShortBatch(size, 0 if keeps_size else cycles, rest + 1 if is_even else 1)
+    return ShortBatch(size, 0 if keeps_size else cycles, batches if is_even else None)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -73,11 +74,11 @@ class BatchSplitter:
     short_batch: ShortBatch | None = None
 
     def split(self, batches: tf.data.Dataset) -> tf.data.Dataset:
-        copies = batches.enumerate().flat_map(no_autograph(self._copies))
+        count = int(batches.cardinality())
+        copies = batches.enumerate().flat_map(no_autograph(functools.partial(self._copies, count)))
         if self.short_batch is not None or not self._has_variable_count(batches.element_spec):
             with_ratio(copies, 1, self.pieces)
         pieces = map_elements(copies, self._piece)
-        count = int(batches.cardinality())
         if count == tf.data.UNKNOWN_CARDINALITY or self.omits_empty or self.turns is not None:
             return pieces
         return pieces.apply(
@@ -87,14 +88,19 @@ class BatchSplitter:
     def _has_variable_count(self, batch: Any) -> bool:
         return self.omits_empty and rows.static_size(batch) is None
 
-    def _copies(self, index: tf.Tensor, batch: Any) -> tf.data.Dataset:
+    def _copies(self, batches: int, index: tf.Tensor, batch: Any) -> tf.data.Dataset:
         """Pairs a batch with each of its pieces' numbers. The tensors are not duplicated."""
         count = tf.constant(self.pieces, tf.int64)
         if self._has_variable_count(batch):
             count = self._count(index, rows.batch_size(batch))
         elif not self.with_sizes and any(map(rows.has_batch_axis, tf.nest.flatten(batch))):
             count = reporting(count, rows.batch_size(batch) < count, self.on_padding)
-        numbers = tf.stack([self.first_piece, self.first_piece + count])
+        steps, of_pass = count, self.short_batch and self.short_batch.steps
+        if self.with_sizes and of_pass:
+            # Empty pieces keep a part that lacks one example from starting its next pass early.
+            remaining = tf.maximum(of_pass - index * self.pieces, count)
+            steps = tf.where(tf.equal(index, batches - 1), remaining, count)
+        numbers = tf.stack([self.first_piece, self.first_piece + steps])
         if self.turns is not None:
             for place, own in enumerate(self.turns.tail.values(), self.turns.cycles):
                 of_tail = tf.constant([own.start, own.stop], tf.int64)
@@ -106,17 +112,20 @@ class BatchSplitter:
         count, short = tf.minimum(size, self.pieces), self.short_batch
         if short is None:
             return count
-        needed = tf.maximum((size - 1) * self.pieces // short.full_size + 1, short.min_pieces)
+        needed = (size - 1) * self.pieces // short.full_size + 1
+        if short.steps is not None:
+            needed = tf.maximum(needed, (short.steps - 1) % self.pieces + 1)
         return tf.where(index >= short.first_index, tf.minimum(count, needed), count)
 
     def _piece(self, copy: tuple) -> Any:
         number, (count, batch) = copy
         # A constant keeps the static size of the pieces.
         count = count if self._has_variable_count(batch) else self.pieces
-        number %= count
+        is_extra, number = number >= self.first_piece + count, number % count
         piece = rows.piece(batch, number, count)
         if not self.with_sizes:
             return piece
         size = rows.batch_size(batch)
         start, stop = bounds(number, count, size)
-        return rows.Part(piece, tf.cast(stop - start, tf.float32), number, rows.extent_of(size))
+        examples = tf.where(is_extra, 0.0, tf.cast(stop - start, tf.float32))
+        return rows.Part(piece, examples, number, rows.extent_of(size))

@@ -8,7 +8,13 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.training.data.batches import fingerprints
-from tf_syncdist.training.data.batches.elements import after, map_inline, no_autograph
+from tf_syncdist.training.data.batches.elements import (
+    after,
+    fits_window,
+    map_inline,
+    no_autograph,
+    on_elements,
+)
 from tf_syncdist.training.data.batches.fingerprints import Probe
 from tf_syncdist.training.data.batches.ratios import with_ratio
 from tf_syncdist.training.data.division.rules import Rules
@@ -86,20 +92,30 @@ class PartBuilder:
 
     def _select(self, cut: Cut, dataset: tf.data.Dataset) -> tf.data.Dataset:
         worker, num_workers = self.part
-        if cut.block == 1 and not (cut.owners or cut.is_scattered or cut.rotates):
+        is_regular = not (cut.owners or cut.is_scattered or cut.rotates)
+        if is_regular and cut.block == 1:
             return dataset.shard(num_workers, worker)
+        if is_regular and fits_window(dataset.element_spec):
+            # A `filter` would call a function for each element of every worker.
+            windows = dataset.skip(worker * cut.block).window(cut.block, num_workers * cut.block)
+            join = on_elements(tf.data.Dataset.zip, windows.element_spec)
+            own = with_ratio(windows.flat_map(join), 1, cut.block)
+        else:
+            own = self._filter(cut, dataset)
+        length = self._length(cut, int(dataset.cardinality()))
+        if length == tf.data.UNKNOWN_CARDINALITY:
+            return own
+        return own.apply(tf.data.experimental.assert_cardinality(length))
+
+    def _filter(self, cut: Cut, dataset: tf.data.Dataset) -> tf.data.Dataset:
         if cut.rotates:
             numbered = tf.data.Dataset.zip((_shifted_counter(cut.block), dataset))
         else:
             numbered = dataset.enumerate()
         own = numbered.filter(no_autograph(lambda number, _: self._is_own(cut, number)))
         if not cut.owners:
-            with_ratio(own, num_workers * cut.block, cut.block)
-        own = map_inline(own, lambda pair: pair[1])
-        length = self._length(cut, int(dataset.cardinality()))
-        if length == tf.data.UNKNOWN_CARDINALITY:
-            return own
-        return own.apply(tf.data.experimental.assert_cardinality(length))
+            with_ratio(own, self.part.num_workers * cut.block, cut.block)
+        return map_inline(own, lambda pair: pair[1])
 
     def _is_own(self, cut: Cut, number: tf.Tensor) -> tf.Tensor:
         worker, num_workers = self.part

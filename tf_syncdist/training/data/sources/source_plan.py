@@ -111,6 +111,21 @@ def has_fixed_parts(plan: SourcePlan) -> bool:
     return has_cache or not all(cut.varies for cut in cuts_of(plan))
 
 
+def drops_own_remainders(plan: SourcePlan) -> bool:
+    """Returns whether `drop_remainder` may drop a short batch on each worker, and not just one."""
+    for own in _walk(plan):
+        is_batch = isinstance(own, OwnNode) and nodes.kind(own.node) in nodes.BATCHES
+        if is_batch and nodes.Batching(own.node).drops_remainder:
+            kinds = {nodes.kind(node) for node in own_nodes(own)}
+            is_regrouped = any(cut.block == 1 for cut in cuts_of(own))
+            is_repeated = any(nodes.kind(node) == "Repeat" for node in nodes.walk(own.node))
+            if (
+                is_regrouped or kinds & {"Concatenate", "Filter", "IgnoreErrors"}
+            ) and not is_repeated:
+                return True
+    return False
+
+
 def signature(plan: SourcePlan) -> int:
     """Returns a number that differs between two plans that give a worker different elements."""
     return derive_seed(
