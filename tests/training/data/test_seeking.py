@@ -11,9 +11,10 @@ import tensorflow as tf
 from tf_syncdist.training.data.batches.assignment import Assignment
 from tf_syncdist.training.data.batches.rotation import Rotation
 from tf_syncdist.training.data.input_plan import FitInput, InputStart, ReplicaLayout
+from tf_syncdist.training.data.job_inputs import JobInputs
 from tf_syncdist.training.data.lone_input import lone_input
 from tf_syncdist.training.data.order.input_order import InputOrder, Inputs, StoredOrder
-from tf_syncdist.training.data.training_input import JobInputs, ReplicaInput
+from tf_syncdist.training.data.training_input import ReplicaInput
 from tf_syncdist.training.elastic import elastic_batches
 from tf_syncdist.training.keras_hooks import keras_call, patches
 from tf_syncdist.training.tf_internals import adapter

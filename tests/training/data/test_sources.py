@@ -247,7 +247,8 @@ def test_a_cache_that_defines_a_split_stays_whole(whole):
 def test_a_filled_cache_is_used(whole):
     data = cached_batches()
     list(data)
-    assert not read(worker_input(data, 0, whole)).decoded
+    divided = worker_input(data, 0, whole)
+    assert not read(divided).decoded and divided.repeated_work(data) == ([], [])
 
 
 def large_records():
@@ -278,9 +279,10 @@ def generated():
     ],
 )
 def test_the_advice_names_repeated_work_and_only_a_true_remedy(make, whole, named, remedy):
-    divided = worker_input(make(), 0, whole)
+    data = make()
+    divided = worker_input(data, 0, whole)
     read(divided)
-    text = advice_text(*divided.repeated_work(), conflict="")
+    text = advice_text(*divided.repeated_work(data), conflict="")
     assert named in text and remedy in text and bool(text) == bool(named)
 
 

@@ -67,7 +67,10 @@ class InputAdvice:
     def _advice(self) -> str:
         data = self._call.data
         if isinstance(data, tf.data.Dataset):
-            repeated, divisible = self._divided.repeated_work()
+            try:
+                repeated, divisible = self._divided.repeated_work(data)
+            except tf.errors.OpError:
+                return ""  # Training must not fail because the size of a file is unavailable.
         elif self._call.examples is None and not self._divided.plan.has_own_batches:
             repeated = [_name_of(data)]
             divisible = repeated * has_divisible_source(data, self._worker.role.num_workers)

@@ -7,8 +7,8 @@ import tensorflow as tf
 from tf_syncdist.training.data import sharding
 from tf_syncdist.training.data.batches.assignment import Assignment
 from tf_syncdist.training.data.division.divider import DivisionRequest
+from tf_syncdist.training.data.job_inputs import OpenInput
 from tf_syncdist.training.data.passes import Passes
-from tf_syncdist.training.data.training_input import OpenInput
 from tf_syncdist.training.tf_internals import adapter
 
 

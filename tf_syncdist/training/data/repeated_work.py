@@ -1,6 +1,6 @@
 """Finds and names the transformations that every worker applies to all of the input."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import tensorflow as tf
 
@@ -53,6 +53,14 @@ def in_slices(script: tf.data.Dataset, divided: tf.data.Dataset) -> dict[int, st
         if any(function in early for function in nodes.functions(node)):
             found[id(node)] = _describe(node, " for records that are too large for a later buffer")
     return found
+
+
+def before_filled_caches(
+    script: tf.data.Dataset, is_filled: Callable[[tf.data.Dataset], bool]
+) -> set[int]:
+    """Returns the ids of the nodes whose results the script has cached before training."""
+    caches = [node for node in nodes.walk(script) if nodes.kind(node) in nodes.CACHES]
+    return set(map(id, nodes.walk(*filter(is_filled, caches))))
 
 
 def _places(script: tf.data.Dataset) -> dict[int, str]:

@@ -33,9 +33,11 @@ def choose_source_plan(
     has_rows = any(map(rows.has_batch_axis, tf.nest.flatten(dataset.element_spec)))
     if is_of_keras or sharding.is_per_worker(dataset) or not has_rows:
         return None
+    steps = fit.steps_per_epoch if fit else None
     limits = SourceLimits(
         num_workers,
-        reads_to_end=can_agree_on_sizes(fit, layout) and not (fit and fit.steps_per_epoch),
+        reads_to_end=can_agree_on_sizes(fit, layout)
+        and steps in (None, int(dataset.cardinality())),
         drops_examples=not layout.waits_for_all,
         is_filled=None if fit is None else order.is_filled,
     )

@@ -14,8 +14,8 @@ from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.propagation import Propagation
 from tf_syncdist.propagation.policies import cutter
 from tf_syncdist.training.balancing.turns import TurnPolicy
+from tf_syncdist.training.data.job_inputs import JobInputs
 from tf_syncdist.training.data.order.agreement import OrderAgreement
-from tf_syncdist.training.data.training_input import JobInputs
 from tf_syncdist.training.job import fatal_errors, script_ending
 from tf_syncdist.training.job.chief_duty import ChiefDuty
 from tf_syncdist.training.job.fit_lifecycle import FitLifecycle, JobLifecycle
