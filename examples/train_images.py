@@ -24,6 +24,7 @@ flags.DEFINE_float("learning_rate", 0.002, "Initial learning rate of Adam.")
 flags.DEFINE_float("validation_split", 0.1, "Fraction of the images to hold out.", 0.001, 0.9)
 flags.DEFINE_integer("seed", 1, "Seed of the weights, the split and the order.")
 flags.DEFINE_bool("cache", True, "Whether to keep the resized images in memory.")
+flags.DEFINE_bool("autotune", True, "Whether tf.data tunes its threads and buffers.")
 flags.DEFINE_bool("whole_batches", False, "Whether to divide the list of files; see input.md.")
 flags.DEFINE_bool("distributed", True, "If false, trains with plain Keras, for comparison.")
 flags.DEFINE_string("backup_dir", None, "Folder for checkpoints, from which a rerun resumes.")
@@ -45,7 +46,9 @@ def load_images() -> tuple[tf.data.Dataset, tf.data.Dataset, int]:
     if FLAGS.cache:
         train = train.cache().shuffle(1000).prefetch(tf.data.AUTOTUNE)
         validation = validation.cache()
-    return train, validation, num_classes
+    options = tf.data.Options()
+    options.autotune.enabled = FLAGS.autotune
+    return train.with_options(options), validation.with_options(options), num_classes
 
 
 def build_model(num_classes: int, steps: int) -> keras.Model:

@@ -7,7 +7,8 @@ model is small, so decoding limits the job, as it would beside a GPU. Each host 
 its aggregator shares. The time is that of `fit`, with tracing and validation. The systems take
 turns, with one seed per turn. The hosts need root.
 
-    plain    plain Keras on one host
+    plain    plain Keras on one host, without tf.data's autotuning. On one core, that thread delays
+             the end of each epoch, which would flatter the other systems
     default  two hosts, with the launcher's TLS
     whole    the same with whole_batches=True
 """
@@ -34,10 +35,15 @@ from tf_syncdist.cluster.remote import certificates
 _DATA_DIR = flags.DEFINE_string("data_dir", None, "MNIST's IDX files; by default, a download.")
 _IMAGES = flags.DEFINE_integer("images", 4000, "Number of images.", lower_bound=200)
 _EPOCHS = flags.DEFINE_integer("epochs", 6, "Number of epochs.", lower_bound=1)
+_COMPARED = flags.DEFINE_multi_enum("system", "whole", ["default", "whole"], "Runs beside plain.")
 _SEEDS = flags.DEFINE_integer("seeds", 3, "Turns of each system.", lower_bound=1)
 
 _SCRIPT = pathlib.Path(mnist_data.__file__).with_name("train_images.py")
-_SYSTEMS = {"plain": ["--nodistributed"], "default": [], "whole": ["--whole_batches"]}
+_SYSTEMS = {
+    "plain": ["--nodistributed", "--noautotune"],
+    "default": [],
+    "whole": ["--whole_batches"],
+}
 _SHAPE = (600, 800)
 _TIMEOUT_SECONDS = 3600
 
@@ -82,11 +88,12 @@ def main(argv: Sequence[str]) -> None:
     if reason := namespaces.why_not():
         sys.exit(f"This benchmark needs network namespaces, but {reason}.")
     quick.shrink(images=200, epochs=1, seeds=1)
+    systems = ["plain", *_COMPARED.value]
     accuracies, seconds = collections.defaultdict(list), collections.defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="benchmark_") as name:
         _write_images(pathlib.Path(name, "images"))
         for seed in range(_SEEDS.value):
-            for system in summary.in_turn([*_SYSTEMS], seed):
+            for system in summary.in_turn(systems, seed):
                 accuracy, took = _measure(pathlib.Path(name), system, seed)
                 print(f"seed {seed}, {system}: {took} s, {accuracy}", file=sys.stderr, flush=True)
                 accuracies[system].append(100 * accuracy)
@@ -98,7 +105,7 @@ def main(argv: Sequence[str]) -> None:
             f"{statistics.median(seconds['plain']) / statistics.median(seconds[system]):.2f}",
             summary.median_and_range(accuracies[system], ".1f"),
         ]
-        for system in _SYSTEMS
+        for system in systems
     ]
     print(summary.markdown(["system", "seconds", "speed-up", "accuracy (%)"], body))
 
