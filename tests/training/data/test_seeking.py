@@ -191,6 +191,7 @@ def reads_to_resume(name, layout, step, state):
 @pytest.fixture
 def without_prefetching(monkeypatch):
     """Makes the counts independent of the machine's speed."""
+    monkeypatch.setattr("tf_syncdist.training.data.training_input.WINDOW", 0)
     options = tf.data.Options()
     options.autotune.enabled = False
     options.experimental_optimization.apply_default_optimizations = False

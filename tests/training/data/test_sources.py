@@ -198,6 +198,12 @@ def test_repeated_batches_keep_the_steps_of_a_pass(count):
         assert examples(*(pieces[steps] for pieces in workers)) == list(range(count))
 
 
+def test_batches_of_fewer_examples_than_workers_keep_their_size():
+    data = Data.range(12).map(decode).batch(2)
+    workers = [read(worker_input(data, worker)).passes[0] for worker in range(WORKERS)]
+    assert [len(examples(step)) for step in zip(*workers, strict=True)] == [2] * 6
+
+
 def test_only_unequal_parts_drop_several_remainders():
     decodes = numbers().map(decode)
     sources = [decodes, decodes.filter(lambda n: n > 9), decodes.filter(lambda n: n > 9).repeat()]

@@ -17,7 +17,7 @@ from tf_syncdist.training.data.order.randomness import Randomness
 from tf_syncdist.training.data.sources import torch_loaders
 from tf_syncdist.training.data.sources.source_plan import SourcePlan, common_nodes
 from tf_syncdist.training.data.sources.source_planner import SourceLimits, plan_source
-from tf_syncdist.training.tf_internals import grain_datasets
+from tf_syncdist.training.tf_internals import adapter, grain_datasets
 from tf_syncdist.training.tf_internals.datasets import nodes
 
 
@@ -32,6 +32,9 @@ def choose_source_plan(
     is_of_keras = fit is not None and (fit.array_batches is not None or fit.is_python)
     has_rows = any(map(rows.has_batch_axis, tf.nest.flatten(dataset.element_spec)))
     if is_of_keras or sharding.is_per_worker(dataset) or not has_rows:
+        return None
+    # A batch with fewer examples than pieces would last for too few steps.
+    if (adapter.static_batch_size(dataset) or layout.pieces) < layout.pieces:
         return None
     steps = fit.steps_per_epoch if fit else None
     limits = SourceLimits(

@@ -7,10 +7,7 @@ import tensorflow as tf
 from tf_syncdist.training.data import input_warnings, peeking, sharding
 from tf_syncdist.training.data.batches import rows
 from tf_syncdist.training.data.batches.assignment import Assignment
-from tf_syncdist.training.data.input_plan import (
-    FitInput,
-    InputPlan,
-)
+from tf_syncdist.training.data.input_plan import FitInput, InputPlan
 from tf_syncdist.training.data.job_inputs import JobInputs, OpenInput
 from tf_syncdist.training.data.order.own_data import WorkerPart
 from tf_syncdist.training.data.sources import source_plan
@@ -77,10 +74,8 @@ class SourceInput:
     def _pieces_of_source(
         self, source: source_plan.SourcePlan, splitter: BatchSplitter
     ) -> tf.data.Dataset:
-        opened, part = (
-            self.opened,
-            WorkerPart(self.assignment.worker, self.assignment.num_workers),
-        )
+        opened = self.opened
+        part = WorkerPart(self.assignment.worker, self.assignment.num_workers)
         opened.check.compare()
         if source_plan.drops_own_remainders(source):
             self.job.controller.say_once(input_warnings.OWN_REMAINDERS)

@@ -46,6 +46,7 @@ def short_batch_of(plan: SourcePlan, batches: int, num_workers: int) -> ShortBat
         return ShortBatch(size, 0 if keeps_size else tf.int64.max)
     cycles = (batches - 1) // num_workers
     is_even = all(cut.block == 1 and not cut.owners for cut in cuts_of(plan))
+    is_even &= isinstance(plan, OwnNode)
     return ShortBatch(size, 0 if keeps_size else cycles, batches if is_even else None)
 
 
