@@ -7,7 +7,8 @@ model is small, so decoding limits the job, as it would beside a GPU. Each host 
 its aggregator shares. The time is that of `fit`, with tracing and validation. The systems take
 turns, with one seed per turn. The hosts need root.
 
-    plain    plain Keras on one host
+    plain    plain Keras on one host, without tf.data's autotuning. On one core, that thread delays
+             the end of each epoch, which would flatter the other systems
     default  two hosts, with the launcher's TLS
     whole    the same with whole_batches=True
 """
@@ -39,7 +40,7 @@ _SEEDS = flags.DEFINE_integer("seeds", 3, "Turns of each system.", lower_bound=1
 
 _SCRIPT = pathlib.Path(mnist_data.__file__).with_name("train_images.py")
 _SYSTEMS = {
-    "plain": ["--nodistributed"],
+    "plain": ["--nodistributed", "--noautotune"],
     "default": [],
     "whole": ["--whole_batches"],
 }
@@ -63,8 +64,6 @@ def _measure(folder: pathlib.Path, system: str, seed: int) -> tuple[float, float
     """Returns the validation accuracy and the seconds of one `fit`."""
     command = [sys.executable, str(_SCRIPT), f"--data_dir={folder / 'images'}", *_SYSTEMS[system]]
     command += ["--nocache", "--image_size=32", f"--epochs={_EPOCHS.value}", f"--seed={seed}"]
-    # On one core, tf.data's autotuning thread makes plain Keras wait for seconds after each epoch.
-    command.append("--noautotune")
     log, cores = folder / f"{system}-{seed}.log", sorted(os.sched_getaffinity(0))
     count = 1 if system == "plain" else 2
     with namespaces.Hosts(count, apart=True) as hosts:
@@ -80,7 +79,6 @@ def _measure(folder: pathlib.Path, system: str, seed: int) -> tuple[float, float
     found = re.search(r"validation accuracy (\S+) after (\S+) s", log.read_text())
     if has_failed or found is None:
         raise ClusterFailedError(f"{system} failed. Its log:\n{log.read_text()}")
-    print("ms per step:", *re.findall(r"(\d+)ms/step", log.read_text()), file=sys.stderr)
     return float(found[1]), float(found[2])
 
 
