@@ -54,7 +54,7 @@ def measure(
     """
     with (
         tempfile.TemporaryDirectory(prefix="benchmark_") as directory,
-        namespaces.Hosts(case.hosts, case.gbps, apart=True) as hosts,
+        namespaces.Hosts(case.hosts, case.gbps) as hosts,
     ):
         if case.begins_thin:
             hosts.limit(case.slow_host, case.gbps / cases.SLOWNESS)
@@ -117,8 +117,7 @@ class _Job:
         self, host: int, command: Sequence[str], task: str, index: int, config: str
     ) -> subprocess.Popen[bytes]:
         environment = _ENVIRONMENT | self._credentials | {"TF_CONFIG": config}
-        # Entering the host's mount namespace resets the working directory.
-        command = ["env", f"--chdir={_ROOT}", sys.executable, "-m", *command]
+        command = [sys.executable, "-m", *command]
         return self._hosts.start(host, command, self._log_file(task, index), environment, _ROOT)
 
     @contextlib.contextmanager

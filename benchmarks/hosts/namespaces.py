@@ -1,4 +1,4 @@
-"""Hosts on one machine: network namespaces with links of limited bandwidth to a switch.
+"""The emulated hosts of all benchmarks: network and PID namespaces, with links to a switch.
 
     with Hosts(3, gbps=0.3) as hosts:
         logs = [directory / f"worker_{i}.log" for i in range(3)]
@@ -8,16 +8,15 @@
         workers[1].wait(60)
         print(logs[1].read_text())
 
-Needs root, `ip` and `tc` (package iproute2). Only the hosts can reach each other. A strategy has to
-be given `insecure=True`, since the addresses are not those of loopback. It must not use "auto" as
-transport unless the hosts are `apart`, because their processes share this machine's memory.
+Needs root, `ip` and `tc` (package iproute2). Only the hosts can reach each other. A job needs
+`common.credentials` or `insecure=True`, and should keep the default transport. As on real hosts, a
+worker then shares memory with its own aggregator, and uses TCP for the others.
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import ctypes
 import json
 import os
 import pathlib
@@ -28,13 +27,18 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 
 from benchmarks.common import links
+from benchmarks.hosts import delay
 
 MOST_HOSTS = 250
 DEVICE = "eth0"
 _SWITCH_DEVICE = "sw0"
 # Every host has all ports to itself. Further workers of a host have the next ones.
 PORTS = {"ps": 4999, "worker": 5000}
-_CLONE_NEWNET = 0x40000000
+_NETWORK = "198.18.0"
+# The default of Linux. Some machines have another, which would change the results.
+_CONGESTION_CONTROL = "cubic"
+# The token bucket would split a larger frame, which multiplies the work of a delayed cable.
+_DELAYED_FRAME_BYTES = 60_000
 _KILL_SECONDS = 20.0
 _POLL_SECONDS = 0.01
 
@@ -51,12 +55,12 @@ def why_not() -> str:
     return reason
 
 
-def enter(namespace: str) -> None:
-    """Moves the calling thread, and the threads it starts later, to a `Hosts.file_of` namespace."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    with pathlib.Path(namespace).open() as file:
-        if libc.setns(file.fileno(), _CLONE_NEWNET):
-            raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {namespace}")
+def send_signal(pids: Sequence[int], number: int) -> None:
+    """Sends a signal to those of a host's processes that still exist."""
+    # `nsenter` stops itself when it sees a stopped child, so parents stop first and continue last.
+    for pid in sorted(pids, reverse=number == signal.SIGCONT):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 class Hosts:
@@ -66,18 +70,26 @@ class Hosts:
         count: How many, `MOST_HOSTS` at most.
         gbps: Bandwidth of each host's link in each direction, in 10^9 bits per second; 0 is without
             limit.
-        apart: Whether each host has process numbers of its own, so that only processes of the same
-            host share memory.
+        apart: Whether each host has its own PID namespace. Without one, all hosts share memory,
+            but `start` returns the command's own process, to which a test can send signals.
         mtu: Maximum packet size in bytes.
+        rtt_ms: The round-trip time between any two hosts, in milliseconds.
 
     Attributes:
         addresses: The IP address of each host.
     """
 
     def __init__(
-        self, count: int, gbps: float = 0.0, apart: bool = False, mtu: int = links.MTU
+        self,
+        count: int,
+        gbps: float = 0.0,
+        apart: bool = True,
+        mtu: int = links.MTU,
+        rtt_ms: float = 0.0,
     ) -> None:
-        self.addresses = [f"198.18.0.{number + 1}" for number in range(count)]
+        self.addresses = [f"{_NETWORK}.{number + 1}" for number in range(count)]
+        self._mtu, self._rtt_seconds = mtu, rtt_ms / 1000
+        self._cables: list[subprocess.Popen[bytes]] = []
         # Who looks at `ip netns` can tell whose they are.
         self._id = f"tfsd-{os.getpid()}-{uuid.uuid4().hex[:6]}"
         self._switch = f"{self._id}-switch"
@@ -92,15 +104,10 @@ class Hosts:
             size, switch = ("mtu", str(mtu)), ("ip", "-n", self._switch, "link")
             links.run(*switch, "add", "name", _SWITCH_DEVICE, *size, "type", "bridge")
             links.run(*switch, "set", _SWITCH_DEVICE, "up")
-            for host, address in enumerate(self.addresses):
-                name, port = self._namespace(host), _port(host)
-                self._add_namespace(name)
-                peer = ("peer", "name", DEVICE, *size, "netns", name)
-                links.run(*switch, "add", port, *size, "type", "veth", *peer)
-                links.run(*switch, "set", port, "master", _SWITCH_DEVICE, "up")
-                links.run("ip", "-n", name, "address", "add", f"{address}/24", "dev", DEVICE)
-                links.run("ip", "-n", name, "link", "set", DEVICE, "up")
-                links.run("ip", "-n", name, "link", "set", "lo", "up")
+            for host in range(count):
+                self._add_namespace(self._namespace(host))
+                self._add_cable(host)
+                self._configure(host)
                 self.limit(host, gbps)
                 if apart:
                     self._set_apart(host)
@@ -116,8 +123,8 @@ class Hosts:
 
     def limit(self, host: int, gbps: float, burst_bytes: int = links.BURST_BYTES) -> None:
         """Sets the bandwidth of a host's link in each direction; 0 is without limit."""
-        links.limit(_port(host), gbps, self._switch, burst_bytes)
-        links.limit(DEVICE, gbps, self._namespace(host), burst_bytes)
+        for device, namespace in self._ends(host):
+            links.limit(device, gbps, namespace, burst_bytes, self._rtt_seconds)
 
     def tf_config(
         self, index: int, task: str = "worker", has_ps: bool = False, workers: int = 1
@@ -159,8 +166,7 @@ class Hosts:
         own = {"TF_CONFIG": self.tf_config(host), **(environment or {})}
         with log.open("ab") as file:
             process = subprocess.Popen(
-                [*self._prefix(host), *command],
-                cwd=directory,
+                [*self.prefix(host, directory), *command],
                 env={**os.environ, **own},
                 stdin=subprocess.DEVNULL,
                 stdout=file,
@@ -170,6 +176,19 @@ class Hosts:
             )
         self._processes.append((host, process))
         return process
+
+    def prefix(self, host: int, directory: pathlib.Path | None = None) -> list[str]:
+        """Returns the words that run a command on a host, by default in the current directory."""
+        # Entering a mount namespace resets the working directory.
+        change_directory = ["env", f"--chdir={pathlib.Path(directory or '.').absolute()}"]
+        if host not in self._first_pids:
+            return ["ip", "netns", "exec", self._namespace(host), *change_directory]
+        target = f"--target={self.init_pid(host)}"
+        return ["nsenter", target, "--net", "--pid", "--mount", *change_directory]
+
+    def init_pid(self, host: int) -> int:
+        """Returns the first process of a host, for `entering.fork_into`."""
+        return self._first_pids[host]
 
     def file_of(self, host: int) -> str:
         """Returns the file by which a process can enter a host's network namespace."""
@@ -188,14 +207,21 @@ class Hosts:
         self.cut(host)
         self._end_processes(host)
 
+    def reboot(self, host: int) -> None:
+        """Reconnects a host after `kill`, so that it can start processes again."""
+        if self._first_pids.pop(host, None):
+            self._set_apart(host)
+        self.heal(host)
+
     def signal(self, host: int, number: int) -> None:
         """Sends a signal to all processes of a host, such as SIGSTOP and SIGCONT."""
-        for pid in self.pids(host):
-            os.kill(pid, number)
+        send_signal(self.pids(host), number)
 
     def close(self) -> None:
         """Ends all processes and removes the hosts. May be called twice."""
         with _uninterrupted():
+            while self._cables:
+                self._cables.pop().communicate(timeout=_KILL_SECONDS)
             while self._namespaces:
                 name = self._namespaces[-1]
                 if name != self._switch:
@@ -209,7 +235,7 @@ class Hosts:
     def _set_apart(self, host: int) -> None:
         """Gives a host process numbers of its own, which last as long as its first process."""
         inner = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "sleep", "infinity"]
-        self._processes.append((host, subprocess.Popen([*self._prefix(host), *inner])))
+        self._processes.append((host, subprocess.Popen([*self.prefix(host), *inner])))
         deadline = time.monotonic() + _KILL_SECONDS
         while time.monotonic() < deadline:
             for pid in self.pids(host):
@@ -221,11 +247,34 @@ class Hosts:
             time.sleep(_POLL_SECONDS)
         raise RuntimeError("no process with a number of its own could be started")
 
-    def _prefix(self, host: int) -> list[str]:
-        """Returns what is put in front of a command to run it on a host."""
-        if host in self._first_pids:
-            return ["nsenter", f"--target={self._first_pids[host]}", "--net", "--pid", "--mount"]
-        return ["ip", "netns", "exec", self._namespace(host)]
+    def _add_cable(self, host: int) -> None:
+        # A round trip crosses two cables twice. With two hosts, one relay can do all the waiting.
+        fraction = host / 2 if len(self.addresses) == 2 else 1 / 4
+        if not fraction * self._rtt_seconds:
+            peer = ("peer", "name", DEVICE, "netns", self._namespace(host))
+            links.run("ip", "-n", self._switch, "link", "add", _port(host), "type", "veth", *peer)
+            return
+        first, second = (f"tfsd{uuid.uuid4().hex[:8]}" for _ in range(2))
+        self._cables.append(delay.connect(first, second, fraction * self._rtt_seconds))
+        for tap, (device, namespace) in zip((first, second), self._ends(host), strict=True):
+            links.run("ip", "link", "set", tap, "netns", namespace, "name", device)
+
+    def _configure(self, host: int) -> None:
+        sizes = ["mtu", str(self._mtu)]
+        if self._rtt_seconds:
+            sizes += ["gso_max_size", str(_DELAYED_FRAME_BYTES)]
+        port = (_port(host), *sizes, "master", _SWITCH_DEVICE)
+        links.run("ip", "-n", self._switch, "link", "set", *port, "up")
+        ip, address = ("ip", "-n", self._namespace(host)), self.addresses[host]
+        links.run(*ip, "address", "add", f"{address}/24", "dev", DEVICE)
+        links.run(*ip, "link", "set", DEVICE, *sizes, "up")
+        links.run(*ip, "link", "set", "lo", "up")
+        route = (f"{_NETWORK}.0/24", "dev", DEVICE, "src", address)
+        links.run(*ip, "route", "replace", *route, "congctl", _CONGESTION_CONTROL)
+
+    def _ends(self, host: int) -> list[tuple[str, str]]:
+        """Returns the device and the namespace at each end of a host's cable."""
+        return [(_port(host), self._switch), (DEVICE, self._namespace(host))]
 
     def _namespace(self, host: int) -> str:
         return f"{self._id}-{host}"

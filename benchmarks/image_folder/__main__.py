@@ -26,11 +26,10 @@ import numpy as np
 import tensorflow as tf
 from absl import app, flags
 
-from benchmarks.common import quick, summary
+from benchmarks.common import credentials, quick, summary
 from benchmarks.common.processes import ClusterFailedError
 from benchmarks.hosts import namespaces
 from examples import mnist_data
-from tf_syncdist.cluster.remote import certificates
 
 _DATA_DIR = flags.DEFINE_string("data_dir", None, "MNIST's IDX files; by default, a download.")
 _IMAGES = flags.DEFINE_integer("images", 4000, "Number of images.", lower_bound=200)
@@ -66,11 +65,8 @@ def _measure(folder: pathlib.Path, system: str, seed: int) -> tuple[float, float
     command += ["--nocache", "--image_size=32", f"--epochs={_EPOCHS.value}", f"--seed={seed}"]
     log, cores = folder / f"{system}-{seed}.log", sorted(os.sched_getaffinity(0))
     count = 1 if system == "plain" else 2
-    with namespaces.Hosts(count, apart=True) as hosts:
-        environment = {"CUDA_VISIBLE_DEVICES": "-1", "TF_SYNCDIST_TOKEN": certificates.token()}
-        for variable, data in certificates.make(hosts.addresses).items():
-            (folder / variable).write_bytes(data)
-            environment[variable] = str(folder / variable)
+    with namespaces.Hosts(count) as hosts:
+        environment = {"CUDA_VISIBLE_DEVICES": "-1", **credentials.create(hosts.addresses, folder)}
         processes = []
         for host in range(count):
             pinned = ["taskset", "-c", str(cores[host % len(cores)]), *command]

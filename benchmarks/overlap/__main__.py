@@ -1,14 +1,19 @@
-"""Measures the step time of `fit` and of a tuned PyTorch DDP on the same links.
+"""Measures the step time of `fit` and of tuned peers on the same links.
 
     python -m benchmarks.overlap --json_out=overlap.json
 
-Two hosts are network namespaces with one core each, so it needs root. In each turn, all systems
-train at each rate of --mbps. Before the turns, DDP's bucket size is tuned for each rate, and the
-default adapts its schedule. benchmarks/README.md has the method.
+Two emulated hosts have one core each, so it needs root. In each turn, all systems train at each
+rate of --mbps. Before the turns, the peers are tuned for each rate, and the default adapts its
+schedule. benchmarks/README.md has the method. The systems are:
 
-A system is `ddp`, which runs the same Keras layers on PyTorch without TLS, or `ours`, which uses
-the launcher's TLS, with any of these suffixes:
+    ddp                   PyTorch DDP with the same Keras layers, without TLS
+    mwms                  MultiWorkerMirroredStrategy with legacy Keras, without TLS
+    plain, torch, legacy  Keras 3, PyTorch and legacy Keras with the whole batch on one host
+    ours                  SyncReplicasStrategy with the launcher's TLS
 
+`ours` takes any of these suffixes:
+
+    +insecure           no TLS
     +xla                jit_compile=True
     +fifo, +priority    FifoPropagation(), PriorityPropagation()
     +serial             FifoPropagation(overlap=False), with which XLA compiles a single segment
@@ -20,7 +25,6 @@ the launcher's TLS, with any of these suffixes:
 import contextlib
 import importlib.util
 import itertools
-import math
 import pathlib
 import sys
 from collections.abc import Sequence
@@ -29,14 +33,15 @@ from absl import app, flags
 
 from benchmarks.common import quick, summary
 from benchmarks.hosts import namespaces
-from benchmarks.overlap import table
+from benchmarks.overlap import systems, table
 from benchmarks.overlap.jobs import Jobs
 from benchmarks.time_to_accuracy.results import Results, Row, select
 
-_MODELS = flags.DEFINE_list("models", "transformer,vgg,mobilenet", "Also: resnet50, mlp.")
+_MODELS = flags.DEFINE_list("models", "transformer,vgg,mobilenet", f"Of {[*table.MODELS]}.")
 _SYSTEMS = flags.DEFINE_list("systems", "ours,ddp", "See above.")
 _MBPS = flags.DEFINE_list("mbps", "0,100", "Link rates in whole Mb/s; 0 is unlimited.")
 flags.register_validator("mbps", lambda v: v and all(map(str.isdecimal, v)), "Use integers.")
+_RTT_MS = flags.DEFINE_float("rtt_ms", 0, "Round-trip time of the link.", 0, 1000)
 _BUCKETS = flags.DEFINE_multi_float(
     "bucket_mb", [0.1, 0.5, 2, 25], "A bucket size that DDP tries.", lower_bound=0.001
 )
@@ -46,43 +51,51 @@ _CHECKOUT = flags.DEFINE_string("checkout", "", "Another checkout, for `ours+che
 _TIMEOUT_SECONDS = flags.DEFINE_float("timeout_seconds", 3600, "Deadline for one model.")
 _JSON_OUT = flags.DEFINE_string("json_out", None, "Result file; an existing one is resumed.")
 
-_SUFFIXES = {"xla", "fifo", "serial", "priority", "clipnorm", "scaled", "unknown", "checkout"}
 _TUNING_STEPS, _WARM_UP_TURNS = 2, 2
+# One TCP connection cannot fill a link with a long round trip.
+_CONNECTIONS_WITH_DELAY = (1, 4, 8)
+# Its default of 0 sends all gradients at once, and 1 overlaps them with the backward pass.
+_MWMS_BUCKETS_MB = (0, 1)
 
 
-def _tune_ddp(jobs: Jobs, mbps: int) -> Row:
-    """Tries each bucket size twice, and returns the options of the fastest trial."""
-    seconds = dict.fromkeys(_BUCKETS.value, math.inf)
-    for size in [*seconds, *reversed(seconds)]:
-        trial = jobs.train("ddp", mbps, bucket_mb=size, steps=_TUNING_STEPS)
-        seconds[size] = min(seconds[size], trial["seconds"])
-    for size, best in seconds.items():
-        print(f"  buckets of {size:g} MB: {1000 * best:.0f} ms", file=sys.stderr)
-    return {"bucket_mb": min(seconds, key=seconds.__getitem__), "steps": _STEPS.value}
+def _tune(jobs: Jobs, system: str, mbps: int, candidates: Sequence[Row]) -> Row:
+    """Tries each candidate's options twice, and returns those of the fastest trial."""
+    trials = []
+    for options in [*candidates, *reversed(candidates)]:
+        seconds = jobs.train(system, mbps, **options, steps=_TUNING_STEPS)["seconds"]
+        print(f"  {options}: {1000 * seconds:.0f} ms", file=sys.stderr)
+        trials.append((seconds, options))
+    return min(trials, key=lambda trial: trial[0])[1]
 
 
 def _prepare(jobs: Jobs, system: str, mbps: int) -> Row:
     """Warms up or tunes a system on a link, and returns the options for its turns."""
     if system == "ddp":
-        return _tune_ddp(jobs, mbps)
-    for _ in range(_WARM_UP_TURNS):
+        counts = _CONNECTIONS_WITH_DELAY if _RTT_MS.value else (1,)
+        grid = [{"bucket_mb": size, "connections": n} for size in _BUCKETS.value for n in counts]
+        return _tune(jobs, system, mbps, grid)
+    if system == "mwms":
+        return _tune(jobs, system, mbps, [{"bucket_mb": size} for size in _MWMS_BUCKETS_MB])
+    for _ in range(_WARM_UP_TURNS if system.startswith("ours") else 1):
         jobs.train(system, mbps)
     return {}
 
 
 def _measure(model: str, results: Results) -> None:
-    systems, missing = _SYSTEMS.value, []
+    names, missing = _SYSTEMS.value, []
     for turn, mbps in itertools.product(range(_TURNS.value), map(int, _MBPS.value)):
         key = {"benchmark": table.BENCHMARK, "model": model, "turn": turn, "mbps": mbps}
+        key["rtt_ms"] = _RTT_MS.value
         # All systems repeat an incomplete turn, because the table compares them within turns.
-        if not all(select(results.rows, **key, system=system) for system in systems):
-            missing += [key | {"system": system} for system in summary.in_turn(systems, turn)]
+        if not all(select(results.rows, **key, system=system) for system in names):
+            missing += [key | {"system": system} for system in summary.in_turn(names, turn)]
     worker_flags = [f"--model={model}", f"--steps={_STEPS.value}"]
     worker_flags.append(f"--checkout={pathlib.Path(_CHECKOUT.value).resolve()}")
     with contextlib.ExitStack() as stack:
-        jobs, options = Jobs(stack, worker_flags, _TIMEOUT_SECONDS.value), {}
+        jobs, options = Jobs(stack, worker_flags, _RTT_MS.value, _TIMEOUT_SECONDS.value), {}
         for system, mbps in dict.fromkeys((key["system"], key["mbps"]) for key in missing):
-            print(f"{model}, {table.link(mbps)}: preparing {system} ...", file=sys.stderr)
+            link = table.link(mbps, _RTT_MS.value)
+            print(f"{model}, {link}: preparing {system} ...", file=sys.stderr)
             options[system, mbps] = _prepare(jobs, system, mbps)
         for key in missing:
             system, mbps = key["system"], key["mbps"]
@@ -95,12 +108,12 @@ def _check_flags() -> None:
         raise app.UsageError(f"--models must be among {[*table.MODELS]}. Received: {unknown}.")
     for system in _SYSTEMS.value:
         base, *suffixes = system.split("+")
-        if system != "ddp" and (base != "ours" or not _SUFFIXES.issuperset(suffixes)):
+        if system not in systems.BASES and (base != "ours" or {*suffixes} - systems.SUFFIXES):
             raise app.UsageError(f"--help lists the values of --systems. Received: {system}.")
         if "checkout" in suffixes and not _CHECKOUT.value:
             raise app.UsageError(f"{system} needs --checkout.")
-        if system == "ddp" and not importlib.util.find_spec("torch"):
-            raise app.UsageError("The system ddp needs torch. Install it, or pass --systems=ours.")
+        if not importlib.util.find_spec(module := systems.base_of(system).module):
+            raise app.UsageError(f"{system} needs {module}. Install it, or pass --systems=ours.")
 
 
 def main(argv: Sequence[str]) -> None:

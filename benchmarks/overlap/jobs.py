@@ -12,54 +12,66 @@ from collections.abc import Sequence
 from benchmarks.common import credentials
 from benchmarks.common.turns import TurnProcess
 from benchmarks.hosts import namespaces
+from benchmarks.overlap import systems
 from benchmarks.time_to_accuracy.results import Row
 
 _HOSTS = 2
+_ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 
 class Jobs:
     """One model's jobs on two hosts. Each starts at its first use, and ends with `stack`."""
 
     def __init__(
-        self, stack: contextlib.ExitStack, worker_flags: Sequence[str], timeout_seconds: float
+        self,
+        stack: contextlib.ExitStack,
+        worker_flags: Sequence[str],
+        rtt_ms: float,
+        timeout_seconds: float,
     ) -> None:
         self._stack, self._worker_flags = stack, worker_flags
         self._give_up_at = time.time() + timeout_seconds
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="benchmark_"))
         self._directory = pathlib.Path(directory)
-        self._hosts = stack.enter_context(namespaces.Hosts(_HOSTS))
-        self._environment = credentials.create(self._hosts.addresses, self._directory)
+        self._hosts = stack.enter_context(namespaces.Hosts(_HOSTS, rtt_ms=rtt_ms))
+        self._credentials = credentials.create(self._hosts.addresses, self._directory)
         self._ports = itertools.count(5000, 100)
         self._workers: dict[str, list[TurnProcess]] = {}
 
-    def train(self, system: str, mbps: float, **ddp_options: float) -> Row:
+    def train(self, system: str, mbps: float, **options: float) -> Row:
         """Trains for one turn, and returns the mean step time and the size of the gradients."""
         for host in range(_HOSTS):
             self._hosts.limit(host, mbps / 1000)
-        # The default adapts its schedule to the link, so each link needs its own job.
-        adapts = not {"ddp", "fifo", "serial", "priority"} & set(system.split("+"))
-        name = f"{system} at {mbps:g} Mbps" if adapts else system
+        name, worker_flags = system, [*self._worker_flags, f"--system={system}"]
+        if system == "mwms":
+            # Its bucket size is fixed when a process creates the strategy.
+            name += f" with {options['bucket_mb']:g} MB"
+            worker_flags.append(f"--pack_mb={options['bucket_mb']}")
+        elif system.startswith("ours") and systems.FIXED_SCHEDULES.isdisjoint(system.split("+")):
+            # The default adapts its schedule to the link, so each link needs its own job.
+            name += f" at {mbps:g} Mbps"
         if name not in self._workers:
-            self._workers[name] = self._start(name, system)
+            self._workers[name] = self._start(name, system, worker_flags)
         for worker in self._workers[name]:
-            worker.send(json.dumps(ddp_options))
+            worker.send(json.dumps(options))
         deadline = time.monotonic() + self._give_up_at - time.time()
         answers = [worker.receive(deadline) for worker in self._workers[name]]
         return answers[0] | {"seconds": statistics.mean(answer["seconds"] for answer in answers)}
 
-    def _start(self, name: str, system: str) -> list[TurnProcess]:
-        port, workers = next(self._ports), []
-        cluster = {"worker": [f"{address}:{port}" for address in self._hosts.addresses]}
-        for index in range(_HOSTS):
+    def _start(self, name: str, system: str, worker_flags: Sequence[str]) -> list[TurnProcess]:
+        port, count, workers = next(self._ports), systems.num_hosts(system), []
+        cluster = {"worker": [f"{address}:{port}" for address in self._hosts.addresses[:count]]}
+        environment = {} if "+insecure" in system else self._credentials
+        for index in range(count):
             config = {"cluster": cluster, "task": {"type": "worker", "index": index}}
-            namespace = self._hosts.file_of(index)
             worker = TurnProcess(
                 f"{name}, worker {index}",
                 "benchmarks.overlap.worker",
-                [*self._worker_flags, f"--system={system}", f"--namespace={namespace}"],
+                worker_flags,
                 self._directory,
                 self._give_up_at,
-                self._environment | {"TF_CONFIG": json.dumps(config), "PYTHONHASHSEED": "0"},
+                environment | {"TF_CONFIG": json.dumps(config), "PYTHONHASHSEED": "0"},
+                self._hosts.prefix(index, _ROOT),
             )
             self._stack.callback(worker.kill)
             workers.append(worker)

@@ -1,8 +1,14 @@
 """The models of the overlap benchmark, for any Keras backend, each with one global batch."""
 
-import keras
+import importlib
+import math
+import os
+
 import numpy as np
-from keras import layers
+
+IS_LEGACY = os.environ.get("TF_USE_LEGACY_KERAS") == "1"
+keras = importlib.import_module("tf_keras" if IS_LEGACY else "keras")
+layers = keras.layers
 
 CLASSES = 10
 
@@ -36,6 +42,14 @@ def _mlp() -> keras.Model:
     return keras.Sequential([keras.Input((512,)), *hidden, layers.Dense(CLASSES)])
 
 
+def _dense(megabytes: int) -> keras.Model:
+    """Returns a model that hardly computes, so it shows what a fast GPU would wait for."""
+    depth = 8
+    width = math.isqrt(megabytes * 10**6 // (4 * depth))
+    hidden = [layers.Dense(width, "tanh") for _ in range(depth)]
+    return keras.Sequential([keras.Input((width,)), *hidden])
+
+
 # Each model's function, and its global batch size.
 _MODELS = {
     "vgg": (_vgg, 96),
@@ -43,7 +57,14 @@ _MODELS = {
     "mobilenet": (lambda: _application(keras.applications.MobileNet, alpha=0.5), 64),
     "resnet50": (lambda: _application(keras.applications.ResNet50), 32),
     "mlp": (_mlp, 128),
+    "dense25": (lambda: _dense(25), 2),
+    "dense100": (lambda: _dense(100), 2),
 }
+
+
+def uses_sgd(name: str) -> bool:
+    """Returns whether Adam's update would take longer than the model's own computation."""
+    return name.startswith("dense")
 
 
 def build(name: str) -> tuple[keras.Model, np.ndarray, np.ndarray]:

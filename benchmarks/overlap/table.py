@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from benchmarks.common import summary
+from benchmarks.overlap import systems
 from benchmarks.time_to_accuracy.results import Row, select
 
 BENCHMARK = "overlap"
@@ -12,26 +13,30 @@ MODELS = {
     "mobilenet": "MobileNet",
     "resnet50": "ResNet-50",
     "mlp": "MLP",
+    "dense25": "dense layers",
+    "dense100": "dense layers",
 }
 _LABELS = {
-    "ours": "default",
+    **{name: base.label for name, base in systems.BASES.items()},
+    "ours+insecure": "`insecure=True`",
     "ours+xla": "default, XLA",
     "ours+fifo": "`FifoPropagation()`",
     "ours+priority": "`PriorityPropagation()`",
-    "ddp": "PyTorch DDP",
 }
 _HEAD = ["model", "link", "system", "ms per step (range)", "time / default's (range)"]
 
 
-def link(mbps: int) -> str:
-    return f"{mbps} Mb/s" if mbps else "unlimited"
+def link(mbps: int, rtt_ms: float) -> str:
+    rate = f"{mbps} Mb/s" if mbps else "unlimited"
+    return f"{rate}, {rtt_ms:g} ms" if rtt_ms else rate
 
 
 def table(rows: Sequence[Row]) -> str:
-    rows, body = select(rows, benchmark=BENCHMARK), []
-    for model, mbps in dict.fromkeys((row["model"], row["mbps"]) for row in rows):
-        measured = select(rows, model=model, mbps=mbps)
-        labels = [f"{MODELS[model]}, {measured[0]['megabytes']:.0f} MB", link(mbps)]
+    rows, body = [{"rtt_ms": 0} | row for row in select(rows, benchmark=BENCHMARK)], []
+    cases = dict.fromkeys((row["model"], row["mbps"], row["rtt_ms"]) for row in rows)
+    for model, mbps, rtt_ms in cases:
+        measured = select(rows, model=model, mbps=mbps, rtt_ms=rtt_ms)
+        labels = [f"{MODELS[model]}, {measured[0]['megabytes']:.0f} MB", link(mbps, rtt_ms)]
         for system in dict.fromkeys(row["system"] for row in measured):
             defaults = [] if system == "ours" else select(measured, system="ours")
             body.append([*labels, *_cells(system, select(measured, system=system), defaults)])
@@ -42,8 +47,10 @@ def table(rows: Sequence[Row]) -> str:
 def _cells(system: str, turns: Sequence[Row], defaults: Sequence[Row]) -> list[str]:
     label = _LABELS.get(system, system)
     # A resumed measurement tunes again, and may choose another size.
-    if sizes := sorted({turn["bucket_mb"] for turn in turns if "bucket_mb" in turn}):
+    if sizes := sorted({turn["bucket_mb"] for turn in turns if turn.get("bucket_mb")}):
         label += f", {' or '.join(f'{size:g}' for size in sizes)} MB buckets"
+    if (connections := max(turn.get("connections", 1) for turn in turns)) > 1:
+        label += f", {connections} connections"
     ratios = [
         turn["seconds"] / default["seconds"]
         for turn in turns

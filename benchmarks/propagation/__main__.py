@@ -50,11 +50,13 @@ from typing import Any
 
 from absl import app, flags
 
-from benchmarks.common import links, processes, quick
+from benchmarks.common import processes, quick
+from benchmarks.hosts import namespaces
 from benchmarks.propagation import clock
 from benchmarks.propagation import job as propagation_job
 from benchmarks.propagation import rows as propagation_rows
 from benchmarks.propagation.models import MODELS, Model
+from benchmarks.propagation.network import Network
 
 _NUM_WORKERS = flags.DEFINE_integer("num_workers", 2, "Workers.", lower_bound=2)
 _NUM_SHARDS = flags.DEFINE_integer("num_shards", 1, "Processes of the aggregator.", lower_bound=1)
@@ -147,15 +149,17 @@ class Configuration:
 
 
 @contextlib.contextmanager
-def _network() -> Iterator[links.Network]:
+def _network() -> Iterator[Network]:
     """Makes the links, and removes them."""
-    reason = "--limiter=bucket" if _LIMITER.value == "bucket" else links.why_not()
+    reason = "--limiter=bucket" if _LIMITER.value == "bucket" else namespaces.why_not()
     if reason and _LIMITER.value == "tc":
         raise app.UsageError(f"Expected links that can be limited, but {reason}.")
     if reason:
         _say(f"the transport limits itself: {reason}")
-    with links.Network(0 if reason else _NUM_WORKERS.value) as network:
-        yield network
+        yield Network(None)
+        return
+    with namespaces.Hosts(_NUM_WORKERS.value + 1) as hosts:
+        yield Network(hosts)
 
 
 def _configurations() -> list[Configuration]:
@@ -182,7 +186,7 @@ def _bandwidths(model: Model, compute_seconds: float) -> list[float]:
 
 def _measure(
     configuration: Configuration,
-    network: links.Network,
+    network: Network,
     schedule: clock.Schedule,
     compute_seconds: dict[str, float],
 ) -> tuple[list[Row], int, str]:
@@ -212,14 +216,14 @@ def _measure(
         f"--compute_seconds={_COMPUTE_SECONDS.value}",
         f"--batch_size={_BATCH_SIZE.value}",
         f"--credit_bytes={_CREDIT_BYTES.value}",
-        f"--has_bucket={'false' if network.cables else 'true'}",
+        f"--has_bucket={'false' if network.hosts else 'true'}",
     ]
     rows: list[Row] = []
     job = propagation_job.Job(
         worker_flags,
         _NUM_WORKERS.value,
         _NUM_SHARDS.value,
-        network.cables,
+        network.hosts,
         _TIMEOUT_SECONDS.value,
     )
     with job:
@@ -245,7 +249,7 @@ def _row(
     gbps: float,
     compute_seconds: float,
     phase: propagation_job.Phase,
-    network: links.Network,
+    network: Network,
 ) -> Row:
     """Returns what was measured of a configuration at one bandwidth."""
     measured = phase.step_seconds[_WARMUP_STEPS.value :]
@@ -264,7 +268,7 @@ def _row(
         "chain_seconds": statistics.median(chains) if chains else None,
         "cpu_seconds": phase.cpu_seconds,
         "link_gbps": network.measured.get(gbps),
-        "limiter": "tc" if network.cables else "bucket",
+        "limiter": "tc" if network.hosts else "bucket",
         "compute": _COMPUTE.value,
         "workers": _NUM_WORKERS.value,
         "shards": _NUM_SHARDS.value,
@@ -273,7 +277,7 @@ def _row(
     }
 
 
-def _measure_all(network: links.Network) -> tuple[list[Row], list[str]]:
+def _measure_all(network: Network) -> tuple[list[Row], list[str]]:
     """Returns the rows of all configurations, and what failed."""
     configurations = _configurations()
     cases = len(configurations) * len(_GBPS.value or _RATIOS.value)

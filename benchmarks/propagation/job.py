@@ -11,8 +11,10 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from benchmarks.common import links, processes
+from benchmarks.common import processes
+from benchmarks.hosts.namespaces import Hosts
 
+_ROOT = pathlib.Path(__file__).resolve().parents[2]
 _POLL_SECONDS = 0.02
 # Workers print their stacks before they are killed.
 _WORKER_TIMEOUT_SHARE = 0.9
@@ -41,7 +43,7 @@ class Job:
         flags: Flags of the workers.
         num_workers: How many workers.
         num_shards: How many processes the service has.
-        cables: A link for each worker, or none.
+        hosts: One for each worker and a last one for the service, or `None` for loopback.
         timeout_seconds: How long all of it may take.
     """
 
@@ -50,18 +52,19 @@ class Job:
         flags: Sequence[str],
         num_workers: int,
         num_shards: int,
-        cables: Sequence[links.Link],
+        hosts: Hosts | None,
         timeout_seconds: float,
     ) -> None:
         self._timeout_seconds = timeout_seconds
         self._deadline = time.monotonic() + timeout_seconds
         self._phases = 0
+        self._hosts = hosts
         self._tasks: list[processes.Task] = []
         self._workers: list[processes.Task] = []
         self._temporary = tempfile.TemporaryDirectory(prefix="benchmark_")
         self._directory = pathlib.Path(self._temporary.name)
         try:
-            self._start(flags, num_workers, num_shards, cables)
+            self._start(flags, num_workers, num_shards, hosts)
         except BaseException:
             self.close()
             raise
@@ -77,9 +80,9 @@ class Job:
         flags: Sequence[str],
         num_workers: int,
         num_shards: int,
-        cables: Sequence[links.Link],
+        hosts: Hosts | None,
     ) -> None:
-        host = cables[0].address if cables else "127.0.0.1"
+        host = hosts.addresses[-1] if hosts else "127.0.0.1"
         addresses = processes.free_addresses(num_workers + num_shards)
         shards = [f"{host}:{a.rpartition(':')[2]}" for a in addresses[num_workers:]]
         cluster = {"worker": addresses[:num_workers], "ps": shards}
@@ -92,7 +95,9 @@ class Job:
                 f"--max_seconds={self._timeout_seconds}",
             ]
             module = "tf_syncdist.aggregator"
-            self._add(processes.start(module, "ps", index, cluster, arguments, self._directory))
+            prefix = hosts.prefix(num_workers, _ROOT) if hosts else ()
+            task = processes.start(module, "ps", index, cluster, arguments, self._directory, prefix)
+            self._add(task)
         for index in range(num_workers):
             arguments = [
                 *flags,
@@ -100,7 +105,7 @@ class Job:
                 f"--give_up_at={give_up_at}",
                 f"--result_file={self._directory / f'worker_{index}.json'}",
             ]
-            prefix = cables[index].prefix if cables else ()
+            prefix = hosts.prefix(index, _ROOT) if hosts else ()
             module = "benchmarks.propagation.worker"
             task = processes.start(
                 module, "worker", index, cluster, arguments, self._directory, prefix
@@ -196,11 +201,14 @@ class Job:
 
     def _service_cpu_seconds(self) -> float:
         """Returns the processor time of the service's processes so far."""
-        services = [task for task in self._tasks if task.task == "ps"]
+        if self._hosts:
+            pids = self._hosts.pids(len(self._workers))
+        else:
+            pids = [task.process.pid for task in self._tasks if task.task == "ps"]
         ticks = 0
-        for service in services:
+        for pid in pids:
             # The name in front may have spaces, but not the rest.
-            stat = pathlib.Path(f"/proc/{service.process.pid}/stat").read_text().rpartition(")")[2]
+            stat = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
             ticks += sum(map(int, stat.split()[11:13]))
         return ticks / os.sysconf("SC_CLK_TCK")
 

@@ -66,7 +66,8 @@ def _make_strategy() -> tf_syncdist.SyncReplicasStrategy:
     return tf_syncdist.SyncReplicasStrategy(
         # The links are within this machine.
         insecure=True,
-        transport="grpc",
+        # On one host, shared memory would bypass the limit.
+        transport="tcp" if _HAS_BUCKET.value else "auto",
         print_report=False,
         propagation=_propagation(),
         timeline=_TIMELINE.value,

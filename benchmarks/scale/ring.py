@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.hosts import namespaces
+from benchmarks.hosts import entering
 from benchmarks.hosts.namespaces import DEVICE, Hosts
 from benchmarks.scale.job import ScaleJob
 from tf_syncdist.transport.connection import scout
@@ -62,7 +62,7 @@ def _enter(namespace: str) -> None:
     scout._ANSWER_SECONDS *= _PATIENCE
     scout._MEASURE_SECONDS *= _PATIENCE
     reconnection._PAUSE_SECONDS *= _PATIENCE
-    namespaces.enter(namespace)
+    entering.enter_network(namespace)
 
 
 def _add_static_neighbours(names: Sequence[str], addresses: Sequence[str]) -> None:

@@ -10,9 +10,9 @@ import tempfile
 import time
 from typing import Any
 
+from benchmarks.common import credentials
 from benchmarks.common.processes import ClusterFailedError
 from benchmarks.hosts import namespaces
-from tf_syncdist.cluster.remote import certificates
 
 _SCRIPT = pathlib.Path(__file__).with_name("train.py")
 _ENVIRONMENT = {"TF_CPP_MIN_LOG_LEVEL": "2", "CUDA_VISIBLE_DEVICES": "-1"}
@@ -59,9 +59,6 @@ def _start(
 def _start_on_hosts(
     stack: contextlib.ExitStack, script: list[str], log: pathlib.Path
 ) -> list[subprocess.Popen]:
-    hosts = stack.enter_context(namespaces.Hosts(2, apart=True))
-    environment = _ENVIRONMENT | {"TF_SYNCDIST_TOKEN": certificates.token()}
-    for variable, data in certificates.make(hosts.addresses).items():
-        log.with_name(variable).write_bytes(data)
-        environment[variable] = str(log.with_name(variable))
+    hosts = stack.enter_context(namespaces.Hosts(2))
+    environment = _ENVIRONMENT | credentials.create(hosts.addresses, log.parent)
     return [hosts.start(host, [sys.executable, *script], log, environment) for host in range(2)]

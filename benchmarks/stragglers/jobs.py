@@ -53,10 +53,10 @@ def run(job: worker.Job) -> Curve:
 
 def _cluster_on(hosts: namespaces.Hosts, folder: pathlib.Path) -> worker.Cluster:
     addresses = [f"{address}:{namespaces.PORTS['worker']}" for address in hosts.addresses]
-    files = [hosts.file_of(host) for host in range(len(addresses))]
+    init_pids = [hosts.init_pid(host) for host in range(len(addresses))]
     environment = credentials.create(hosts.addresses, folder)
     environment["GLOO_SOCKET_IFNAME"] = namespaces.DEVICE
-    return worker.Cluster(addresses, files, environment, folder)
+    return worker.Cluster(addresses, init_pids, environment, folder)
 
 
 def _wait(job: worker.Job, cluster: worker.Cluster, workers: Sequence[BaseProcess]) -> None:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks.hosts import namespaces
+from benchmarks.hosts import entering
 from benchmarks.stragglers import scenarios
 from benchmarks.time_to_accuracy import tasks
 
@@ -33,10 +33,10 @@ class Job(NamedTuple):
 
 
 class Cluster(NamedTuple):
-    """Where a job runs. On one host, it has no namespaces."""
+    """Where a job runs. On one host, it has no `init_pids`."""
 
     addresses: list[str]
-    namespace_files: list[str]
+    init_pids: list[int]
     environment: dict[str, str]
     folder: pathlib.Path
 
@@ -84,9 +84,6 @@ def _train(job: Job, cluster: Cluster, index: int, barrier: Barrier) -> scenario
     if job.system == "elastic":
         # The job would otherwise start without a worker that is slow to connect.
         options["min_workers"] = scenario.workers
-    if not job.one_host:
-        # The hosts share this machine's memory, which "auto" would use.
-        options["transport"] = "tcp"
     strategy = tf_syncdist.SyncReplicasStrategy(**options, connect_timeout_seconds=240)
     with contextlib.closing(strategy):
         return keras_job.train(strategy, scenario, data, job.seed, pacer, wait)
@@ -98,11 +95,11 @@ def run(job: Job, cluster: Cluster, index: int, barrier: Barrier) -> None:
     with cluster.log(index).open("ab") as log:
         for stream in (sys.stdout, sys.stderr):
             os.dup2(log.fileno(), stream.fileno())
+    if cluster.init_pids:
+        entering.fork_into(cluster.init_pids[index])
     faulthandler.dump_traceback_later(JOB_SECONDS, exit=True)
     config = {"cluster": {"worker": cluster.addresses}, "task": {"type": "worker", "index": index}}
     os.environ.update(cluster.environment, TF_CONFIG=json.dumps(config))
-    if cluster.namespace_files:
-        namespaces.enter(cluster.namespace_files[index])
     scenario = scenarios.SCENARIOS[job.scenario]
     if not scenario.step_seconds:
         cores = sorted(os.sched_getaffinity(0))

@@ -17,7 +17,7 @@ from multiprocessing.process import BaseProcess
 from multiprocessing.synchronize import Barrier
 
 from benchmarks.common import processes
-from benchmarks.hosts import namespaces
+from benchmarks.hosts import entering, namespaces
 from benchmarks.time_to_accuracy import worker
 
 _CONTEXT = multiprocessing.get_context("forkserver")
@@ -59,16 +59,16 @@ def run(work: Sequence[worker.Assignment], gbps: float | None) -> list[worker.Me
     with contextlib.ExitStack() as stack:
         directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
         if gbps is None:
-            addresses, files = processes.free_addresses(count), [""] * count
+            addresses, init_pids = processes.free_addresses(count), [0] * count
         else:
             hosts = stack.enter_context(namespaces.Hosts(count, mtu=_MTU))
             for host in range(count):
                 hosts.limit(host, gbps * _FRAME_BYTES / _PAYLOAD_BYTES, _BURST_BYTES)
             addresses = [f"{address}:{namespaces.PORTS['worker']}" for address in hosts.addresses]
-            files = [hosts.file_of(host) for host in range(count)]
+            init_pids = [hosts.init_pid(host) for host in range(count)]
         shared = (addresses, directory, _CONTEXT.Barrier(count), _CONTEXT.RawArray("q", count))
         children = [
-            _CONTEXT.Process(target=_worker_main, args=(work[i], i, files[i], *shared))
+            _CONTEXT.Process(target=_worker_main, args=(work[i], i, init_pids[i], *shared))
             for i in range(count)
         ]
         for child in children:
@@ -114,13 +114,17 @@ def _kill(child: BaseProcess) -> None:
 def _worker_main(
     work: worker.Assignment,
     index: int,
-    namespace: str,
+    init_pid: int,
     addresses: list[str],
     directory: pathlib.Path,
     barrier: Barrier,
     counts: MutableSequence[int],
 ) -> None:
     os.setsid()
+    if init_pid:
+        entering.fork_into(init_pid)
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {cores[index % len(cores)]})
     # Ends a hung worker even if the benchmark itself was killed.
     signal.alarm(2 * _timeout_seconds(work))
     with (directory / f"{index}.log").open("wb") as log:
@@ -128,10 +132,6 @@ def _worker_main(
             os.dup2(log.fileno(), descriptor)
     # A full collection of the frameworks' objects would stall a timed step.
     gc.freeze()
-    if namespace:
-        namespaces.enter(namespace)
-        cores = sorted(os.sched_getaffinity(0))
-        os.sched_setaffinity(0, {cores[index % len(cores)]})
     pacer = worker.Pacer()
     trainer: worker.Trainer
     if work.system.framework == "torch":

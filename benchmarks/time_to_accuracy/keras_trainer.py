@@ -24,8 +24,8 @@ from tf_syncdist.propagation import PriorityPropagation
 
 
 def _strategy(work: worker.Assignment) -> Any:
-    # Shared memory would bypass the links. Only the job's own hosts can reach the addresses.
-    common: dict[str, Any] = {"transport": "tcp", "insecure": True, "print_report": False}
+    # Only the job's own hosts can reach the addresses.
+    common: dict[str, Any] = {"insecure": True, "print_report": False}
     match work.system.name:
         case "compute" | "one_worker":
             return tf.distribute.get_strategy()

@@ -162,9 +162,7 @@ class SshHosts:
             "PYTHONPATH": str(ROOT),
             **(environment or {}),
         }
-        # `nsenter` goes to the directory of the process that it follows.
-        command = ["sh", "-c", 'cd "$1"; shift; exec "$@"', "sh", str(directory), *command]
-        return self.hosts.start(host, command, log, own)
+        return self.hosts.start(host, command, log, own, directory)
 
     @contextlib.contextmanager
     def mounted(self, host: int, source: Path, target: Path) -> Iterator[None]:

@@ -44,7 +44,7 @@ class Machines:
     ) -> None:
         self._names = names
         self._file = directory / "hosts"
-        self._hosts = Hosts(len(names) + bool(common))
+        self._hosts = Hosts(len(names) + bool(common), apart=False)
         self.addresses = self._hosts.addresses[: len(names)]
         found = zip(self.addresses, names, strict=True)
         lines = ["127.0.0.1 localhost", *(f"{ip} {' '.join(own)}" for ip, own in found)]

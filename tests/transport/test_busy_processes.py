@@ -32,7 +32,7 @@ def test_a_busy_worker_is_waited_for_until_it_is_suspended() -> None:
 def test_the_aggregator_of_a_host_vouches_for_its_worker_to_other_hosts(tmp_path: Path) -> None:
     if reason := why_not():
         pytest.skip(reason)
-    with Hosts(2) as hosts:
+    with Hosts(2, apart=False) as hosts:
         running = Job(hosts, tmp_path, b=0, detection_seconds=3.0, busy_round=3)
         running.allow(8)
         running.wait(8)

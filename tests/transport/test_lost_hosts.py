@@ -92,7 +92,7 @@ class Job:
 
 
 def test_the_others_go_on_without_hosts_that_are_lost(tmp_path: Path) -> None:
-    with Hosts(4) as hosts:
+    with Hosts(4, apart=False) as hosts:
         # A host is given up after a quarter of that, a process that is stopped after all of it.
         running = Job(hosts, tmp_path, b=0, detection_seconds=9.0)
         running.allow(5)

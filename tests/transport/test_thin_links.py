@@ -17,7 +17,7 @@ def all_but_one(there: Iterable[bool]) -> bool:
 
 
 def test_nobody_waits_for_a_link_that_becomes_thin(tmp_path: Path) -> None:
-    with Hosts(4, gbps=0.3) as hosts:
+    with Hosts(4, gbps=0.3, apart=False) as hosts:
         running = Job(hosts, tmp_path, b=1, detection_seconds=9.0, elements=2**16)
         running.allow(5)
         running.wait(5)

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -113,8 +112,8 @@ class _Cluster:
         trial.file(self._directory, "stop").touch()
         self._wait_for_workers(trial, "done")
         if ps is not None:
-            ps.kill()
-            ps.wait(_WAIT_SECONDS)
+            self._hosts.kill(_PS_HOST)
+            self._hosts.reboot(_PS_HOST)
 
     def _suspend(self, schedule: Sequence[Pause], began: float) -> None:
         events = [(pause.start, pause.host, signal.SIGSTOP) for pause in schedule]
@@ -125,9 +124,7 @@ class _Cluster:
                 # Listed ahead of time, so that the listing does not shorten the pause.
                 pids[host] = self._hosts.pids(host)
             time.sleep(max(0.0, began + seconds - time.monotonic()))
-            for pid in pids[host]:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signum)
+            namespaces.send_signal(pids[host], signum)
 
     def _wait_for_workers(self, trial: Trial, state: str) -> None:
         deadline = time.monotonic() + _WAIT_SECONDS

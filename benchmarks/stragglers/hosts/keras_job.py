@@ -29,10 +29,7 @@ class _Paced(keras.layers.Layer):
 def train(system: str, stop: Path, on_step: Callable[[int], None]) -> None:
     """Calls `on_step` with the number of this worker's examples that updates have used so far."""
     options = OPTIONS["backup" if system == "ps" else system]
-    # The hosts share this machine's memory, which "auto" would use.
-    strategy = tf_syncdist.SyncReplicasStrategy(
-        **options, transport="tcp", connect_timeout_seconds=240
-    )
+    strategy = tf_syncdist.SyncReplicasStrategy(**options, connect_timeout_seconds=240)
     with contextlib.closing(strategy):
         with strategy.scope():
             paced = _Paced()
