@@ -164,3 +164,31 @@ def test_memory_is_kept_for_a_worker_that_may_come_back() -> None:
     now = 60.0
     job.tick()
     assert (0, 0) not in job._delivery._blocks  # noqa: SLF001
+
+
+@pytest.mark.parametrize("b", [0, 1])
+def test_a_result_that_is_being_sent_to_another_host_is_not_overwritten(b: int) -> None:
+    few = {"history_rounds": 0, "history_bytes": 0}
+    job, (local, remote) = joined(hello(0, 2, b, host=host_id(), **few), hello(1, 2, b, **few))
+    local.opened.update(range(64))
+    way = plan([TensorSpec("float32", (2**15,))], None, 1)
+
+    def complete(step: int, workers: Sequence[int]) -> None:
+        header = pb.ToAggregator(contribution=header_of(way.slices[0], way, step, 0))
+        values = np.full(2**15, step + 1, np.float32).data.cast("B")
+        end = pb.StepFinished(step=step, all_reduces=1, outcome=pb.CONTRIBUTED)
+        for message in ((header, values), (pb.ToAggregator(step_finished=end),)):
+            for worker in workers:
+                job.handle(worker, messages.encode(*message))
+
+    contributors = range(2 - b)
+    complete(0, contributors)
+    remote.close()
+    # A socket holds such a view after a partial send.
+    (unsent,) = [m.buffers[0][64:] for m in remote.drain() if isinstance(m, messages.Parts)]
+    for step in range(1, 9):
+        complete(step, contributors)
+        assert (np.frombuffer(unsent, np.float32) == len(contributors)).all()
+    del unsent
+    complete(9, contributors)
+    assert (0, 0) not in job._delivery._blocks  # noqa: SLF001

@@ -302,8 +302,11 @@ class Delivery(JobPart):
         """Uses the memory again of results that are no longer kept and that nobody reads."""
         kept_from = self._rounds.kept_from
         for run, exchange in [*itertools.takewhile(lambda key: key[0] < kept_from, self._blocks)]:
+            block = self._blocks[run, exchange]
+            if block is not None and block.is_lent:
+                continue  # A result is still queued for a slow worker on another host.
             if not any(self._may_read(worker, run) for worker in self._readers):
-                block = self._blocks.pop((run, exchange))
+                del self._blocks[run, exchange]
                 if block is not None:
                     self._memory.give_back(block)
 

@@ -1,9 +1,11 @@
 """Memory that the service and workers of the same machine share.
 
 The results of an all-reduce are stored in a block of the service's segments, so a worker can read
-large tensors without copying. A block is reused once all notified workers have read it.
+large tensors without copying. A block is reused once all notified workers have read it, and
+no message to another host refers to it.
 """
 
+import weakref
 from typing import NamedTuple
 
 import numpy as np
@@ -18,14 +20,28 @@ _PAGE = 4096
 
 
 class Block(NamedTuple):
-    """A piece of one of the service's segments, which begins at byte `offset`."""
+    """A piece of one of the service's segments, which begins at byte `offset`.
+
+    A block and its parts share one list of `loans`, the views that `lend` has returned.
+    """
 
     segment: int
     offset: int
     data: np.ndarray
+    loans: list[weakref.ref]
 
     def part(self, start: int, nbytes: int) -> "Block":
-        return Block(self.segment, self.offset + start, self.data[start : start + nbytes])
+        return self._replace(offset=self.offset + start, data=self.data[start : start + nbytes])
+
+    def lend(self) -> memoryview:
+        """Returns the bytes for a message. The loan lasts while any view of them exists."""
+        view = self.data.view()
+        self.loans.append(weakref.ref(view))
+        return view.data
+
+    @property
+    def is_lent(self) -> bool:
+        return any(loan() is not None for loan in self.loans)
 
 
 class ResultMemory(JobPart):
@@ -68,9 +84,10 @@ class ResultMemory(JobPart):
                 self.offer(worker, segment)
         start, self._used = self._used, self._used + size
         data = self.segments[-1].data[start : start + nbytes]
-        return Block(len(self.segments) - 1, start, data)
+        return Block(len(self.segments) - 1, start, data, [])
 
     def give_back(self, block: Block) -> None:
+        block.loans.clear()
         self._free.setdefault(block.data.nbytes, []).append(block)
 
     def close(self) -> None:

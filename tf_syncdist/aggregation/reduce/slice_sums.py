@@ -138,12 +138,13 @@ class DenseSlice(SliceSum):
         """
         in_memory = self._block is not None and self._block.segment in opened
         if in_memory not in self._messages:
-            header, payload = self._header(self.nbytes), (memoryview(self._data),)
+            header = self._header(self.nbytes)
             if in_memory:
                 header.result.location.segment = self._block.segment
                 header.result.location.offset = self._block.offset
-                payload = ()
-            self._messages[in_memory] = messages.encode(header, *payload)
+                self._messages[True] = messages.encode(header)
+            else:
+                self._messages[False] = Parts(header, [self._block.lend()])
         return self._messages[in_memory]
 
     def result_at(self, place: pb.LocalValues) -> bytes:
