@@ -7,12 +7,15 @@ import os
 import signal
 import socket
 import ssl
+import subprocess
+import sys
 import threading
+from pathlib import Path
 
 import pytest
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.wire import message_socket, messages, record_batches
+from tf_syncdist.transport.wire import message_socket, messages, openssl, record_batches
 
 from .test_sockets import TLS, pair
 
@@ -22,7 +25,7 @@ def frame(nbytes):
 
 
 def needs_batches():
-    if record_batches._library() is None:
+    if openssl.load() is None:
         pytest.skip("this interpreter does not expose a known OpenSSL")
 
 
@@ -35,7 +38,7 @@ def pool():
 @pytest.fixture(params=["batches", "fallback"])
 def connect(request, monkeypatch, pool):
     if request.param == "fallback":
-        monkeypatch.setattr(record_batches, "_library", lambda: None)
+        monkeypatch.setattr(openssl, "load", lambda: None)
     else:
         needs_batches()
     with contextlib.ExitStack() as stack:
@@ -146,3 +149,35 @@ def test_closing_ends_a_blocked_send_and_leaves_the_descriptor_alone(connect, po
         for end in one, other:
             with pytest.raises(BlockingIOError):
                 end.recv(1, socket.MSG_DONTWAIT)
+
+
+POLICY = """
+openssl_conf = modules
+[modules]
+ssl_conf = contexts
+[contexts]
+system_default = policy
+[policy]
+Ciphersuites = TLS_AES_256_GCM_SHA384:{}
+"""
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        ("TLS_AES_128_GCM_SHA256", "TLS_AES_128_GCM_SHA256"),
+        ("TLS_CHACHA20_POLY1305_SHA256", "TLS_AES_256_GCM_SHA384"),
+    ],
+)
+def test_the_fastest_suite_is_used_if_the_system_allows_it(tmp_path, other, expected):
+    needs_batches()
+    (tmp_path / "openssl.cnf").write_text(POLICY.format(other))
+    program = "from tests.transport.test_sockets import *; print(pair(TLS)[0]._plain.cipher()[0])"
+    printed = subprocess.check_output(
+        [sys.executable, "-c", program],
+        cwd=Path(__file__).parents[2],
+        env=os.environ | {"OPENSSL_CONF": str(tmp_path / "openssl.cnf")},
+        text=True,
+        timeout=120,
+    )
+    assert printed.strip() == expected

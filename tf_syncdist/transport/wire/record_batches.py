@@ -4,20 +4,15 @@
 another thread runs Python code, as an input generator does, each return also waits 5 ms for the
 GIL. This module attaches OpenSSL's own buffering filters (`BIO_f_buffer`) to a connection that
 `ssl` has established. The handshake, the authentication and the cipher stay as they are.
-
-It calls only public functions of the library that `ssl` has loaded. The one private detail is where
-CPython stores the connection's `SSL *`, so unknown interpreters are not supported.
 """
 
-import _ssl
 import ctypes
 import errno
-import functools
 import os
 import ssl
-import sys
 import weakref
-from ctypes import c_int, c_long, c_ulong, c_void_p
+
+from tf_syncdist.transport.wire import openssl
 
 # The most plaintext in one TLS record.
 RECORD_BYTES = 2**14
@@ -27,10 +22,6 @@ _BUFFER_BYTES = 2**17
 # `BIO_read` counts in a C int.
 _MAX_READ_BYTES = 2**30
 
-# The versions of CPython whose connections start with `_ConnectionFields`.
-_KNOWN_PYTHONS = ((3, 10), (3, 11), (3, 12), (3, 13))
-_KNOWN_OPENSSLS = ("OpenSSL 1.1.1", "OpenSSL 3.")
-
 # From openssl/bio.h.
 _BIO_NOCLOSE = 0
 _BIO_FLAGS_SHOULD_RETRY = 8
@@ -39,56 +30,11 @@ _BIO_CTRL_FLUSH = 11
 _BIO_C_SET_SSL = 109
 _BIO_C_SET_BUFF_SIZE = 117
 
-# The result type and the argument types of each function.
-_SIGNATURES: dict[str, tuple[type | None, list[type]]] = {
-    "BIO_ctrl": (c_long, [c_void_p, c_int, c_long, c_void_p]),
-    "BIO_f_buffer": (c_void_p, []),
-    "BIO_f_ssl": (c_void_p, []),
-    "BIO_free_all": (None, [c_void_p]),
-    "BIO_new": (c_void_p, [c_void_p]),
-    "BIO_new_socket": (c_void_p, [c_int, c_int]),
-    "BIO_push": (c_void_p, [c_void_p, c_void_p]),
-    "BIO_read": (c_int, [c_void_p, c_void_p, c_int]),
-    "BIO_test_flags": (c_int, [c_void_p, c_int]),
-    "ERR_clear_error": (None, []),
-    "OpenSSL_version_num": (c_ulong, []),
-    "SSL_set_bio": (None, [c_void_p, c_void_p, c_void_p]),
-    "SSL_set_quiet_shutdown": (None, [c_void_p, c_int]),
-}
-
-
-class _ConnectionFields(ctypes.Structure):
-    """What follows the object header in `PySSLSocket` of CPython's Modules/_ssl.c."""
-
-    _fields_ = (("socket_reference", c_void_p), ("ssl", c_void_p))
-
-
-@functools.cache
-def _library() -> ctypes.CDLL | None:
-    """Returns the OpenSSL of the `ssl` module; `None` if it is unknown or hides its symbols."""
-    is_known = sys.implementation.name == "cpython" and sys.version_info[:2] in _KNOWN_PYTHONS
-    if not is_known or not ssl.OPENSSL_VERSION.startswith(_KNOWN_OPENSSLS):
-        return None
-    try:
-        library = ctypes.CDLL(_ssl.__file__, use_errno=True)
-        for name, signature in _SIGNATURES.items():
-            function = getattr(library, name)
-            function.restype, function.argtypes = signature
-    except (AttributeError, OSError):
-        return None
-    return library if library.OpenSSL_version_num() == ssl.OPENSSL_VERSION_NUMBER else None
-
 
 def attach(connected: ssl.SSLSocket) -> "RecordBatches | None":
     """Adds buffers to an established connection; returns `None` where that is not supported."""
-    library = _library()
-    connection = getattr(connected, "_sslobj", None)
-    if library is None or type(connection) is not getattr(_ssl, "_SSLSocket", None):
-        return None
-    fields = _ConnectionFields.from_address(id(connection) + object.__basicsize__)
-    if fields.socket_reference not in map(id, weakref.getweakrefs(connected)):
-        return None
-    return RecordBatches(library, connection, fields.ssl, connected.fileno())
+    native = openssl.native_connection(connected)
+    return None if native is None else RecordBatches(*native, connected.fileno())
 
 
 class RecordBatches:

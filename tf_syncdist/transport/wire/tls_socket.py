@@ -4,6 +4,7 @@ OpenSSL reads and writes the socket itself, so Python copies no ciphertext. With
 `record_batches.py`, a buffer of any size takes one call without the GIL in both directions.
 """
 
+import errno
 import itertools
 import socket
 import ssl
@@ -11,7 +12,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, cast
 
-from tf_syncdist.transport.wire import record_batches
+from tf_syncdist.transport.wire import openssl, record_batches
 from tf_syncdist.transport.wire.record_batches import RECORD_BYTES, RecordBatches
 
 Buffer = bytes | memoryview
@@ -42,13 +43,7 @@ class TlsSocket:
         self, connected: socket.socket, context: ssl.SSLContext, server_name: str | None = None
     ) -> None:
         self._receive_seconds = connected.gettimeout()
-        self.plain = context.wrap_socket(
-            connected, server_side=server_name is None, server_hostname=server_name
-        )
-        if self.plain.version() is None:
-            # `ssl` skips the handshake if the peer has already reset the connection.
-            self.plain.close()
-            raise ConnectionResetError("the connection closed before the TLS handshake")
+        self.plain = _handshake(connected, context, server_name)
         # OpenSSL knows the descriptor by number, which another file must not get during a call.
         self._in_call = threading.RLock()
         self._batches: RecordBatches | None = None
@@ -148,6 +143,26 @@ class TlsSocket:
             # With an error number, it is the kernel that has given up the connection.
             raise (error if error.errno else BlockingIOError) from None
         return count
+
+
+def _handshake(
+    connected: socket.socket, context: ssl.SSLContext, server_name: str | None
+) -> ssl.SSLSocket:
+    wrapped = context.wrap_socket(
+        connected,
+        server_side=server_name is None,
+        server_hostname=server_name,
+        do_handshake_on_connect=False,
+    )
+    try:
+        openssl.prefer_fastest_suite(wrapped)
+        wrapped.do_handshake()
+    except BaseException as error:
+        wrapped.close()
+        if isinstance(error, OSError) and error.errno == errno.ENOTCONN:
+            raise ConnectionResetError("the connection closed before the TLS handshake") from error
+        raise
+    return wrapped
 
 
 def _coalesced(buffers: Sequence[Buffer]) -> Iterator[Buffer]:
