@@ -10,7 +10,8 @@ namespace with the launcher's TLS, so the benchmark needs root or --one_host.
 
 In `neighbor` and `slow_link`, nothing sleeps, and each of two workers has a core. The other
 scenarios have more workers than a small machine has cores. Their workers compute a narrow CNN, and
-also sleep in proportion to their examples, a third as long in validation.
+also sleep in proportion to their examples, a third as long in validation. `heavy_tail` and
+`changing` are compared with the simulator, and so do not sleep in validation.
 
 `throttled_host` and `pausing_hosts` suspend whole hosts, and measure throughput instead.
 benchmarks/README.md has the methods.
@@ -24,9 +25,9 @@ from collections.abc import Sequence
 
 from absl import app, flags
 
-from benchmarks.common import quick, summary
+from benchmarks.common import fashion_mnist, quick, summary
 from benchmarks.hosts import namespaces
-from benchmarks.stragglers import jobs, table, worker
+from benchmarks.stragglers import jobs, prediction, table, worker
 from benchmarks.stragglers.hosts import cluster, trials
 from benchmarks.stragglers.hosts import table as host_table
 from benchmarks.stragglers.scenarios import LABELS, SCENARIOS
@@ -37,11 +38,7 @@ _SCENARIOS = flags.DEFINE_list("scenarios", "neighbor,one_slow", f"Some of {_NAM
 _SYSTEMS = flags.DEFINE_list("systems", list(LABELS), "The systems to compare.")
 _SEEDS = flags.DEFINE_integer("seeds", 3, "The number of seeds.", lower_bound=1)
 _ONE_HOST = flags.DEFINE_bool("one_host", False, "Use shared memory instead of hosts with TLS.")
-_DATA_DIR = flags.DEFINE_string(
-    "data_dir",
-    None,
-    "Fashion-MNIST's gzipped IDX files. Default: Debian's copy, or else Keras downloads them.",
-)
+_DATA_DIR = flags.DEFINE_string("data_dir", None, fashion_mnist.HELP)
 _TRACE = flags.DEFINE_string("trace", None, "An .npz file with seconds[step, worker, microbatch].")
 _PAUSED_SECONDS = flags.DEFINE_float(
     "paused_seconds",
@@ -63,17 +60,6 @@ _ENVIRONMENT = {
     "TF_NUM_INTRAOP_THREADS": "1",
 }
 _HEALTHY_SECONDS, _SETTLING_SECONDS = 3.0, 15.0
-_DEBIAN_DATA_DIR = "/usr/share/datasets/fashion-mnist"
-
-
-def _default_data_dir() -> str:
-    if os.path.isdir(_DEBIAN_DATA_DIR):
-        return _DEBIAN_DATA_DIR
-    import keras
-
-    keras.datasets.fashion_mnist.load_data()
-    home = os.environ.get("KERAS_HOME") or os.path.expanduser("~/.keras")
-    return os.path.join(home, "datasets", "fashion-mnist")
 
 
 def _measure_hosts(names: list[str], wanted: set[str], results: Results) -> None:
@@ -96,8 +82,8 @@ def _measure_workers(names: list[str], wanted: set[str], results: Results) -> No
         raise app.UsageError("The scenario `slow_link` needs two hosts. Remove --one_host.")
     if not _ONE_HOST.value and (reason := namespaces.why_not()):
         sys.exit(f"Hosts need network namespaces, but {reason}. For stragglers, pass --one_host.")
-    data_dir = _default_data_dir() if _DATA_DIR.value is None else _DATA_DIR.value
-    settings = {"one_host": _ONE_HOST.value, "has_data": bool(data_dir)}
+    data_dir = fashion_mnist.directory() if _DATA_DIR.value is None else _DATA_DIR.value
+    settings = {"one_host": _ONE_HOST.value, "has_data": bool(data_dir), "transport": "auto"}
     results.require_settings(table.BENCHMARK, settings)
     if "trace" in names and not _TRACE.value:
         print("Skipping the scenario `trace`: it needs --trace.")
@@ -107,8 +93,11 @@ def _measure_workers(names: list[str], wanted: set[str], results: Results) -> No
             key = {"benchmark": table.BENCHMARK, "scenario": name, "system": system, "seed": seed}
             if system in wanted and not select(results.rows, **key):
                 job = worker.Job(name, system, seed, data_dir, _TRACE.value, _ONE_HOST.value)
+                row = dict(settings)
+                if SCENARIOS[name].is_predicted:
+                    row["predicted"] = prediction.step_ends(name, system, seed)
                 curve = jobs.run(job)
-                results.put(key, settings | {"curve": curve})
+                results.put(key, row | {"curve": curve})
                 print(f"{name}, seed {seed}, {system}: {curve[-1][1]:.1f} s", file=sys.stderr)
     print("\n\n".join(table.tables(results.rows).values()))
 

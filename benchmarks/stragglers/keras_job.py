@@ -19,22 +19,19 @@ class Pacer:
 
     Args:
         scenario: Gives the normal time.
-        slowdowns: This worker's factors on that time.
-        follows_clock: Whether the factor changes with time, as a host's load does, or per step.
+        slowdowns: This worker's factor on that time in each step.
     """
 
-    def __init__(self, scenario: Scenario, slowdowns: np.ndarray, follows_clock: bool) -> None:
-        self._scenario, self._slowdowns, self._follows_clock = scenario, slowdowns, follows_clock
-        self._step, self._started = 0, 0.0
+    def __init__(self, scenario: Scenario, slowdowns: np.ndarray) -> None:
+        self._scenario, self._slowdowns, self._step = scenario, slowdowns, 0
 
     def end_step(self) -> None:
         self._step += 1
-        self._started = self._started or time.monotonic()
 
     def sleep(self, examples: int, training: bool) -> None:
         scenario, index = self._scenario, self._step
-        if self._follows_clock and self._started:
-            index = int((time.monotonic() - self._started) / scenario.step_seconds)
+        if scenario.is_predicted and not training:
+            return
         parts = examples * scenario.workers / scenario.batch_size
         parts *= 1 if training else _FORWARD_FRACTION
         time.sleep(parts * scenario.step_seconds * self._slowdowns[index % len(self._slowdowns)])

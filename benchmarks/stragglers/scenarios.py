@@ -14,6 +14,7 @@ from tf_syncdist.simulation import laws
 Curve = list[tuple[int, float, float]]
 
 STEPS_PER_EPOCH, VALIDATION_EXAMPLES = 20, 1536
+RANDOM_DELAYS = "random_delays"
 _STEPS = 2000
 
 OPTIONS: dict[str, dict[str, Any]] = {
@@ -69,6 +70,16 @@ class Scenario:
     gbps: float = 0.0
     table: str = "stragglers"
 
+    @property
+    def is_predicted(self) -> bool:
+        return self.table == RANDOM_DELAYS
+
+
+def _random_delays(label: str) -> Scenario:
+    # Both 11 and 12 workers divide this batch.
+    systems = ("default", "backup", "learned")
+    return Scenario(label, 12, 0.6, systems, batch_size=132, table=RANDOM_DELAYS)
+
 
 SCENARIOS = {
     "neighbor": Scenario(
@@ -96,8 +107,8 @@ SCENARIOS = {
         table="low_rank",
     ),
     "one_slow": Scenario("one of 4 is three times slower", 4, 0.08),
-    "heavy_tail": Scenario("Chen's heavy tail, 8 workers", 8, 0.12),
-    "changing": Scenario("Teng and Wood's changing hosts, 8 workers", 8, 0.12),
+    "heavy_tail": _random_delays("Chen's heavy tail, 12 workers"),
+    "changing": _random_delays("Teng and Wood's changing hosts, 12 workers"),
     "trace": Scenario("unequal sequences, 4 workers", 4, 0.08),
 }
 

@@ -2,15 +2,18 @@
 
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+
+import numpy as np
 
 from benchmarks.common import summary
-from benchmarks.stragglers.scenarios import LABELS, SCENARIOS
+from benchmarks.stragglers.scenarios import LABELS, RANDOM_DELAYS, SCENARIOS
 from benchmarks.time_to_accuracy import scores
 from benchmarks.time_to_accuracy.results import Row, select
 
 BENCHMARK = "stragglers"
 _HEAD = ["scenario", "system", "s to target (range)", "speed-up (range)", "steps", "first step, s"]
+_PREDICTION_HEAD = ["speed-up after the first step (range)", "simulated (range)"]
 
 
 def tables(rows: Sequence[Row]) -> dict[str, str]:
@@ -22,16 +25,19 @@ def tables(rows: Sequence[Row]) -> dict[str, str]:
             if runs := select(measured, system=system):
                 defaults = [] if system == "default" else select(measured, system="default")
                 line = [label, LABELS[system], *_cells(runs, defaults)]
+                if scenario.is_predicted:
+                    line += [_speed_up(runs, defaults, t) for t in (_later_seconds, _predicted)]
                 bodies.setdefault(scenario.table, []).append(line)
                 label = ""
-    return {name: summary.markdown(_HEAD, body) for name, body in bodies.items()}
+    heads = {RANDOM_DELAYS: _HEAD + _PREDICTION_HEAD}
+    return {name: summary.markdown(heads.get(name, _HEAD), body) for name, body in bodies.items()}
 
 
 def _cells(runs: Sequence[Row], defaults: Sequence[Row]) -> list[str]:
     first_step_seconds = statistics.median(run["curve"][0][1] for run in runs)
     cells = [
         summary.median_and_range(map(_seconds, runs), ".1f"),
-        _speed_up(runs, defaults),
+        _speed_up(runs, defaults, _seconds),
         f"{statistics.median(map(_steps, runs)):.0f}",
         f"{first_step_seconds:.1f}",
     ]
@@ -46,10 +52,20 @@ def _steps(run: Row) -> float:
     return _seconds({**run, "curve": [(step, step, score) for step, _, score in run["curve"]]})
 
 
-def _speed_up(runs: Sequence[Row], defaults: Sequence[Row]) -> str:
+def _later_seconds(run: Row) -> float:
+    return _seconds(run) - run["curve"][0][1]
+
+
+def _predicted(run: Row) -> float:
+    """Returns the simulator's time for as many steps as the run needed, without the first."""
+    ends = run["predicted"]
+    return float(np.interp(_steps(run) - 1, range(len(ends)), ends, right=math.inf))
+
+
+def _speed_up(runs: Sequence[Row], defaults: Sequence[Row], seconds: Callable[[Row], float]) -> str:
     """Compares runs of the same seed. A run that misses the target has a speed-up of 0."""
     ratios = [
-        _seconds(default) / _seconds(run)
+        seconds(default) / seconds(run)
         for run in runs
         for default in select(defaults, seed=run["seed"])
     ]

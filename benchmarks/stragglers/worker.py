@@ -72,7 +72,7 @@ def _train(job: Job, cluster: Cluster, index: int, barrier: Barrier) -> scenario
     data = _data(job.data_dir, scenario, job.seed)
     if scenario.step_seconds:
         slowdowns = scenarios.slowdowns(job.scenario, job.seed, job.trace)[:, index]
-        pacer = keras_job.Pacer(scenario, slowdowns, follows_clock=job.scenario == "changing")
+        pacer = keras_job.Pacer(scenario, slowdowns)
     if job.system == "ddp":
         from benchmarks.stragglers import torch_job
 
