@@ -18,6 +18,7 @@ from absl import app, flags
 
 from benchmarks.hosts import cases
 from benchmarks.killed_worker import table as killed_table
+from benchmarks.long_jobs import table as long_job_table
 from benchmarks.overlap import table as overlap_table
 from benchmarks.peers import plot as peers_plot
 from benchmarks.peers import tables as peers_tables
@@ -162,6 +163,7 @@ def main(argv: Sequence[str]) -> None:
         "peers": _step_times(peers),
         "embeddings": _step_times([row for row in rows if row.get("benchmark") == "embeddings"]),
         "hosts": _hosts([row for row in rows if "case" in row]),
+        long_job_table.BENCHMARK: long_job_table.table(rows),
         "overlap": overlap_table.table(rows),
         startup_table.BENCHMARK: startup_table.table(rows),
         "cutoffs": _cutoffs([row for row in rows if "decision_seconds" in row]),

@@ -1,4 +1,4 @@
-"""The tables of `stragglers`, `overlap` and `killed_worker`. tests/commands runs their jobs."""
+"""The tables that compare systems. tests/commands runs their jobs."""
 
 import json
 import subprocess
@@ -10,7 +10,9 @@ import pytest
 from .. import hosts  # noqa: F401 - makes `benchmarks` importable
 
 from benchmarks.common import summary  # isort: skip
+from benchmarks.long_jobs import table as long_job_table  # isort: skip
 from benchmarks.overlap import table as overlap_table  # isort: skip
+from benchmarks.stragglers import prediction, scenarios  # isort: skip
 from benchmarks.stragglers import table as straggler_table  # isort: skip
 
 
@@ -80,3 +82,19 @@ def test_fill_writes_only_the_tables_that_have_rows(result_file):
     text = page.read_text()
     assert "| 14.0 (12.0–not before the end) |" in text and "| default | 10.0 (10.0–10.0) |" in text
     assert "<!-- table: stragglers -->\nold\n" in text
+
+
+def test_utilization_counts_only_the_hosts_that_are_present():
+    key = {"benchmark": "long_jobs", "scenario": "lost_hosts", "is_quick": False, "accuracy": 0.8}
+    rows = [
+        {**key, "system": system, "seconds": seconds, "step_ends": [20]}
+        for system, seconds in (("torchrun", 480), ("elastic", 320))
+    ]
+    # Hosts are absent for 60 + 60 + 20 s, so 4 * 320 - 140 host seconds allow 285 steps, not 250.
+    assert long_job_table.table(rows).endswith("| 1.50 | 20 | 80.0 (80.0–80.0) | 0.88 (0.94) |")
+
+
+def test_the_prediction_uses_the_delays_of_the_real_job():
+    slowest = 0.6 * scenarios.slowdowns("heavy_tail", 1, None).max(axis=1)
+    ends = prediction.step_ends("heavy_tail", "default", 1)
+    assert ends[100] == pytest.approx(slowest[1:101].sum(), abs=0.001)

@@ -1,0 +1,1 @@
+"""Times whole jobs of several minutes, from the command to the saved model."""
