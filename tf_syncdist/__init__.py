@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tf_syncdist.training.losses.whole_batch import gather_batch
     from tf_syncdist.training.tf_internals.variables import variables_sha256
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "AsyncStrategy",
