@@ -159,9 +159,9 @@ class SyncReplicasStrategy(KerasStrategy):
             "drop" excludes the worker from the step, and "error" raises `NonFiniteGradientError` on
             that worker. "drop" and "error" check all gradients before sending any, which takes
             time. Default: "pass".
-        history_rounds: Number of past steps whose results the service keeps, so that stragglers can
-            catch up. The service keeps more if they fit into `history_bytes`. Default: 4.
-        history_bytes: Memory budget for past results. Increase it if the report counts `missed`
+        history_rounds: Number of past steps whose summed gradients the aggregator keeps, so that
+            stragglers can catch up. It keeps more if they fit into `history_bytes`. Default: 4.
+        history_bytes: Memory budget for those sums. Increase it if the report counts `missed`
             steps. Default: 512 MiB.
         insecure: Whether to allow unencrypted connections between machines. Use it only on a
             trusted network. Default: `False`.
