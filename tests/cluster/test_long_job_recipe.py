@@ -12,6 +12,9 @@ from .ssh_hosts import ROOT, SshHosts
 from .test_unattended import CLI
 from .waiting import wait_until
 
+# `ROOT` has the installed package, which need not be the checkout.
+TESTS = Path(__file__).parents[1]
+
 _SECONDS = 300
 
 # The first run is so slow that it cannot finish before it is stopped.
@@ -41,7 +44,7 @@ print("weights", tf_syncdist.variables_sha256(model.weights))
 @pytest.mark.slow
 @pytest.mark.timeout(3 * _SECONDS)
 def test_the_job_survives_a_reset_stops_and_resumes(hosts: SshHosts, tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "cluster.md").read_text()
+    page = (TESTS.parent / "docs" / "cluster.md").read_text()
     section = page.partition("## A job of several days")[2].partition("\n## ")[0]
     recipe, launch, commands = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     status, logs, stop = commands.splitlines()
@@ -49,7 +52,7 @@ def test_the_job_survives_a_reset_stops_and_resumes(hosts: SshHosts, tmp_path: P
     (project := tmp_path / "project").mkdir()
     (project / "train.py").write_text(SCRIPT.format(recipe=recipe))
     log = project / "logs/long/tf_syncdist.log"
-    path = os.pathsep.join([str(ROOT / "tests/core_only"), str(ROOT)])
+    path = os.pathsep.join([str(TESTS / "core_only"), str(ROOT)])
 
     def run(line: str) -> str:
         output = tmp_path / f"{time.monotonic()}.txt"
