@@ -33,7 +33,7 @@ _SYSTEMS = flags.DEFINE_list("systems", list(LABELS), "The systems to compare.")
 _SEEDS = flags.DEFINE_integer("seeds", 3, "The number of seeds.", lower_bound=1)
 _DATA_DIR = flags.DEFINE_string("data_dir", None, fashion_mnist.HELP)
 _JSON_OUT = flags.DEFINE_string("json_out", None, "Result file; an existing one is resumed.")
-_LOG_DIR = flags.DEFINE_string("log_dir", None, "Keeps each job's logs and model in a subfolder.")
+_OUTPUT_DIR = flags.DEFINE_string("output_dir", None, "Keeps the logs and the model of each job.")
 flags.register_validator("scenarios", lambda v: {*v} <= {*SCENARIOS}, f"Some of {[*SCENARIOS]}.")
 flags.register_validator("systems", lambda v: {*v} <= {*LABELS}, f"Some of {[*LABELS]}.")
 
@@ -60,7 +60,7 @@ def _write_images(examples: tasks.Examples, folder: pathlib.Path) -> None:
 
 
 def _measure(name: str, results: Results, folder: str) -> None:
-    is_quick, logs = quick.QUICK.value, pathlib.Path(_LOG_DIR.value or folder).absolute()
+    is_quick, logs = quick.QUICK.value, pathlib.Path(_OUTPUT_DIR.value or folder).absolute()
     scenario = scenarios.get(name, is_quick)
     _write_data(scenario, pathlib.Path(folder))
     logs.mkdir(parents=True, exist_ok=True)

@@ -81,16 +81,16 @@ def main(job: Job, host: int) -> None:
         rate = keras.optimizers.schedules.CosineDecay(LEARNING_RATE, scenario.steps)
         loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
         model.compile(keras.optimizers.Adam(rate), loss, metrics=["accuracy"])
+
+    def record_step(batch: int, logs: dict) -> None:
+        job.record("step", host=host)
+
     history = model.fit(
         _batches(job, "train"),
         epochs=scenario.epochs,
         validation_data=_batches(job, "test"),
         validation_freq=scenario.epochs,
-        callbacks=[
-            keras.callbacks.LambdaCallback(
-                on_train_batch_end=lambda *_: job.record("step", host=host)
-            )
-        ],
+        callbacks=[keras.callbacks.LambdaCallback(on_train_batch_end=record_step)],
         shuffle=False,
         verbose=2,
     )
