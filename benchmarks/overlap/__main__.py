@@ -60,9 +60,10 @@ _MWMS_BUCKETS_MB = (0, 1)
 
 def _tune(jobs: Jobs, system: str, mbps: int, candidates: Sequence[Row]) -> Row:
     """Tries each candidate's options twice, and returns those of the fastest trial."""
-    trials = []
+    # With a delay, TCP needs several steps to open its windows, most of all on many connections.
+    trials, steps = [], _STEPS.value if _RTT_MS.value else _TUNING_STEPS
     for options in [*candidates, *reversed(candidates)]:
-        seconds = jobs.train(system, mbps, **options, steps=_TUNING_STEPS)["seconds"]
+        seconds = jobs.train(system, mbps, **options, steps=steps)["seconds"]
         print(f"  {options}: {1000 * seconds:.0f} ms", file=sys.stderr)
         trials.append((seconds, options))
     return min(trials, key=lambda trial: trial[0])[1]
