@@ -1,7 +1,7 @@
 """A cable with a propagation delay: a process that relays frames between two TAP devices.
 
 Unlike `tc netem`, this needs no kernel module that virtual machines often lack. The devices accept
-unsegmented TCP data, so one frame carries up to 60 kB, and Python can relay more than 1 Gb/s.
+unsegmented TCP data, so one frame carries up to 60 kB, and the relay needs few system calls.
 """
 
 import collections
