@@ -82,6 +82,11 @@ def _prepare(jobs: Jobs, system: str, mbps: int) -> Row:
     return {}
 
 
+def _settings() -> Row:
+    """Returns what all rows of a result file must have in common."""
+    return {"steps": _STEPS.value, "transport": "auto"}
+
+
 def _measure(model: str, results: Results) -> None:
     names, missing = _SYSTEMS.value, []
     for turn, mbps in itertools.product(range(_TURNS.value), map(int, _MBPS.value)):
@@ -101,7 +106,7 @@ def _measure(model: str, results: Results) -> None:
         for key in missing:
             system, mbps = key["system"], key["mbps"]
             row = jobs.train(system, mbps, **options[system, mbps])
-            results.put(key, row | options[system, mbps] | {"steps": _STEPS.value})
+            results.put(key, row | options[system, mbps] | _settings())
 
 
 def _check_flags() -> None:
@@ -125,7 +130,7 @@ def main(argv: Sequence[str]) -> None:
     if reason := namespaces.why_not():
         sys.exit(f"This benchmark needs network namespaces, but {reason}.")
     results = Results(_JSON_OUT.value)
-    results.require_settings(table.BENCHMARK, {"steps": _STEPS.value})
+    results.require_settings(table.BENCHMARK, _settings())
     for model in _MODELS.value:
         _measure(model, results)
     print(table.table(results.rows))

@@ -59,7 +59,7 @@ class Jobs:
         return answers[0] | {"seconds": statistics.mean(answer["seconds"] for answer in answers)}
 
     def _start(self, name: str, system: str, worker_flags: Sequence[str]) -> list[TurnProcess]:
-        port, count, workers = next(self._ports), systems.num_hosts(system), []
+        port, count, workers = next(self._ports), systems.base_of(system).num_hosts, []
         cluster = {"worker": [f"{address}:{port}" for address in self._hosts.addresses[:count]]}
         environment = {} if "+insecure" in system else self._credentials
         for index in range(count):

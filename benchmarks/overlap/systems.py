@@ -8,18 +8,17 @@ class Base(NamedTuple):
 
     Attributes:
         module: The package that it needs.
-        alone: The same framework on one host, or `None` if it runs on one host itself.
     """
 
     label: str
     module: str
-    alone: str | None = None
+    num_hosts: int = 1
 
 
 BASES = {
-    "ours": Base("default", "keras", "plain"),
-    "ddp": Base("PyTorch DDP", "torch", "torch"),
-    "mwms": Base("`MultiWorkerMirroredStrategy`", "tf_keras", "legacy"),
+    "ours": Base("default", "keras", num_hosts=2),
+    "ddp": Base("PyTorch DDP", "torch", num_hosts=2),
+    "mwms": Base("`MultiWorkerMirroredStrategy`", "tf_keras", num_hosts=2),
     "plain": Base("plain Keras, one host", "keras"),
     "torch": Base("PyTorch, one host", "torch"),
     "legacy": Base("legacy Keras, one host", "tf_keras"),
@@ -30,7 +29,3 @@ SUFFIXES = FIXED_SCHEDULES | {"xla", "insecure", "clipnorm", "scaled", "unknown"
 
 def base_of(system: str) -> Base:
     return BASES[system.partition("+")[0]]
-
-
-def num_hosts(system: str) -> int:
-    return 2 if base_of(system).alone else 1
