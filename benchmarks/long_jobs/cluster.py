@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 
-from benchmarks.common import credentials
+from benchmarks.common import cpu_usage, credentials
 from benchmarks.common.processes import ClusterFailedError
 from benchmarks.hosts import namespaces
 from benchmarks.long_jobs.job_files import Job
@@ -38,12 +38,15 @@ def measure(job: Job) -> Row:
     count = 1 if job.system == "plain" else len(job.scenario.batch_seconds)
     job.output("events").write_text("")
     with namespaces.Hosts(count, _GBPS) as hosts:
+        before = cpu_usage.sample()
         began = _Cluster(job, hosts).run()
+        usage = cpu_usage.between(before, cpu_usage.sample())
     saved = job.events("saved")[0]
     if saved["updates"] != job.scenario.steps:
         raise ClusterFailedError(f"{job} made {saved['updates']} of {job.scenario.steps} updates.")
     steps = [round(step["at"] - began, 3) for step in job.events("step") if step["host"] == 0]
-    return {"seconds": saved["at"] - began, "accuracy": saved["accuracy"], "step_ends": steps}
+    seconds = saved["at"] - began
+    return {"seconds": seconds, "accuracy": saved["accuracy"], **usage, "step_ends": steps}
 
 
 class _Cluster:

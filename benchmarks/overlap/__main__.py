@@ -31,7 +31,7 @@ from collections.abc import Sequence
 
 from absl import app, flags
 
-from benchmarks.common import quick, summary
+from benchmarks.common import cpu_usage, quick, summary
 from benchmarks.hosts import namespaces
 from benchmarks.overlap import systems, table
 from benchmarks.overlap.jobs import Jobs
@@ -42,6 +42,9 @@ _SYSTEMS = flags.DEFINE_list("systems", "ours,ddp", "See above.")
 _MBPS = flags.DEFINE_list("mbps", "0,100", "Link rates in whole Mb/s; 0 is unlimited.")
 flags.register_validator("mbps", lambda v: v and all(map(str.isdecimal, v)), "Use integers.")
 _RTT_MS = flags.DEFINE_float("rtt_ms", 0, "Round-trip time of the link.", 0, 1000)
+_TCP_BUFFER_MB = flags.DEFINE_integer(
+    "tcp_buffer_mb", 0, "Both hosts' limit on TCP buffers, in MiB; 0 keeps the machine's.", 0, 1024
+)
 _BUCKETS = flags.DEFINE_multi_float(
     "bucket_mb", [0.1, 0.5, 2, 25], "A bucket size that DDP tries.", lower_bound=0.001
 )
@@ -91,7 +94,7 @@ def _measure(model: str, results: Results) -> None:
     names, missing = _SYSTEMS.value, []
     for turn, mbps in itertools.product(range(_TURNS.value), map(int, _MBPS.value)):
         key = {"benchmark": table.BENCHMARK, "model": model, "turn": turn, "mbps": mbps}
-        key["rtt_ms"] = _RTT_MS.value
+        key |= {"rtt_ms": _RTT_MS.value, "tcp_buffer_mb": _TCP_BUFFER_MB.value}
         # All systems repeat an incomplete turn, because the table compares them within turns.
         if not all(select(results.rows, **key, system=system) for system in names):
             missing += [key | {"system": system} for system in summary.in_turn(names, turn)]
@@ -99,13 +102,17 @@ def _measure(model: str, results: Results) -> None:
     worker_flags.append(f"--checkout={pathlib.Path(_CHECKOUT.value).resolve()}")
     with contextlib.ExitStack() as stack:
         jobs, options = Jobs(stack, worker_flags, _RTT_MS.value, _TIMEOUT_SECONDS.value), {}
+        if _TCP_BUFFER_MB.value:
+            jobs.limit_tcp_buffers(_TCP_BUFFER_MB.value * 2**20)
         for system, mbps in dict.fromkeys((key["system"], key["mbps"]) for key in missing):
-            link = table.link(mbps, _RTT_MS.value)
+            link = table.link(mbps, _RTT_MS.value, _TCP_BUFFER_MB.value)
             print(f"{model}, {link}: preparing {system} ...", file=sys.stderr)
             options[system, mbps] = _prepare(jobs, system, mbps)
         for key in missing:
             system, mbps = key["system"], key["mbps"]
+            before = cpu_usage.sample()
             row = jobs.train(system, mbps, **options[system, mbps])
+            row |= cpu_usage.between(before, cpu_usage.sample())
             results.put(key, row | options[system, mbps] | _settings())
 
 

@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 
-from benchmarks.common import credentials
+from benchmarks.common import credentials, links
 from benchmarks.common.turns import TurnProcess
 from benchmarks.hosts import namespaces
 from benchmarks.overlap import systems
@@ -37,6 +37,15 @@ class Jobs:
         self._credentials = credentials.create(self._hosts.addresses, self._directory)
         self._ports = itertools.count(5000, 100)
         self._workers: dict[str, list[TurnProcess]] = {}
+
+    def limit_tcp_buffers(self, nbytes: int) -> None:
+        """Sets the size up to which the hosts' kernels grow the buffers of a connection."""
+        settings = (
+            f"net.ipv4.tcp_wmem=4096 16384 {nbytes}",
+            f"net.ipv4.tcp_rmem=4096 131072 {nbytes}",
+        )
+        for host in range(_HOSTS):
+            links.run(*self._hosts.prefix(host), "sysctl", "-w", *settings)
 
     def train(self, system: str, mbps: float, **options: float) -> Row:
         """Trains for one turn, and returns the mean step time and the size of the gradients."""

@@ -29,3 +29,11 @@ SUFFIXES = FIXED_SCHEDULES | {"xla", "insecure", "clipnorm", "scaled", "unknown"
 
 def base_of(system: str) -> Base:
     return BASES[system.partition("+")[0]]
+
+
+def on_one_host(system: str) -> str:
+    """Returns the system that runs the same framework without communication."""
+    module = base_of(system).module
+    return next(
+        name for name, base in BASES.items() if (base.module, base.num_hosts) == (module, 1)
+    )

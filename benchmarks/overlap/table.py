@@ -1,4 +1,4 @@
-"""Summarizes the overlap benchmark's rows as a Markdown table."""
+"""Summarizes the overlap benchmark's rows as Markdown tables."""
 
 from collections.abc import Sequence
 
@@ -26,35 +26,68 @@ _LABELS = {
 _HEAD = ["model", "link", "system", "ms per step (range)", "time / default's (range)"]
 
 
-def link(mbps: int, rtt_ms: float) -> str:
-    rate = f"{mbps} Mb/s" if mbps else "unlimited"
-    return f"{rate}, {rtt_ms:g} ms" if rtt_ms else rate
+def link(mbps: int, rtt_ms: float, tcp_buffer_mb: int) -> str:
+    parts = [f"{mbps} Mb/s" if mbps else "unlimited"]
+    if rtt_ms:
+        parts.append(f"{rtt_ms:g} ms")
+    if tcp_buffer_mb:
+        parts.append(f"{tcp_buffer_mb} MiB TCP buffers")
+    return ", ".join(parts)
+
+
+def tables(rows: Sequence[Row]) -> dict[str, str]:
+    """Returns a table for each kind of link, by its name in `benchmarks.fill`."""
+    rows = _own_rows(rows)
+    nearby = select(rows, rtt_ms=0)
+    return {
+        "healthy_hosts": table(select(nearby, mbps=0)),
+        "overlap": table([row for row in nearby if row["mbps"]]),
+        "regions": table([row for row in rows if row["rtt_ms"]]),
+    }
 
 
 def table(rows: Sequence[Row]) -> str:
-    rows, body = [{"rtt_ms": 0} | row for row in select(rows, benchmark=BENCHMARK)], []
-    cases = dict.fromkeys((row["model"], row["mbps"], row["rtt_ms"]) for row in rows)
-    for model, mbps, rtt_ms in cases:
-        measured = select(rows, model=model, mbps=mbps, rtt_ms=rtt_ms)
-        labels = [f"{MODELS[model]}, {measured[0]['megabytes']:.0f} MB", link(mbps, rtt_ms)]
+    cases: dict[tuple[str, str], list[Row]] = {}
+    for row in _own_rows(rows):
+        key = row["model"], link(row["mbps"], row["rtt_ms"], row["tcp_buffer_mb"])
+        cases.setdefault(key, []).append(row)
+    body = []
+    for (model, link_label), measured in cases.items():
+        labels = [f"{MODELS[model]}, {measured[0]['megabytes']:.0f} MB", link_label]
         for system in dict.fromkeys(row["system"] for row in measured):
-            defaults = [] if system == "ours" else select(measured, system="ours")
-            body.append([*labels, *_cells(system, select(measured, system=system), defaults)])
+            body.append([*labels, *_cells(system, measured)])
             labels = ["", ""]
-    return summary.markdown(_HEAD, body)
+    if any(line[-1] for line in body):
+        return summary.markdown([*_HEAD, "gain over one host (range)"], body)
+    return summary.markdown(_HEAD, [line[:-1] for line in body])
 
 
-def _cells(system: str, turns: Sequence[Row], defaults: Sequence[Row]) -> list[str]:
-    label = _LABELS.get(system, system)
+def _own_rows(rows: Sequence[Row]) -> list[Row]:
+    return [{"rtt_ms": 0, "tcp_buffer_mb": 0} | row for row in select(rows, benchmark=BENCHMARK)]
+
+
+def _cells(system: str, measured: Sequence[Row]) -> list[str]:
+    label, turns = _LABELS.get(system, system), select(measured, system=system)
     # A resumed measurement tunes again, and may choose another size.
     if sizes := sorted({turn["bucket_mb"] for turn in turns if turn.get("bucket_mb")}):
         label += f", {' or '.join(f'{size:g}' for size in sizes)} MB buckets"
     if (connections := max(turn.get("connections", 1) for turn in turns)) > 1:
         label += f", {connections} connections"
-    ratios = [
-        turn["seconds"] / default["seconds"]
-        for turn in turns
-        for default in select(defaults, turn=turn["turn"])
+    return [
+        label,
+        summary.median_and_range((1000 * turn["seconds"] for turn in turns), ".0f"),
+        _time_ratio(measured, system, "ours"),
+        _time_ratio(measured, systems.on_one_host(system), system),
     ]
-    milliseconds = summary.median_and_range((1000 * turn["seconds"] for turn in turns), ".0f")
-    return [label, milliseconds, summary.median_and_range(ratios, ".2f")]
+
+
+def _time_ratio(measured: Sequence[Row], numerator: str, denominator: str) -> str:
+    """Compares two systems within each turn."""
+    if numerator == denominator:
+        return ""
+    ratios = [
+        first["seconds"] / second["seconds"]
+        for first in select(measured, system=numerator)
+        for second in select(measured, system=denominator, turn=first["turn"])
+    ]
+    return summary.median_and_range(ratios, ".2f")

@@ -11,7 +11,8 @@ namespace with the launcher's TLS, so the benchmark needs root or --one_host.
 In `neighbor` and `slow_link`, nothing sleeps, and each of two workers has a core. The other
 scenarios have more workers than a small machine has cores. Their workers compute a narrow CNN, and
 also sleep in proportion to their examples, a third as long in validation. `heavy_tail` and
-`changing` are compared with the simulator, and so do not sleep in validation.
+`changing` are compared with the simulator, and so do not sleep in validation. Their twelve workers
+always share one host.
 
 `throttled_host` and `pausing_hosts` suspend whole hosts, and measure throughput instead.
 benchmarks/README.md has the methods.
@@ -80,7 +81,8 @@ def _measure_hosts(names: list[str], wanted: set[str], results: Results) -> None
 def _measure_workers(names: list[str], wanted: set[str], results: Results) -> None:
     if _ONE_HOST.value and "slow_link" in names:
         raise app.UsageError("The scenario `slow_link` needs two hosts. Remove --one_host.")
-    if not _ONE_HOST.value and (reason := namespaces.why_not()):
+    needs_hosts = not all(SCENARIOS[name].is_on_one_host for name in names)
+    if needs_hosts and not _ONE_HOST.value and (reason := namespaces.why_not()):
         sys.exit(f"Hosts need network namespaces, but {reason}. For stragglers, pass --one_host.")
     data_dir = fashion_mnist.directory() if _DATA_DIR.value is None else _DATA_DIR.value
     settings = {"one_host": _ONE_HOST.value, "has_data": bool(data_dir), "transport": "auto"}
@@ -96,9 +98,10 @@ def _measure_workers(names: list[str], wanted: set[str], results: Results) -> No
                 row = dict(settings)
                 if SCENARIOS[name].is_predicted:
                     row["predicted"] = prediction.step_ends(name, system, seed)
-                curve = jobs.run(job)
-                results.put(key, row | {"curve": curve})
-                print(f"{name}, seed {seed}, {system}: {curve[-1][1]:.1f} s", file=sys.stderr)
+                row |= jobs.run(job)
+                results.put(key, row)
+                seconds = row["curve"][-1][1]
+                print(f"{name}, seed {seed}, {system}: {seconds:.1f} s", file=sys.stderr)
     print("\n\n".join(table.tables(results.rows).values()))
 
 

@@ -15,24 +15,25 @@ from collections.abc import Sequence
 from multiprocessing import connection
 from multiprocessing.process import BaseProcess
 
-from benchmarks.common import credentials, processes
+from benchmarks.common import cpu_usage, credentials, processes
 from benchmarks.hosts import namespaces
 from benchmarks.stragglers import worker
-from benchmarks.stragglers.scenarios import SCENARIOS, Curve
+from benchmarks.stragglers.scenarios import SCENARIOS
+from benchmarks.time_to_accuracy.results import Row
 
-_EXIT_SECONDS = 30
+_EXIT_SECONDS, _SAMPLE_SECONDS = 30, 1
 _LOG_TAIL_CHARACTERS = 4000
 
 
-def run(job: worker.Job) -> Curve:
-    """Returns the job's learning curve."""
+def run(job: worker.Job) -> Row:
+    """Returns the job's learning curve, and the machine's load after the first step."""
     scenario = SCENARIOS[job.scenario]
     count = 1 if job.system == "one_worker" else scenario.workers
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tensorflow", "keras"])
     with contextlib.ExitStack() as stack:
         folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="benchmark_")))
-        if job.one_host:
+        if job.one_host or scenario.is_on_one_host:
             cluster = worker.Cluster(processes.free_addresses(count), [], {}, folder)
         else:
             hosts = stack.enter_context(namespaces.Hosts(count, scenario.gbps))
@@ -44,11 +45,17 @@ def run(job: worker.Job) -> Curve:
             process.start()
             stack.callback(_kill, process)
             workers.append(process)
-        _wait(job, cluster, workers)
+        samples = _wait(job, cluster, workers)
         curves = [json.loads(cluster.result(index).read_text()) for index in range(count)]
     # The job has a result as soon as its first worker has.
     (_, began, _), *points = (min(each) for each in zip(*curves, strict=False))
-    return [(step, ended - began, accuracy) for step, ended, accuracy in points]
+    curve = [(step, ended - began, accuracy) for step, ended, accuracy in points]
+    first, last = _nearest(samples, points[0][1]), _nearest(samples, points[-1][1])
+    return {"curve": curve, **cpu_usage.between(first, last)}
+
+
+def _nearest(samples: Sequence[cpu_usage.Sample], at: float) -> cpu_usage.Sample:
+    return min(samples, key=lambda sample: abs(sample.at - at))
 
 
 def _cluster_on(hosts: namespaces.Hosts, folder: pathlib.Path) -> worker.Cluster:
@@ -59,17 +66,22 @@ def _cluster_on(hosts: namespaces.Hosts, folder: pathlib.Path) -> worker.Cluster
     return worker.Cluster(addresses, init_pids, environment, folder)
 
 
-def _wait(job: worker.Job, cluster: worker.Cluster, workers: Sequence[BaseProcess]) -> None:
+def _wait(
+    job: worker.Job, cluster: worker.Cluster, workers: Sequence[BaseProcess]
+) -> list[cpu_usage.Sample]:
+    """Waits for the workers to exit, and returns samples of the machine's load until then."""
+    samples = []
     deadline = time.monotonic() + worker.JOB_SECONDS + _EXIT_SECONDS
     while True:
+        samples.append(cpu_usage.sample())
         running = [process for process in workers if process.is_alive()]
         for index, process in enumerate(workers):
             if process.exitcode or (process in running and time.monotonic() > deadline):
                 tail = cluster.log(index).read_text()[-_LOG_TAIL_CHARACTERS:]
                 raise processes.ClusterFailedError(f"Worker {index} failed in {job}:\n{tail}")
         if not running:
-            return
-        connection.wait([process.sentinel for process in running], deadline - time.monotonic())
+            return samples
+        connection.wait([process.sentinel for process in running], _SAMPLE_SECONDS)
 
 
 def _kill(process: BaseProcess) -> None:

@@ -55,6 +55,8 @@ class Scenario:
         has_neighbor: Whether a busy process shares worker 1's core.
         gbps: The rate of each host's link, or 0 for no limit.
         table: The name of its table in `benchmarks.fill`.
+        is_on_one_host: Whether all workers share one aggregator. The heartbeats and TLS
+            connections among a dozen hosts would overload a small machine.
     """
 
     label: str
@@ -69,6 +71,7 @@ class Scenario:
     has_neighbor: bool = False
     gbps: float = 0.0
     table: str = "stragglers"
+    is_on_one_host: bool = False
 
     @property
     def is_predicted(self) -> bool:
@@ -78,7 +81,9 @@ class Scenario:
 def _random_delays(label: str) -> Scenario:
     # Both 11 and 12 workers divide this batch.
     systems = ("default", "backup", "learned")
-    return Scenario(label, 12, 0.6, systems, batch_size=132, table=RANDOM_DELAYS)
+    return Scenario(
+        label, 12, 0.6, systems, batch_size=132, table=RANDOM_DELAYS, is_on_one_host=True
+    )
 
 
 SCENARIOS = {

@@ -9,7 +9,7 @@ import pytest
 
 from .. import hosts  # noqa: F401 - makes `benchmarks` importable
 
-from benchmarks.common import summary  # isort: skip
+from benchmarks.common import cpu_usage, summary  # isort: skip
 from benchmarks.long_jobs import table as long_job_table  # isort: skip
 from benchmarks.overlap import table as overlap_table  # isort: skip
 from benchmarks.stragglers import prediction, scenarios  # isort: skip
@@ -66,6 +66,26 @@ def test_step_times_are_compared_within_a_turn_and_link():
         rows.append({**key, "system": "ddp", "seconds": ddp, "bucket_mb": 0.5})
     expected = "| PyTorch DDP, 0.5 MB buckets | 900 (600–1200) | 1.50 (1.50–1.50) |"
     assert overlap_table.table(rows).endswith(expected)
+
+
+def test_each_framework_is_compared_with_itself_on_one_host():
+    key = {"benchmark": "overlap", "model": "vgg", "megabytes": 5, "mbps": 0, "turn": 0}
+    times = {"ours": 0.5, "ddp": 0.25, "plain": 0.9, "torch": 0.3}
+    rows = [{**key, "system": system, "seconds": seconds} for system, seconds in times.items()]
+    tables = overlap_table.tables(rows)
+    gains = [line.split("|")[-2].strip() for line in tables["healthy_hosts"].splitlines()[2:]]
+    assert gains == ["1.80 (1.80–1.80)", "1.20 (1.20–1.20)", "", ""]
+    assert "VGG" not in tables["overlap"] + tables["regions"]
+
+
+@pytest.mark.parametrize(("stolen", "warns"), [(8, False), (60, True)])
+def test_a_busy_hypervisor_gets_a_warning(stolen, warns, capsys):
+    first = cpu_usage.sample()
+    last = first._replace(
+        total=first.total + 200, idle=first.idle + 100, stolen=first.stolen + stolen
+    )
+    assert cpu_usage.between(first, last) == {"cpu_idle": 0.5, "cpu_stolen": stolen / 200}
+    assert ("withheld 30%" in capsys.readouterr().err) == warns
 
 
 def test_a_measurement_resumes_only_with_the_same_settings(result_file):
