@@ -7,7 +7,7 @@ import pytest
 from . import durations, tiers
 
 # With these, `.ci/run` should take at most 55 minutes on two cores of a 2 GHz Xeon.
-MAX_GATE_CPU_SECONDS, MAX_PART_CPU_SECONDS = 2100, 2500
+MAX_GATE_CPU_SECONDS, MAX_PART_CPU_SECONDS = 1300, 2600
 # Do not raise this: make room for a new job by making other tests cheaper.
 MAX_TOTAL_CPU_SECONDS = 11_300
 

@@ -27,15 +27,13 @@ PARTS = {
         "simulated",
         "simulation",
         "strategies",
-        "training/balancing",
-        "training/capabilities",
         "training/compression",
         "training/elastic",
         "training/model_mixing",
-        "training/overlap",
         "transport",
     ),
     "data": (
+        "training/balancing",
         "training/checkpoints",
         "training/data",
         "training/fingerprints",
@@ -53,7 +51,10 @@ _RECENT_COMMITS = 20
 # Files of at most this many CPU seconds are unit tests or small jobs, and belong to the gate.
 _MAX_SMALL_CPU_SECONDS = 11
 _IN_GATE = (
-    "tests/simulated/",
+    # Simulated jobs with random faults of every kind, and with those that once revealed a bug.
+    "tests/simulated/test_found.py",
+    "tests/simulated/test_jobs.py",
+    "tests/simulated/test_regressions.py",
     # Compatibility with released versions.
     "tests/test_released_api.py",
     "tests/training/checkpoints/test_released_checkpoints.py",
@@ -87,7 +88,7 @@ def tier_of(group: str, recorded: Mapping[str, Mapping[str, float]]) -> str:
     """Returns `GATE`, or the part that runs a group."""
     is_small = group in recorded and recorded[group]["cpu_seconds"] <= _MAX_SMALL_CPU_SECONDS
     is_slow = not group.endswith(".py")
-    if (is_small or group.startswith(_IN_GATE)) and not is_slow and group not in _NEED_EXTRAS:
+    if (is_small or group in _IN_GATE) and not is_slow and group not in _NEED_EXTRAS:
         return GATE
     return _part_of(group)
 
