@@ -4,6 +4,7 @@ Without a cluster, the program is plain Keras.
 """
 
 import contextlib
+import functools
 import io
 import json
 import os
@@ -30,12 +31,23 @@ def linear(*layers, **options):
     return model
 
 
+@functools.cache
+def shared_model():
+    """Returns a model that does not learn, so that cases can share its traced step."""
+    return linear()
+
+
+def batches(x, y, size):
+    """Returns a dataset, because Keras traces a new input pipeline for each call with arrays."""
+    return tf.data.Dataset.from_tensor_slices((x, y)).batch(size)
+
+
 def history_of(metrics, rows=14, batch_size=5, **options):
     """Returns the logs of two epochs, so that they also show how the metrics are reset."""
     model, x = linear(metrics=metrics, **options), X[:rows] + 1
-    fitted = model.fit(
-        x, x / 2, batch_size=batch_size, epochs=2, validation_data=(x + 1, x), **QUIET
-    )
+    # A short validation batch would cost another trace; test_validation.py has one.
+    validation = batches(x + 1, x, batch_size).take(2)
+    fitted = model.fit(batches(x, x / 2, batch_size), epochs=2, validation_data=validation, **QUIET)
     return {
         f"{name} {epoch}": float(value)
         for name, values in fitted.history.items()
@@ -78,19 +90,6 @@ class FromStart(keras.metrics.Metric):
         return self.state + 0
 
 
-def python_metric():
-    return history_of([Median()])
-
-
-def eager_python_metric():
-    return history_of([Median()], run_eagerly=True)
-
-
-def minimum_and_sum_from_two():
-    minimum = FromStart("minimum", lambda least, y: tf.minimum(least, tf.reduce_min(y - 0.5)))
-    return history_of([minimum, FromStart("sum", lambda total, y: total + tf.reduce_sum(y))])
-
-
 class Ratio(keras.metrics.Metric):
     """Divides two sums; `terms` returns what a batch adds to each."""
 
@@ -108,28 +107,40 @@ class Ratio(keras.metrics.Metric):
         return self.total / self.count
 
 
-def per_row(name="per_row"):
-    return Ratio(name, lambda y: (tf.reduce_sum(y), tf.cast(tf.shape(y)[0], y.dtype)))
+def metrics_of_examples():
+    return [
+        FromStart("minimum", lambda least, y: tf.minimum(least, tf.reduce_min(y - 0.5))),
+        FromStart("sum_from_two", lambda total, y: total + tf.reduce_sum(y)),
+        Ratio("per_row", lambda y: (tf.reduce_sum(y), tf.cast(tf.shape(y)[0], y.dtype))),
+        keras.metrics.R2Score(),
+    ]
 
 
-def metrics_of_a_batch(reduce=tf.reduce_sum, **options):
+def metrics_of_a_batch(reduce):
     def function(y_true, y_pred):
         return reduce(y_pred - y_true)
 
-    metrics = [
+    return [
         function,
         Ratio("mean", lambda y: (tf.reduce_mean(y), 1.0)),
         Ratio("sum", lambda y: (tf.reduce_sum(y), 1.0)),
         FromStart("worst", lambda worst, y: tf.maximum(worst, tf.reduce_mean(y))),
     ]
-    return history_of(metrics, **options)
 
 
-def eager_metrics_of_a_batch():
-    return metrics_of_a_batch(tf.reduce_max, run_eagerly=True)
+def custom_metrics():
+    """One worker has no example of the last batch, but the gathers keep it from skipping it."""
+    return history_of([*metrics_of_examples(), *metrics_of_a_batch(tf.reduce_sum)], rows=11)
 
 
-def nonlinear_metrics_beside_a_summed_loss():
+def eager_custom_metrics():
+    metrics = [*metrics_of_examples(), *metrics_of_a_batch(tf.reduce_max), Median()]
+    return history_of(metrics, rows=11, run_eagerly=True)
+
+
+def python_metrics_beside_a_summed_loss():
+    """These are apart from `custom_metrics`, because they prevent sharded validation."""
+
     def deviation(y_true, y_pred):
         return tf.math.reduce_std(y_pred - y_true)
 
@@ -137,7 +148,7 @@ def nonlinear_metrics_beside_a_summed_loss():
         return total + tf.reshape(tf.numpy_function(np.median, [y], tf.float32), ())
 
     loss = keras.losses.MeanAbsoluteError(reduction="sum")
-    return history_of([deviation, FromStart("medians", add_median)], loss=loss)
+    return history_of([deviation, FromStart("medians", add_median), Median()], loss=loss)
 
 
 def functions_that_compare_examples():
@@ -150,7 +161,7 @@ def functions_that_compare_examples():
     def root_of_loss(y_true, y_pred):
         return tf.sqrt(keras.losses.MeanSquaredError()(y_true, y_pred))
 
-    return history_of([normalized, per_class, root_of_loss, keras.losses.dice])
+    return history_of([normalized, per_class, root_of_loss, keras.losses.dice], rows=10)
 
 
 def masked_function_of_a_batch():
@@ -160,7 +171,7 @@ def masked_function_of_a_batch():
     model = keras.Sequential([keras.Input((2, 1)), keras.layers.Masking(3.0)])
     model.compile("sgd", "mae", metrics=[m])
     x = X.reshape(7, 2, 1)
-    return model.fit(x, x, batch_size=4, **QUIET).history["m"]
+    return model.fit(batches(x, x, 4), **QUIET).history["m"]
 
 
 def untraceable_function():
@@ -179,20 +190,7 @@ def sum_of_scalars():
     model = Counting([keras.Input((1,)), keras.layers.Dense(1)])
     model.steps = keras.metrics.Sum(name="steps")
     model.compile("sgd", "mae")
-    model.fit(X, X, **QUIET)
-
-
-def metrics_of_a_worker_without_rows(**options):
-    """The all-reduce of `largest` keeps the worker from skipping the last step."""
-
-    def largest(y_true, y_pred):
-        return tf.reduce_max(y_pred)
-
-    return history_of([largest, per_row(), keras.metrics.R2Score()], rows=11, **options)
-
-
-def eager_metrics_of_a_worker_without_rows():
-    return metrics_of_a_worker_without_rows(run_eagerly=True)
+    model.fit(batches(X, X, 14), **QUIET)
 
 
 def eager_numpy_in_metric_and_loss():
@@ -220,7 +218,7 @@ def no_trainable_weights(**options):
     model = linear()
     model.trainable = False
     model.compile("sgd", "mse", **options)
-    return model.fit(X, 0 * X, batch_size=4, epochs=2, **QUIET).history["loss"]
+    return model.fit(batches(X, 0 * X, 4), epochs=2, **QUIET).history["loss"]
 
 
 def eager_without_trainable_weights():
@@ -247,7 +245,7 @@ def float8():
     model = linear(layer := keras.layers.Dense(1, kernel_initializer="ones"))
     model.quantize("float8")
     model.compile(keras.optimizers.SGD(0.001), "mse")
-    model.fit(X, 0 * X, batch_size=5, **QUIET)
+    model.fit(batches(X, 0 * X, 5), **QUIET)
     # Keras rounds the gradient of the bias to bfloat16, on each worker.
     return [
         float(np.max(variable.numpy()))
@@ -287,15 +285,15 @@ def replaced_adam_update():
     update_step = optimizer.update_step
     optimizer.update_step = lambda gradient, v, rate: update_step(gradient, v, 0.1 * rate)
     model = linear(keras.layers.Dense(2**14, kernel_initializer="ones"), optimizer=optimizer)
-    model.fit(X, 0 * X, **QUIET)
+    model.fit(batches(X, 0 * X, 14), **QUIET)
     return [float(model.get_weights()[0][0, 0])]
 
 
 def initial_epoch_of_chief():
-    model, epochs = linear(), []
+    model, epochs = shared_model(), []
     for of_chief, of_others in ((2, 0), (0, 3)):
         first = of_others if WORKER else of_chief
-        epochs += model.fit(X, X, epochs=4, initial_epoch=first, **QUIET).epoch
+        epochs += model.fit(batches(X, X, 14), epochs=4, initial_epoch=first, **QUIET).epoch
     return epochs
 
 
@@ -303,11 +301,12 @@ def stop_on_all_workers():
     def stop(batch, logs):
         model.stop_training = batch == last
 
-    model, steps = linear(), []
+    model, steps = shared_model(), []
     for last in (0, 2, 6):  # noqa: B007 - `stop` reads it
         callback = keras.callbacks.LambdaCallback(on_train_batch_end=stop)
-        model.fit(X, X, batch_size=2, epochs=2, callbacks=[callback], **QUIET)
-        steps.append(int(model.optimizer.iterations))
+        before = int(model.optimizer.iterations)
+        model.fit(batches(X, X, 2), epochs=2, callbacks=[callback], **QUIET)
+        steps.append(int(model.optimizer.iterations) - before)
     return steps
 
 
@@ -369,7 +368,8 @@ def warnings_of_keras():
 
     with contextlib.redirect_stderr(io.StringIO()) as shown:
         warnings.filterwarnings("default", "for ")
-        linear().fit(X, X, callbacks=[keras.callbacks.LambdaCallback(on_epoch_begin)], **QUIET)
+        callback = keras.callbacks.LambdaCallback(on_epoch_begin)
+        shared_model().fit(batches(X, X, 14), callbacks=[callback], **QUIET)
     return [shown.getvalue().count(f"Warning: for {whom}") for whom in ("all", "one")]
 
 

@@ -4,20 +4,12 @@ import pytest
 
 pytestmark = pytest.mark.timeout(1200)
 
-ON_DEVICES = (
-    "python_metric",
-    "minimum_and_sum_from_two",
-    "metrics_of_a_batch",
-    "metrics_of_a_worker_without_rows",
-)
+ON_DEVICES = ("custom_metrics", "python_metrics_beside_a_summed_loss")
 AS_IN_ONE_PROCESS = (
     *ON_DEVICES,
-    "eager_python_metric",
-    "nonlinear_metrics_beside_a_summed_loss",
-    "eager_metrics_of_a_batch",
+    "eager_custom_metrics",
     "functions_that_compare_examples",
     "masked_function_of_a_batch",
-    "eager_metrics_of_a_worker_without_rows",
     "eager_numpy_in_metric_and_loss",
     "metric_updated_by_hand",
     "no_trainable_weights",
