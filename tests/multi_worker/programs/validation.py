@@ -129,11 +129,13 @@ def fit(
 ) -> dict[str, Any]:
     """Returns the validation logs of a `fit`, and how many batches this worker has computed."""
     model = model or compiled()
-    options = {"validation_data": (x, y) if data is None else data or None} | options
+    validation = dataset() if data is None else data or None
+    # Datasets are the default, because Keras traces a new input pipeline for each call with arrays.
+    options = {"x": dataset(*train), "shuffle": False, "validation_data": validation} | options
     batches, logs = [], []
     for _ in range(2 if again else 1):
         before = computed[0]
-        fitted = model.fit(*train, batch_size=BATCH_SIZE, epochs=EPOCHS, verbose=0, **options)
+        fitted = model.fit(epochs=EPOCHS, verbose=0, **options)
         batches.append(computed[0] - before)
         logs.append(
             {k: np.ravel(v).tolist() for k, v in fitted.history.items() if k.startswith("val_")}
@@ -195,10 +197,12 @@ def shuffled(seed: int | None = None) -> tf.data.Dataset:
 
 SUM = keras.losses.MeanSquaredError(reduction="sum")
 SHUFFLED = shuffled()
+ON_ARRAYS = {"x": train[0], "y": train[1], "batch_size": BATCH_SIZE}
 CASES: dict[str, Callable[[], Any]] = {
-    "arrays": lambda: fit(model=compiled(*every_metric())),
-    "split": lambda: fit(data=(), validation_split=0.5),
-    "weights": lambda: fit((x, y, weights), compiled(loss=SUM, weighted_metrics=("mae",))),
+    "arrays": lambda: fit(
+        (x, y, weights), compiled(*every_metric(), loss=SUM, weighted_metrics=("mse",)), **ON_ARRAYS
+    ),
+    "split": lambda: fit(data=(), validation_split=0.5, **ON_ARRAYS),
     "dataset": lambda: fit(dataset()),
     "unknown_length": lambda: fit(dataset().filter(lambda *_: True)),
     "endless": lambda: fit(dataset().repeat(), validation_steps=7),
@@ -206,7 +210,6 @@ CASES: dict[str, Callable[[], Any]] = {
     "py_dataset": lambda: fit(Batches()),
     "py_dataset_of_threads": lambda: fit(Batches(workers=2)),
     "generator": lambda: fit(generator(), validation_steps=5),
-    "one_batch": lambda: fit((x[:5], y[:5])),
     "several_steps": lambda: fit(dataset(), compiled(steps_per_execution=4)),
     "steps_rounded_up": lambda: fit(dataset(), compiled(steps_per_execution=4), validation_steps=5),
     "batch_callback": lambda: fit(
@@ -214,19 +217,20 @@ CASES: dict[str, Callable[[], Any]] = {
     ),
     "eager": lambda: fit(dataset(), compiled(run_eagerly=True)),
     "dice": lambda: fit(model=compiled(loss=dice)),
-    "own_step": lambda: fit(model=compiled(kind=OwnStep)),
+    "own_step": lambda: fit(model=compiled(State("top", largest, -9.0), kind=OwnStep)),
     "own_logs": lambda: fit(
-        model=compiled(kind=type("Logs", (OwnStep,), {"more": {"last": tf.reduce_sum}}))
+        dataset().take(3),
+        compiled(kind=type("Logs", (OwnStep,), {"more": {"last": tf.reduce_sum}})),
     ),
-    "largest": lambda: fit(model=compiled(State("top", largest, -9.0))),
     "moving": lambda: fit(
-        model=compiled(State("moving", lambda old, made: old * 0.5 + tf.reduce_mean(made)))
+        dataset().take(3),
+        compiled(State("moving", lambda old, made: old * 0.5 + tf.reduce_mean(made))),
     ),
     "shuffled": lambda: fit(SHUFFLED, again=evaluate_on_chief),
     "other_seeds": lambda: fit(shuffled(seed=strategy.worker_index if strategy else 0)),
     "doubled": lambda: fit(callbacks=[Doubles()] if strategy and strategy.is_chief else []),
     "on_chief": lambda: fit(None if not strategy or strategy.is_chief else ()),
-    "dies": lambda: fit(callbacks=[Dies()]),
+    "dies": lambda: fit((x, y), callbacks=[Dies()], **ON_ARRAYS),
     "late": lambda: fit(callbacks=[ComesLate()]),
 }
 

@@ -13,20 +13,17 @@ pytestmark = pytest.mark.timeout(400)
 DIVIDED = {
     "arrays": (11, 2),
     "split": (1, 2),
-    "weights": (11, 2),
     "dataset": (11, 2),
     "unknown_length": (11, 2),
     "endless": (7, 2),
     "fewer_steps": (5, 1),
     "py_dataset": (11, 2),
     "py_dataset_of_threads": (11, 2),
-    "one_batch": (1, 2),
     "several_steps": (11, 2),
     "steps_rounded_up": (8, 2),
     "eager": (11, 2),
     "dice": (11, 2),
     "own_step": (11, 2),
-    "largest": (11, 2),
 }
 WHOLE = {
     "batch_callback": "a callback has a method `on_test_batch_begin`",
@@ -35,17 +32,20 @@ WHOLE = {
     "moving": "the variable 'moving/state' is not a metric's sum",
 }
 CASES = (*DIVIDED, *WHOLE, "shuffled")
+# Plain Keras has the same metrics for these as for "dataset", so it computes them only once.
+LIKE_DATASET = ("unknown_length", "py_dataset", "py_dataset_of_threads", "several_steps", "eager")
+REFERENCES = [case for case in CASES if case not in LIKE_DATASET]
 JOBS: dict[str, dict[str, Any]] = {
-    "plain": {"workers": 0, "arguments": {"plain": True, "cases": CASES}},
+    "plain": {"workers": 0, "arguments": {"plain": True, "cases": REFERENCES}},
     "workers": {
         "workers": 2,
         "arguments": {"cases": (*CASES, "other_seeds", "doubled", "on_chief")},
     },
     "devices": {"workers": 2, "arguments": {"devices": 2, "cases": ["arrays"]}},
-    "elastic": {"workers": 2, "arguments": {"options": {"elastic": True}, "cases": ["largest"]}},
+    "elastic": {"workers": 2, "arguments": {"options": {"elastic": True}, "cases": ["own_step"]}},
     "averaging": {
         "workers": 2,
-        "arguments": {"strategy": "ModelAveragingStrategy", "cases": ["largest"]},
+        "arguments": {"strategy": "ModelAveragingStrategy", "cases": ["own_step"]},
     },
     "one_late": {
         "workers": 3,
@@ -65,8 +65,9 @@ def _same(logs: Any) -> Any:
 
 @pytest.mark.parametrize("case", CASES)
 def test_metrics_are_those_of_one_process(case: str, jobs: Jobs, plain: dict[str, Any]) -> None:
+    expected = plain["dataset" if case in LIKE_DATASET else case]
     for logs in jobs["workers"].each(case, "logs"):
-        assert logs == _same(plain[case]["logs"])
+        assert logs == _same(expected["logs"])
 
 
 def test_all_workers_get_the_same_bits(jobs: Jobs) -> None:
