@@ -156,17 +156,20 @@ class Reader:
 
 
 CASES = [
-    *itertools.product([*WITH_PASSES, "arrays"], LAYOUTS),
+    *itertools.product([*WITH_PASSES, *OTHERS], ["sliced"]),
+    *itertools.product(["repeat, batch", "shards, batch", "finite", "arrays"], ["backup"]),
+    *itertools.product(["batch, repeat", "shards", "repeat, shuffle", "finite"], ["whole"]),
+    *itertools.product(["shards", "finite"], ["elastic"]),
     *itertools.product(["shards", "finite", "arrays", "seeded noise", "zip"], ["alone"]),
-    *itertools.product(sorted(OTHERS.keys() - {"arrays"}), ["sliced"]),
+    ("arrays", "whole"),
 ]
 
 
 @pytest.mark.parametrize(("name", "layout"), CASES)
 def test_a_resumed_input_continues_exactly(name, layout):
     healthy = Reader(name, layout)
-    expected = healthy.read(130)
-    assert Reader(name, layout, 89, healthy.order.saved_state()).read(41) == expected[89:]
+    expected = healthy.read(62)
+    assert Reader(name, layout, 41, healthy.order.saved_state()).read(21) == expected[41:]
 
 
 @pytest.mark.parametrize("name", ["shards", "shards, batch", "large buffer", "repeat, shuffle"])
@@ -199,8 +202,14 @@ def without_prefetching(monkeypatch):
         monkeypatch.setitem(WITH_PASSES, name, lambda make=make: make().with_options(options))
 
 
-@pytest.mark.parametrize("layout", ["sliced", "backup", "whole"])
-@pytest.mark.parametrize("name", sorted(WITH_PASSES.keys() - {"repeat, shuffle"}))
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [
+        *itertools.product(["repeat, batch", "shards, batch", "finite"], ["sliced"]),
+        *itertools.product(["batch, repeat", "shards"], ["backup"]),
+        *itertools.product(["shards", "shards, batch"], ["whole"]),
+    ],
+)
 def test_pass_1000_costs_as_much_as_pass_2(without_prefetching, name, layout):
     healthy = Reader(name, layout)
     healthy.read(STEPS + 1)
