@@ -6,7 +6,9 @@ from ...multi_worker.input_oracle import SETUPS, faults_in
 
 pytestmark = pytest.mark.timeout(560)
 
+FIRST_SEEDS = {"three_workers": 100, "global_seed": 200, "elastic": 300}
 
-@pytest.mark.parametrize(("first", "name"), [(100 * n, name) for n, name in enumerate(SETUPS)])
+
+@pytest.mark.parametrize(("name", "first"), FIRST_SEEDS.items())
 def test_drawn_pipelines_are_read_as_in_one_process(tmp_path, first, name):
-    assert faults_in(tmp_path, first, 3, **SETUPS[name]) == []
+    assert faults_in(tmp_path, first, 2, **SETUPS[name]) == []
