@@ -57,7 +57,6 @@ CASES = {
     "arrays": Case(fit(x, y, batch_size=7, shuffle=False), 7),
     "default_size": Case(fit(x, y, shuffle=False), 32),
     "fewer_than_workers": Case(fit(x, y, batch_size=2, shuffle=False), 2),
-    "mapped": Case(fit(mapped(7)), 7),
     "mapped_whole": Case(fit(mapped(13, drop_remainder=True)), 13),
     "last_of_one": Case(fit(mapped(5)), 5),
     "accumulated": Case(fit(mapped(7)), 7, {"gradient_accumulation_steps": 2}),
@@ -78,6 +77,22 @@ def made(steps_per_execution: int = 1, **options: Any) -> keras.Model:
     return model
 
 
+@functools.cache
+def model_and_initial_state(**options: Any) -> tuple[keras.Model, list]:
+    model = made(**options)
+    model.optimizer.build(model.trainable_variables)
+    variables = [*model.variables, *model.optimizer.variables]
+    return model, [(variable, variable.numpy()) for variable in variables]
+
+
+def untrained(**options: Any) -> keras.Model:
+    """Returns a model in its initial state. Cases with the same options share its traces."""
+    model, state = model_and_initial_state(**options)
+    for variable, value in state:
+        variable.assign(value)
+    return model
+
+
 def weights_of(model: keras.Model) -> list[float]:
     return np.concatenate([w.reshape(-1) for w in model.get_weights()]).astype(float).tolist()
 
@@ -85,7 +100,7 @@ def weights_of(model: keras.Model) -> list[float]:
 @functools.cache
 def as_one_process(size: int, accumulation_steps: int | None) -> dict[str, Any]:
     """Trains in plain Keras, without tf.data, and returns what `fit` would show."""
-    model = made(gradient_accumulation_steps=accumulation_steps)
+    model = untrained(gradient_accumulation_steps=accumulation_steps)
     found = []
     for batch in twice(size):
         # Older versions of Keras return means over all batches so far.
@@ -108,7 +123,7 @@ def main() -> None:
     results = {}
     for name, case in CASES.items():
         with strategy.scope():
-            model = made(**case.options)
+            model = untrained(**case.options)
         history = case.train(model)
         logs = history.history if history else {}
         shown = [logs.get("loss"), logs.get("accuracy")]

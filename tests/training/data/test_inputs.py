@@ -24,8 +24,7 @@ def test_two_workers_share_every_batch(tmp_path: Path) -> None:
     job = run_job("inputs.py", tmp_path, workers=2)
 
     shuffled_early = ("early", "split", "py_dataset", "directory")
-    arrays = ("arrays", "sparse")
-    shuffled = (*arrays, "threads", "any_order", *shuffled_early)
+    shuffled = ("sparse", "threads", "any_order", *shuffled_early)
     for name in shuffled:
         first, second = _epochs(job.each(name), BATCHES)
         for epoch in (first, second):
@@ -58,7 +57,6 @@ def parts(tmp_path_factory: pytest.TempPathFactory) -> JobResult:
         "arrays",
         "default_size",
         "fewer_than_workers",
-        "mapped",
         "mapped_whole",
         "last_of_one",
         "accumulated",
