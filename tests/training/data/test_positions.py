@@ -50,11 +50,13 @@ def test_resumed_workers(tmp_path):
 
 @pytest.mark.parametrize(
     ("cases", "options"),
-    [(["repeat", "finite", "executions"], {}), (["repeat"], {"elastic": True})],
+    [(["finite", "executions"], {}), (["repeat"], {"elastic": True})],
     ids=["default", "elastic"],
 )
 def test_a_restarted_worker_catches_up_although_input_limits_the_job(tmp_path, cases, options):
-    log, results = run(tmp_path, cases, options=options)
+    # The survivor must keep training, or there would be nothing to catch up with.
+    log, results = run(tmp_path, cases, options=options | {"min_workers": 1})
+    assert log.count("continuing with 1 of 2 workers") >= len(cases)
     for case, (batches, expected) in results.items():
         assert batches[-30:] == expected[-30:], case
         assert all(set(own) <= set(all_) for own, all_ in zip(batches, expected, strict=True)), case
