@@ -43,30 +43,37 @@ FAULTS = {
     "error_after_training": Fault("fail-late", 0, "worker 0 failed with exit code 1"),
 }
 
-DEFAULT_ROWS = {
+# A row is LAUNCHER-FAULT-RESTARTS. All launchers share the decision to restart and the final
+# verdict, so a fault is repeated only where it is detected or survived in another way.
+DEFAULT_ROWS = (
     "local-killed-0",
     "local-error_after_training-0",
     "hosts-first_killed-0",
     "hosts-first_host_lost-1",
     "hosts-syntax_error-0",
-}
-
-# Each of these rows would take the same paths as another one.
-REDUNDANT_ROWS = {
-    # Without a launcher, nothing restarts a worker after these faults.
-    "tf_config-host_lost-1",
-    "tf_config-first_host_lost-1",
-    "tf_config-syntax_error-1",
-    "tf_config-error_after_training-1",
-    # The `local` rows cover faults that affect neither worker 0 nor the aggregator.
-    "local_ps-killed-0",
-    "local_ps-killed-1",
-    "local_ps-exception-1",
-    # The `local` rows cover the decision to restart, and the `killed` rows each way of restarting.
-    "local_ps-syntax_error-1",
-    "hosts-exception-1",
-    "tf_config-exception-1",
-}
+)
+SLOW_ROWS = (
+    "local-first_killed-0",
+    "local-first_killed-1",
+    "local-exception-1",
+    "local-syntax_error-1",
+    "local-error_after_training-1",
+    # A `ps` task outlives worker 0, and must end although no worker has joined or one restarts.
+    "local_ps-first_killed-0",
+    "local_ps-first_killed-1",
+    "local_ps-syntax_error-0",
+    "local_ps-error_after_training-1",
+    # Over ssh, an agent reports how a worker has ended, and the aggregator fails over.
+    "hosts-first_killed-1",
+    "hosts-exception-0",
+    "hosts-host_lost-0",
+    "hosts-error_after_training-1",
+    # Without a launcher, the workers have to detect each fault themselves.
+    "tf_config-first_killed-1",
+    "tf_config-exception-0",
+    "tf_config-first_host_lost-0",
+    "tf_config-error_after_training-0",
+)
 
 
 class Job:
@@ -163,16 +170,11 @@ class Job:
 
 def rows(*launchers: str) -> list[object]:
     found = []
-    for launcher in launchers:
-        for name, fault in FAULTS.items():
-            if fault.kind == "unplug" and launcher.startswith("local"):
-                continue
-            for restarts in (0, 1):
-                row = f"{launcher}-{name}-{restarts}"
-                if row in REDUNDANT_ROWS:
-                    continue
-                marks = [] if row in DEFAULT_ROWS else [pytest.mark.slow]
-                found.append(pytest.param(launcher, fault, restarts, id=row, marks=marks))
+    for row in DEFAULT_ROWS + SLOW_ROWS:
+        launcher, name, restarts = row.split("-")
+        if launcher in launchers:
+            marks = [pytest.mark.slow] if row in SLOW_ROWS else []
+            found.append(pytest.param(launcher, FAULTS[name], int(restarts), id=row, marks=marks))
     return found
 
 
@@ -298,17 +300,15 @@ def test_a_partitioned_worker_logs_why_it_waits_although_it_is_not_the_chief(tmp
 def test_with_plain_tf_config(
     launcher: str, fault: Fault, restarts: int, tmp_path: Path, hosts: SshHosts
 ) -> None:
-    job = Job(tmp_path, hosts, script_for(fault, tmp_path))
+    job = Job(tmp_path, hosts, PROGRAM)
     for index in WORKERS:
         job.start_worker(index)
-    expected = dict.fromkeys(WORKERS, 1)
-    if fault.kind != "syntax":
-        job.inject(fault)
-        if restarts and fault.kind in ("kill", "raise"):
-            assert job.processes[fault.victim].wait(_SECONDS) != 0
-            job.start_worker(fault.victim)
-        job.finish_with(survivors(fault, restarts))
-        expected = dict.fromkeys(survivors(fault, restarts), 0)
+    job.inject(fault)
+    if restarts:
+        assert job.processes[fault.victim].wait(_SECONDS) != 0
+        job.start_worker(fault.victim)
+    job.finish_with(survivors(fault, restarts))
+    expected = dict.fromkeys(survivors(fault, restarts), 0)
     if fault.kind == "fail-late":
         expected[fault.victim] = 1
     statuses = {index: job.processes[index].wait(_SECONDS) for index in expected}
