@@ -1,6 +1,5 @@
 """Runs "A job of several days" from docs/cluster.md, on two hosts with a real sshd."""
 
-import os
 import re
 import shlex
 import time
@@ -8,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from .ssh_hosts import ROOT, SshHosts
+from ..multi_worker.harness import forking_variables
+from .ssh_hosts import SshHosts
 from .test_unattended import CLI
 from .waiting import wait_until
 
-# `ROOT` has the installed package, which need not be the checkout.
-TESTS = Path(__file__).parents[1]
+CHECKOUT = Path(__file__).parents[2]
 
 _SECONDS = 300
 
@@ -44,7 +43,7 @@ print("weights", tf_syncdist.variables_sha256(model.weights))
 @pytest.mark.slow
 @pytest.mark.timeout(3 * _SECONDS)
 def test_the_job_survives_a_reset_stops_and_resumes(hosts: SshHosts, tmp_path: Path) -> None:
-    page = (TESTS.parent / "docs" / "cluster.md").read_text()
+    page = (CHECKOUT / "docs" / "cluster.md").read_text()
     section = page.partition("## A job of several days")[2].partition("\n## ")[0]
     recipe, launch, commands = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     status, logs, stop = commands.splitlines()
@@ -52,12 +51,11 @@ def test_the_job_survives_a_reset_stops_and_resumes(hosts: SshHosts, tmp_path: P
     (project := tmp_path / "project").mkdir()
     (project / "train.py").write_text(SCRIPT.format(recipe=recipe))
     log = project / "logs/long/tf_syncdist.log"
-    path = os.pathsep.join([str(TESTS / "core_only"), str(ROOT)])
 
     def run(line: str) -> str:
         output = tmp_path / f"{time.monotonic()}.txt"
         shell = ["sh", "-c", f'cd "$0"; {line.replace("tf-syncdist", shlex.join(CLI))}']
-        variables = {"PATH": hosts.client_path, "PYTHONPATH": path}
+        variables = {"PATH": hosts.client_path, **forking_variables()}
         process = hosts.hosts.start(0, [*shell, str(project)], output, variables)
         assert process.wait(_SECONDS) == 0, output.read_text()
         return output.read_text()

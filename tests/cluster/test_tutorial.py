@@ -13,7 +13,7 @@ from .ssh_hosts import SshHosts, SshLaunch
 
 pytestmark = pytest.mark.timeout(1100)
 
-# On one host, each worker imports TensorFlow itself, which takes minutes on a busy machine.
+# Importing TensorFlow can take minutes on a busy machine.
 START_SECONDS = 400.0
 CHECKOUT = Path(__file__).parents[2]
 PAGE = (CHECKOUT / "docs" / "tutorial.md").read_text()
@@ -51,10 +51,14 @@ def test_the_page_shows_the_example() -> None:
 
 @pytest.mark.parametrize(("command", "num_workers"), [(ALONE, 1), (LOCAL, 3)])
 def test_one_host(command: list[str], num_workers: int, project: Path) -> None:
+    variables = {name: value for name, value in os.environ.items() if name != "TF_CONFIG"}
+    # The first command imports all libraries itself, as it does for a reader.
+    if command != ALONE:
+        variables |= forking_variables()
     done = subprocess.run(
         [sys.executable, *command[1:]],
         cwd=project,
-        env={name: value for name, value in os.environ.items() if name != "TF_CONFIG"},
+        env=variables,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -77,8 +81,9 @@ def test_three_hosts_survive_a_kill_and_resume(hosts: SshHosts, project: Path) -
     job.interrupt()
     assert job.wait() == 130, job.text
 
-    reached = max(_epochs(job.text))
-    job = _launch(hosts, project, [*REMOTE, str(reached + 10)])
+    # The expected accuracy needs ten epochs in all.
+    epochs = max(10, max(_epochs(job.text)) + 2)
+    job = _launch(hosts, project, [*REMOTE, str(epochs)])
     assert job.wait(START_SECONDS) == 0, job.text
     assert min(_epochs(job.text)) > 1, job.text
     _check_training(job.text, project, 3)

@@ -30,6 +30,7 @@ ADDED = {
     "python -m tf_syncdist.launch": "",
     "python -m tf_syncdist.launch --hosts": "",
     "python -m tf_syncdist.launch --max_restarts": "--num_workers=2 hello.py",
+    "python -m tf_syncdist.launch --num_workers=2 examples/recommender.py": "--ratings=5000",
     "python -m tf_syncdist.launch --num_workers=2:6": "--dataset=mnist --data_dir=DIR --epochs=1",
     "python -m tf_syncdist.simulate": "--rounds=150",
     "python -m tf_syncdist.simulate --strategies": "--workers=8",
@@ -61,8 +62,9 @@ SLOW = (
     "python -m tf_syncdist.verify",
 )
 
-# The pages and commands whose processes import TensorFlow themselves, as a user's do.
-NOT_FORKED = ("README.md", "python -m tests.matrix")
+# The commands whose processes import TensorFlow themselves. So do the workers of the job in
+# README.md that .ci/run executes.
+NOT_FORKED = ("python -m tests.matrix",)
 
 # What says why a command cannot be run here, if it cannot.
 OBSTACLES = {

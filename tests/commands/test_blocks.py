@@ -14,8 +14,9 @@ import tensorflow as tf
 
 import tf_syncdist
 
+from ..multi_worker.harness import forking_variables
 from . import checks
-from .test_commands import PAGES
+from .test_commands import PAGES, ROOT
 
 pytestmark = pytest.mark.timeout(280)
 
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.timeout(280)
 ELSEWHERE = {
     "README.md": "test_commands.py",
     "docs/input.md": "examples/test_images.py, with files",
+    "docs/migration.md": "test_migration.py",
     "docs/pretrained.md": "examples/test_finetuning.py, with a model",
     "docs/platforms.md": "examples/test_ray.py",
     "docs/search.md": "examples/test_search.py",
@@ -68,6 +70,11 @@ def test_a_block_works(
     exec(checks.MNIST_WITHOUT_A_DOWNLOAD, {})
     if "mlflow" in block:
         pytest.importorskip("mlflow")
+    if "tf_syncdist.run(" in block:
+        for name, value in forking_variables().items():
+            monkeypatch.setenv(name, value)
+        # `run` derives the workers' PYTHONPATH from `sys.path`.
+        monkeypatch.syspath_prepend(ROOT / "tests" / "core_only")
     for dots, code in DOTS.items():
         block = block.replace(dots, code)
     exec(compile(block, "<block>", "exec"), before)
