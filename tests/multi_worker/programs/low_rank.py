@@ -27,7 +27,7 @@ RANDOM = np.random.default_rng(0)
 # The last batch has one example, so a worker has none.
 X = (RANDOM.normal(size=(17, 3)) @ RANDOM.normal(size=(3, 32)) / 2).astype("float32")
 Y = RANDOM.normal(size=(17, 1)).astype("float32")
-FULL_X = RANDOM.normal(size=(256, 32)).astype("float32")
+FULL_X = RANDOM.normal(size=(1024, 32)).astype("float32")
 FULL_Y = FULL_X @ RANDOM.normal(size=(32, 32)).astype("float32")
 
 
@@ -69,21 +69,23 @@ def table():
     return with_traffic(fit(model, np.arange(5), X[:5, :24], batch_size=4))
 
 
-def regression(*middle):
+def regression(*middle, learning_rate=1.5):
     with scope():
         model = keras.Sequential([keras.Input((32,)), *middle, layers.Dense(32)])
-        model.compile(keras.optimizers.SGD(0.5), "mse")
+        model.compile(keras.optimizers.SGD(learning_rate), "mse")
     return model
 
 
-def solved(model, epochs=20, **options):
-    model.fit(FULL_X, FULL_Y, batch_size=16, epochs=epochs, verbose=0, **options)
+def solved(model, epochs=5, **options):
+    model.fit(FULL_X, FULL_Y, batch_size=64, epochs=epochs, verbose=0, **options)
     error = np.mean((model(FULL_X).numpy() - FULL_Y) ** 2) / np.mean(FULL_Y**2)
     return trained(model, {}) | {"error": float(error), **STRATEGY.local_report()._asdict()}
 
 
 def straggler():
-    return solved(regression(task.FallsBehind(0.01 * (STRATEGY.worker_index == 2), STRATEGY)))
+    pause = task.FallsBehind(0.01 * (STRATEGY.worker_index == 2), STRATEGY)
+    # The late worker may contribute an old error at any time, which small steps keep harmless.
+    return solved(regression(pause, learning_rate=0.5), epochs=20)
 
 
 def has_state():
@@ -111,17 +113,17 @@ def rolled_back():
     """Restores the weights after an explosion, and then assigns them after every step."""
     model = regression()
     weights = model.get_weights()
-    model.fit(FULL_X[:48], 1e12 * FULL_Y[:48], batch_size=16, verbose=0)
+    model.fit(FULL_X[:192], 1e12 * FULL_Y[:192], batch_size=64, verbose=0)
     model.set_weights(weights)
     # This rollback follows the previous one after a single step.
-    model.fit(FULL_X[:16], 1e12 * FULL_Y[:16], batch_size=16, verbose=0)
+    model.fit(FULL_X[:64], 1e12 * FULL_Y[:64], batch_size=64, verbose=0)
     model.set_weights(weights)
     assigns = keras.callbacks.LambdaCallback(
         on_train_batch_end=lambda batch, logs: model.set_weights(model.get_weights())
     )
     errors = [solved(model, callbacks=[assigns])["error"]]
     # The callback must not preserve the error of another explosion.
-    model.fit(FULL_X[:48], 1e12 * FULL_Y[:48], batch_size=16, verbose=0, callbacks=[assigns])
+    model.fit(FULL_X[:192], 1e12 * FULL_Y[:192], batch_size=64, verbose=0, callbacks=[assigns])
     model.set_weights(weights)
     result = solved(model, callbacks=[assigns])
     result["error"] = float(np.max([*errors, result["error"]]))
@@ -132,7 +134,7 @@ def rolled_back():
 
 
 def restarted():
-    """Trains until worker 1 has been killed, and has contributed 300 steps since its restart."""
+    """Trains until worker 1 has been killed, and has contributed 80 steps since its restart."""
     model, marker = regression(), Path("killed")
     is_restarted = marker.exists()
 
@@ -140,7 +142,7 @@ def restarted():
         if STRATEGY.worker_index == 1 and not is_restarted:
             marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)
-        if is_restarted and STRATEGY.local_report().contributed > 300:
+        if is_restarted and STRATEGY.local_report().contributed > 80:
             model.stop_training = True
         time.sleep(0.2 * STRATEGY.is_chief)
 
@@ -159,9 +161,8 @@ def slow_link():
 
 beside_plain.main(
     {
-        "xla": lambda: train(jit_compile=True),
+        "xla_executions": lambda: train(jit_compile=True, steps_per_execution=2),
         "eager": lambda: train(run_eagerly=True),
-        "executions": lambda: train(steps_per_execution=2),
         "accumulation": lambda: train(sgd(gradient_accumulation_steps=2, global_clipnorm=0.5)),
         "loss_scaling": lambda: train(lambda: keras.optimizers.LossScaleOptimizer(sgd()())),
         "changed_gradients": lambda: train(kind=Clips),

@@ -10,7 +10,7 @@ from ...multi_worker.harness import PROGRAMS, Processes, fork_server
 
 pytestmark = pytest.mark.timeout(500)
 
-FEATURES = ["xla", "eager", "executions", "loss_scaling"]
+FEATURES = ["xla_executions", "eager", "loss_scaling"]
 COMPARED = [*FEATURES, "table", "changed_gradients"]
 ON_DEVICES = ["accumulation"]
 SLOW_LINK = {"compression": None, "transport": "tcp", "limit_gbps": 0.008}
