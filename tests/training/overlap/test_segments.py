@@ -49,6 +49,13 @@ def test_no_node_depends_on_a_later_segment(seed):
         assert all(segments[n] == segment for n in node.inputs if nodes[n].is_bound)
 
 
+def in_segments(whole, spec, pairs, on_gpu=False):
+    """Returns the segmented equivalent of a concrete function, and the calls of its segments."""
+    split = tf.function(lambda x: call_in_segments(whole, [x], pairs, on_gpu), autograph=False)
+    split = split.get_concrete_function(spec)
+    return split, [op for op in split.graph.get_operations() if op.type.endswith("PartitionedCall")]
+
+
 class PositiveRows(L.Layer):
     """Its output's size depends on the values."""
 
@@ -68,8 +75,7 @@ class PositiveRows(L.Layer):
     ],
     ids=["state", "loop", "data_dependent_size"],
 )
-@pytest.mark.parametrize("on_gpu", [False, True])
-def test_gradients_and_state_are_those_of_one_function(middle, min_segments, on_gpu):
+def test_gradients_and_state_are_those_of_one_function(middle, min_segments):
     keras.utils.set_random_seed(0)
     before, after = ([L.Dense(WIDTH, "tanh") for _ in range(3)] for _ in range(2))
     layers = [L.Embedding(20, WIDTH), *before, *middle(), *after]
@@ -85,27 +91,29 @@ def test_gradients_and_state_are_those_of_one_function(middle, min_segments, on_
 
     spec = tf.TensorSpec((None, 3), tf.int32)
     whole = tf.function(backward, jit_compile=True).get_concrete_function(spec)
-    split = tf.function(lambda ids: call_in_segments(whole, [ids], pairs, on_gpu), autograph=False)
-    split = split.get_concrete_function(spec)
-    calls = [op for op in split.graph.get_operations() if op.type.endswith("PartitionedCall")]
-    assert len(calls) >= min_segments
-    assert all(op.get_attr("_XlaMustCompile") for op in calls)
-
     state = [v.numpy() for v in model.non_trainable_variables]
-    found = []
-    for function in (whole, split):
+
+    def results_of(function):
         for variable, value in zip(model.non_trainable_variables, state, strict=True):
             variable.assign(value)
         results = [function(tf.reshape(tf.range(3 * rows), (rows, 3))) for rows in (6, 6, 5)]
-        found.append(tf.nest.flatten([results, [v.numpy() for v in model.non_trainable_variables]]))
-    for expected, value in zip(*found, strict=True):
-        if expected is None:
-            assert value is None
-        else:
-            np.testing.assert_allclose(value, expected, rtol=1e-3, atol=1e-3)
+        return tf.nest.flatten([results, [v.numpy() for v in model.non_trainable_variables]])
+
+    reference = results_of(whole)
+    for on_gpu in (False, True):
+        split, calls = in_segments(whole, spec, pairs, on_gpu)
+        assert len(calls) >= min_segments
+        assert all(op.get_attr("_XlaMustCompile") for op in calls)
+        for expected, value in zip(reference, results_of(split), strict=True):
+            if expected is None:
+                assert value is None
+            else:
+                np.testing.assert_allclose(
+                    value, expected, rtol=1e-3, atol=1e-3, err_msg=f"{on_gpu=}"
+                )
 
 
-@pytest.mark.parametrize("slopes, is_shared", [([0.1] * 8, True), (np.arange(8) / 10, False)])
+@pytest.mark.parametrize("slopes, is_shared", [([0.1] * 4, True), (np.arange(4) / 10, False)])
 def test_only_equal_segments_share_a_compiled_function(slopes, is_shared):
     keras.utils.set_random_seed(0)
     blocks = [[L.Dense(WIDTH), L.LeakyReLU(float(slope)), L.Dropout(0.5)] for slope in slopes]
@@ -121,13 +129,11 @@ def test_only_equal_segments_share_a_compiled_function(slopes, is_shared):
 
     spec = tf.TensorSpec((None, WIDTH))
     whole = tf.function(backward, jit_compile=True).get_concrete_function(spec)
-    split = tf.function(lambda x: call_in_segments(whole, [x], pairs), autograph=False)
-    split = split.get_concrete_function(spec)
-    calls = [op for op in split.graph.get_operations() if op.type.endswith("PartitionedCall")]
+    split, calls = in_segments(whole, spec, pairs)
     functions = {op.get_attr("f").name for op in calls}
-    assert len(calls) == 15
+    assert len(calls) == 7
     # A forward and a backward block, the one with the loss, and the one without an input gradient.
-    assert len(functions) == (4 if is_shared else 15)
+    assert len(functions) == (4 if is_shared else 7)
 
     x, seeds = tf.random.normal((4, WIDTH)), model.non_trainable_variables
     initial = [seed.numpy() for seed in seeds]
