@@ -8,19 +8,19 @@ from pathlib import Path
 import pytest
 
 from ..multi_worker import worker_slots
-from ..multi_worker.harness import Processes, fork_server, run_job
+from ..multi_worker.harness import Processes, fork_server, forking_variables, run_job
 from .gpu_jobs import on_gpus
 
 pytestmark = pytest.mark.timeout(900)
 
-ROOT = Path(__file__).parents[2]
-EXAMPLES = ROOT / "examples"
+EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def run_module(directory: Path, *arguments: str) -> str:
     """Returns the output of a command that must succeed. Its launcher assigns the GPUs."""
-    path = os.pathsep.join([str(Path(__file__).parent / "simulator"), str(ROOT)])
-    variables = {"PYTHONPATH": path, "CUDA_VISIBLE_DEVICES": "0,1"}
+    variables = forking_variables()
+    path = os.pathsep.join([str(Path(__file__).parent / "simulator"), variables["PYTHONPATH"]])
+    variables |= {"PYTHONPATH": path, "CUDA_VISIBLE_DEVICES": "0,1"}
     with worker_slots.reserved(2), Processes(directory) as processes:
         processes.start("command", ["-m", *arguments], variables)
         processes.wait(800, {})

@@ -10,11 +10,14 @@ import sys
 import simulated_gpu
 
 
+def _count_visible_gpus():
+    return sum(name.isdecimal() for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(","))
+
+
 class _InstallingLoader(importlib.machinery.SourceFileLoader):
     def exec_module(self, module):
         super().exec_module(module)
-        visible = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
-        simulated_gpu.install(sum(name.isdecimal() for name in visible))
+        simulated_gpu.install(_count_visible_gpus())
 
 
 class _TensorFlowFinder:
@@ -27,3 +30,10 @@ class _TensorFlowFinder:
 
 
 sys.meta_path.insert(0, _TensorFlowFinder())
+
+# This file hides core_only/sitecustomize.py, which otherwise handles `forking_variables()`.
+if address := os.environ.get("TF_SYNCDIST_TEST_FORK_SERVER"):
+    import fork_on_import
+
+    os.environ["TF_SYNCDIST_TEST_GPUS"] = str(_count_visible_gpus())
+    fork_on_import.install(address)
