@@ -48,6 +48,6 @@ def test_only_rows_in_use_are_sent_whatever_keras_makes_of_gradients(
     jobs: Jobs, option: str
 ) -> None:
     table = 2000 * 8 * 4
-    others = (48 * 64 + 64 + 64 * 64 + 64 + 64 + 1) * 4
+    others = (48 * 16 + 16 + 16 + 1) * 4
     for sent in jobs["in_order"].each(f"sent_with_{option}"):
         assert others < sent < others + table / 10

@@ -12,7 +12,7 @@ from tf_syncdist.training.runtime.step_exchanges import RunExchanges
 
 BATCH_SIZE = 24
 STEPS = 8
-EPOCHS = 3
+EPOCHS = 2
 WORDS = 2000
 
 random = np.random.RandomState(3)
@@ -27,8 +27,7 @@ def build(**options: object) -> keras.Model:
             keras.Input((6,), dtype="int32"),
             keras.layers.Embedding(WORDS, 8),
             keras.layers.Flatten(),
-            keras.layers.Dense(64, activation="tanh"),
-            keras.layers.Dense(64, activation="tanh"),
+            keras.layers.Dense(16, activation="tanh"),
             keras.layers.Dense(1),
         ]
     )
@@ -42,7 +41,7 @@ def train(model: keras.Model) -> dict[str, object]:
     weights = [w.numpy() for w in model.weights]
     return {
         "weights_sha256": hashlib.sha256(b"".join(w.tobytes() for w in weights)).hexdigest(),
-        "weights": [w.tolist() for w in weights[2:]],
+        "weights": [w.tolist() for w in weights[1:]],
         "embedding": weights[0][:40].tolist(),
         "untouched": float(np.abs(weights[0][40:]).sum()),
         "loss": history["loss"],

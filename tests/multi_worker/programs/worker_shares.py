@@ -43,19 +43,19 @@ class Centered(layers.Layer):
         return shape
 
 
-def compiled(last=layers.Identity, **options):
+def compiled(*hidden, **options):
     with beside_plain.scope():
-        hidden = [Paced(), layers.Dense(4, "tanh"), last()]
-        model = keras.Sequential([keras.Input((3,)), *hidden, layers.Dense(1)])
-        model.compile(keras.optimizers.SGD(0.05, momentum=0.5), "mse", metrics=["mae"], **options)
+        middle = [Paced(), *(make() for make in hidden)]
+        model = keras.Sequential([keras.Input((3,)), *middle, layers.Dense(1)])
+        model.compile(keras.optimizers.SGD(0.05, momentum=0.5), "mse", **options)
     return model
 
 
-def examples(count=59):
+def examples(count=60):
     return tf.data.Dataset.from_tensor_slices((X[:count], Y[:count]))
 
 
-def prepared(count=59):
+def prepared(count=60):
     return examples(count).shuffle(count, seed=1).map(lambda x, y: (2 * x, y)).batch(12)
 
 
@@ -75,13 +75,13 @@ class Batches(keras.utils.PyDataset):
 
 
 def on_batch():
-    model = compiled()
+    model = compiled(metrics=["mae"])
     losses = [float(model.train_on_batch(X[:n], Y[:n])[0]) for n in (12, 7, 1)]
     return beside_plain.trained(model, {"loss": losses})
 
 
 def inference():
-    model, counts = compiled(), []
+    model, counts = compiled(metrics=["mae"]), []
     result = fit(examples().batch(12), model=model, validation_data=examples(96).batch(4), epochs=1)
     for method in ("evaluate", "predict"):
         counts.append(len(SIZES[False]))
@@ -152,15 +152,21 @@ def resumed():
     return fit(prepared(), epochs=4, callbacks=[*backups, stopper])
 
 
-SYNCHRONIZED = functools.partial(layers.BatchNormalization, synchronized=True)
+def batch_statistics():
+    """Both layers all-reduce in the forward pass. The ReLU keeps the second mean from being 0."""
+    normalization = functools.partial(layers.BatchNormalization, synchronized=True)
+    model = compiled(lambda: layers.Dense(4, "tanh"), normalization, layers.ReLU, Centered)
+    return fit(prepared(59), model=model)
+
+
 beside_plain.main(
     {
-        "arrays": lambda: fit(X[:49], Y[:49], batch_size=12),
+        "arrays": lambda: fit(X[:49], Y[:49], model=compiled(metrics=["mae"]), batch_size=12),
         "long_arrays": lambda: fit(X, Y, batch_size=12),
         "long_prepared": lambda: fit(prepared(251)),
         "continued": lambda: fit(prepared(180), steps_per_epoch=5, epochs=4),
         "repeated": lambda: fit(prepared(84).repeat(), steps_per_epoch=5, epochs=3),
-        "unknown_length": lambda: fit(prepared().filter(lambda *_: True)),
+        "unknown_length": lambda: fit(prepared(59).filter(lambda *_: True)),
         "py_dataset": lambda: fit(Batches(), steps_per_epoch=5),
         "generator": lambda: fit((Batches()[n] for n in range(12)), steps_per_epoch=5),
         "executions": lambda: fit(prepared(72), model=compiled(steps_per_execution=2)),
@@ -169,8 +175,7 @@ beside_plain.main(
             model=compiled(steps_per_execution=4),
             steps_per_epoch=4,
         ),
-        "normalized": lambda: fit(prepared(), model=compiled(last=SYNCHRONIZED)),
-        "mean": lambda: fit(prepared(), model=compiled(last=Centered)),
+        "batch_statistics": batch_statistics,
     }
     | {f.__name__: f for f in (on_batch, inference, refusals, lost_worker, rejoining, resumed)}
 )

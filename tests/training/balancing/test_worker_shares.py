@@ -13,7 +13,7 @@ pytestmark = pytest.mark.timeout(600)
 INPUTS = ["continued", "repeated", "unknown_length", "py_dataset", "executions"]
 CHOSEN = [*INPUTS, "long_arrays", "long_prepared"]
 CASES = {
-    "listed": ["inference", "arrays", "normalized", "mean", "on_batch"],
+    "listed": ["inference", "arrays", "batch_statistics", "on_batch"],
     "auto": [*CHOSEN, "generator"],
     "prioritized": ["long_prepared", "empty_piece"],
     "measured": ["inference"],
