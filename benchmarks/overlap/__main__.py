@@ -87,14 +87,14 @@ def _prepare(jobs: Jobs, system: str, mbps: int) -> Row:
 
 def _settings() -> Row:
     """Returns what all rows of a result file must have in common."""
-    return {"steps": _STEPS.value, "transport": "auto"}
+    return {"steps": _STEPS.value, "transport": "auto", "tcp_buffer_mb": _TCP_BUFFER_MB.value}
 
 
 def _measure(model: str, results: Results) -> None:
     names, missing = _SYSTEMS.value, []
     for turn, mbps in itertools.product(range(_TURNS.value), map(int, _MBPS.value)):
         key = {"benchmark": table.BENCHMARK, "model": model, "turn": turn, "mbps": mbps}
-        key |= {"rtt_ms": _RTT_MS.value, "tcp_buffer_mb": _TCP_BUFFER_MB.value}
+        key["rtt_ms"] = _RTT_MS.value
         # All systems repeat an incomplete turn, because the table compares them within turns.
         if not all(select(results.rows, **key, system=system) for system in names):
             missing += [key | {"system": system} for system in summary.in_turn(names, turn)]

@@ -1,4 +1,4 @@
-"""Summarizes the overlap benchmark's rows as Markdown tables."""
+"""Summarizes the overlap benchmark's rows as a Markdown table."""
 
 from collections.abc import Sequence
 
@@ -33,17 +33,6 @@ def link(mbps: int, rtt_ms: float, tcp_buffer_mb: int) -> str:
     if tcp_buffer_mb:
         parts.append(f"{tcp_buffer_mb} MiB TCP buffers")
     return ", ".join(parts)
-
-
-def tables(rows: Sequence[Row]) -> dict[str, str]:
-    """Returns a table for each kind of link, by its name in `benchmarks.fill`."""
-    rows = _own_rows(rows)
-    nearby = select(rows, rtt_ms=0)
-    return {
-        "healthy_hosts": table(select(nearby, mbps=0)),
-        "overlap": table([row for row in nearby if row["mbps"]]),
-        "regions": table([row for row in rows if row["rtt_ms"]]),
-    }
 
 
 def table(rows: Sequence[Row]) -> str:

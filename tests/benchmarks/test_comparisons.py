@@ -72,10 +72,8 @@ def test_each_framework_is_compared_with_itself_on_one_host():
     key = {"benchmark": "overlap", "model": "vgg", "megabytes": 5, "mbps": 0, "turn": 0}
     times = {"ours": 0.5, "ddp": 0.25, "plain": 0.9, "torch": 0.3}
     rows = [{**key, "system": system, "seconds": seconds} for system, seconds in times.items()]
-    tables = overlap_table.tables(rows)
-    gains = [line.split("|")[-2].strip() for line in tables["healthy_hosts"].splitlines()[2:]]
+    gains = [line.split("|")[-2].strip() for line in overlap_table.table(rows).splitlines()[2:]]
     assert gains == ["1.80 (1.80–1.80)", "1.20 (1.20–1.20)", "", ""]
-    assert "VGG" not in tables["overlap"] + tables["regions"]
 
 
 @pytest.mark.parametrize(("stolen", "warns"), [(8, False), (60, True)])
