@@ -122,6 +122,7 @@ def main() -> None:
     read = tf.data.Dataset.range(EXAMPLES).with_options(options)
     any_order = read.map(late, num_parallel_calls=4).shuffle(EXAMPLES).batch(BATCH_SIZE)
     results = {
+        "arrays": given(x, y, batch_size=BATCH_SIZE, epochs=2),
         "sparse": given(scipy.sparse.csr_matrix(x), y, batch_size=BATCH_SIZE, epochs=2),
         "threads": given(Batches(x), epochs=2),
         "any_order": given(any_order, epochs=2),

@@ -128,6 +128,11 @@ def metrics_of_a_batch(reduce):
     ]
 
 
+def metrics_without_a_gather():
+    """No other metric needs the whole batch here, so workers combine only their states."""
+    return history_of(metrics_of_examples())
+
+
 def custom_metrics():
     """One worker has no example of the last batch, but the gathers keep it from skipping it."""
     return history_of([*metrics_of_examples(), *metrics_of_a_batch(tf.reduce_sum)], rows=11)

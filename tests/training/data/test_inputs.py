@@ -24,7 +24,7 @@ def test_two_workers_share_every_batch(tmp_path: Path) -> None:
     job = run_job("inputs.py", tmp_path, workers=2)
 
     shuffled_early = ("early", "split", "py_dataset", "directory")
-    shuffled = ("sparse", "threads", "any_order", *shuffled_early)
+    shuffled = ("arrays", "sparse", "threads", "any_order", *shuffled_early)
     for name in shuffled:
         first, second = _epochs(job.each(name), BATCHES)
         for epoch in (first, second):

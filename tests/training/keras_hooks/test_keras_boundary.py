@@ -4,7 +4,7 @@ import pytest
 
 pytestmark = pytest.mark.timeout(1200)
 
-ON_DEVICES = ("custom_metrics", "python_metrics_beside_a_summed_loss")
+ON_DEVICES = ("metrics_without_a_gather", "custom_metrics", "python_metrics_beside_a_summed_loss")
 AS_IN_ONE_PROCESS = (
     *ON_DEVICES,
     "eager_custom_metrics",
