@@ -164,7 +164,7 @@ def main(argv: Sequence[str]) -> None:
         "embeddings": _step_times([row for row in rows if row.get("benchmark") == "embeddings"]),
         "hosts": _hosts([row for row in rows if "case" in row]),
         long_job_table.BENCHMARK: long_job_table.table(rows),
-        "overlap": overlap_table.table(rows),
+        **overlap_table.tables(rows),
         startup_table.BENCHMARK: startup_table.table(rows),
         "cutoffs": _cutoffs([row for row in rows if "decision_seconds" in row]),
         "papers": _papers([row for row in rows if "claim" in row and not row["is_check"]]),

@@ -1,4 +1,4 @@
-"""Summarizes the overlap benchmark's rows as a Markdown table."""
+"""Summarizes the overlap benchmark's rows as Markdown tables."""
 
 from collections.abc import Sequence
 
@@ -21,6 +21,7 @@ _LABELS = {
     "ours+insecure": "`insecure=True`",
     "ours+xla": "default, XLA",
     "ours+fifo": "`FifoPropagation()`",
+    "ours+serial": "`FifoPropagation(overlap=False)`",
     "ours+priority": "`PriorityPropagation()`",
 }
 _HEAD = ["model", "link", "system", "ms per step (range)", "time / default's (range)"]
@@ -33,6 +34,20 @@ def link(mbps: int, rtt_ms: float, tcp_buffer_mb: int) -> str:
     if tcp_buffer_mb:
         parts.append(f"{tcp_buffer_mb} MiB TCP buffers")
     return ", ".join(parts)
+
+
+def tables(rows: Sequence[Row]) -> dict[str, str]:
+    """Returns a table for each kind of link, by its name in `benchmarks.fill`."""
+    groups: dict[str, list[Row]] = {}
+    for row in _own_rows(rows):
+        groups.setdefault(_table_name(row), []).append(row)
+    return {name: table(group) for name, group in groups.items()}
+
+
+def _table_name(row: Row) -> str:
+    if row["rtt_ms"]:
+        return "regions"
+    return "overlap" if row["mbps"] else "healthy_hosts"
 
 
 def table(rows: Sequence[Row]) -> str:

@@ -68,6 +68,16 @@ def test_step_times_are_compared_within_a_turn_and_link():
     assert overlap_table.table(rows).endswith(expected)
 
 
+def test_each_kind_of_link_has_its_own_table():
+    key = {"benchmark": "overlap", "model": "vgg", "megabytes": 5, "system": "ours", "turn": 0}
+    links = [(0, 0), (100, 0), (1000, 80)]
+    tables = overlap_table.tables([{**key, "mbps": m, "rtt_ms": r, "seconds": 1} for m, r in links])
+    assert {
+        name: [line.split(" | ")[1] for line in table.splitlines()[2:]]
+        for name, table in tables.items()
+    } == {"healthy_hosts": ["unlimited"], "overlap": ["100 Mb/s"], "regions": ["1000 Mb/s, 80 ms"]}
+
+
 def test_each_framework_is_compared_with_itself_on_one_host():
     key = {"benchmark": "overlap", "model": "vgg", "megabytes": 5, "mbps": 0, "turn": 0}
     times = {"ours": 0.5, "ddp": 0.25, "plain": 0.9, "torch": 0.3}
