@@ -1,5 +1,7 @@
 """The lines of a report."""
 
+import pytest
+
 from tf_syncdist.observability.reports import CutoffReport, Report, WorkerReport
 
 
@@ -79,6 +81,14 @@ def test_a_worker_whose_counts_were_lost_is_not_said_to_have_been_absent_all_the
 def test_counts_that_survived_a_failover_are_not_marked_as_uncertain():
     workers = (WorkerReport(0, 10, 0, 0, 0, 0, 0.0), WorkerReport(1, 90, 0, 0, 0, 0, 0.0))
     assert "was absent from 80, as fast" in str(Report(90, workers, inherited_rounds=50))
+
+
+@pytest.mark.parametrize("count", [2, 20])
+def test_without_a_cutoff_workers_that_caught_up_were_not_too_late(count):
+    workers = tuple(WorkerReport(worker, 20, 1, 0, 179, 177, 0.1) for worker in range(count))
+    text = str(Report(200, workers, waits_for_all=True))
+    assert "took part in 20 of 200 steps, only applied the result of 3, " in text
+    assert "late" not in text
 
 
 def test_a_newcomer_was_not_late_and_empty_places_have_one_line() -> None:

@@ -12,6 +12,8 @@ from tf_syncdist.observability import outliers
 _SLOW_INPUT_SHARE, _SLOW_INPUT_SECONDS = 0.2, 1.0
 # Smaller differences from the median worker, as a part of the steps or in time, make no outlier.
 _TOLERATED_FRACTION, _TOLERATED_SECONDS = 0.02, 0.002
+# Without a cutoff, "too late" would send the reader looking for a straggler.
+_ONLY_APPLIED = "only applied the result of"
 
 
 def notable_input_share(input_seconds: float, step_seconds: float) -> float:
@@ -139,6 +141,8 @@ class Report(NamedTuple):
         timing: Where the time of an update goes; `None` for one worker, and in the first steps.
         late_aggregators: The hosts whose aggregators often get no CPU time, each with the mean
             delay in seconds. Those that are not in `idle` delay every round.
+        waits_for_all: Whether the job has no cutoff. Its workers then have `late` and `replayed`
+            rounds for other reasons than their speed, such as catching up after a restart.
     """
 
     rounds: int
@@ -151,6 +155,7 @@ class Report(NamedTuple):
     inherited_rounds: int = 0
     timing: TimingReport | None = None
     late_aggregators: Mapping[str, float] = types.MappingProxyType({})
+    waits_for_all: bool = False
 
     def __str__(self) -> str:
         if not self.workers:
@@ -211,7 +216,8 @@ class Report(NamedTuple):
         if self.used_work:
             line += f" with {100 * self.used_work[w.worker]:.0f} % of its microbatches"
         if late:
-            line += f", was too late for {late}"
+            event = _ONLY_APPLIED if self.waits_for_all else "was too late for"
+            line += f", {event} {late}"
         absent = self.rounds - w.contributed - late
         if absent > 0:
             line += f", was absent from {absent}"
@@ -240,8 +246,9 @@ class Report(NamedTuple):
             line += f" with {used} % of their microbatches"
         absent = [max(0, self.rounds - w.contributed - _late_rounds(w)) for w in workers]
         has_gaps = any(w.uncounted for w in workers)
+        late = [_late_rounds(w) for w in workers]
         for event, rounds in (
-            ("were too late for", [_late_rounds(w) for w in workers]),
+            (_ONLY_APPLIED if self.waits_for_all else "were too late for", late),
             ("were absent or uncounted in" if has_gaps else "were absent from", absent),
             ("withheld gradients with NaN or Inf in", [w.nonfinite for w in workers]),
         ):

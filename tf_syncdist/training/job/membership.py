@@ -353,6 +353,7 @@ class Membership:
             reply.inherited_rounds,
             _fields_of(reply.timing, TimingReport) if reply.HasField("timing") else None,
             self.session.late_hosts,
+            self.session.config.waits_for_all,
         )
 
     @classmethod
