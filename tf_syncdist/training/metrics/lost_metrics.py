@@ -1,7 +1,4 @@
-"""Warns when a worker leaves an elastic job before its training metrics have been combined.
-
-Other jobs report the worker's absence, which changes their weights too.
-"""
+"""Warns when a worker leaves the job before its training metrics have been combined."""
 
 from collections.abc import Collection
 
@@ -17,7 +14,7 @@ class LostMetrics:
         self._initial: dict[int, int] = {}
 
     def begin_step(self) -> None:
-        if self._session.config.elastic and not self._initial:
+        if not self._initial:
             self._initial = self._incarnations()
 
     def warn(self, contributors: Collection[int]) -> None:
@@ -32,11 +29,13 @@ class LostMetrics:
             for worker, incarnation in initial.items()
             if current.get(worker, incarnation if worker in contributors else None) == incarnation
         ]
-        if 0 < len(survivors) < len(initial) and self._session.config.worker == min(survivors):
+        # A straggler reads the reduction late, when other stragglers may have finished normally.
+        reporter = min((worker for worker in survivors if worker in contributors), default=None)
+        if len(survivors) < len(initial) and self._session.config.worker == reporter:
             self._controller.say_once(
                 "a worker was lost during this epoch, so the epoch's training metrics omit the "
-                "examples that it had computed. The gradients are complete. Let callbacks monitor "
-                "a validation metric if they need exact values",
+                "examples that it had computed, although the model was trained on them. Let "
+                "callbacks monitor a validation metric if they need exact values",
                 is_common=False,
             )
 
