@@ -94,11 +94,22 @@ def test_a_trace_is_compared_as_it_is(tmp_path, capsys: pytest.CaptureFixture) -
     traces.save(tmp_path / "trace", recorded)
     file = tmp_path / "rows.json"
     out = run(capsys, trace=str(tmp_path / "trace"), json_out=str(file))
-    assert "not measured" not in out
+    assert "not measured" not in out and "warning" not in out
     rows = json.loads(file.read_text())["rows"]
     assert [row["policy"] for row in rows] == ["full", "backup:1", "backup:2", "learned"]
     expected = static_throughputs(recorded.seconds)[::-1]
     assert [row["throughput"] for row in rows[:3]] == pytest.approx(expected[:3])
+
+
+@pytest.mark.parametrize("is_late", [True, False])
+def test_only_unmeasured_stragglers_cause_a_warning_about_the_ranking(tmp_path, capsys, is_late):
+    recorded = trace(50)
+    recorded.seconds[:, 1] = np.nan
+    recorded.present[:, 1] = is_late
+    traces.save(tmp_path / "trace", recorded)
+    out = run(capsys, trace=str(tmp_path / "trace"), cutoff=["full", "backup:1"])
+    assert "50 of 250 times were not measured" in out
+    assert ("overrate `full`" in out) == is_late
 
 
 def test_late_times_are_filled_with_longer_ones() -> None:
