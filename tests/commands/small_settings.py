@@ -75,7 +75,6 @@ OBSTACLES = {
     "python -m benchmarks.overlap": why_not,
     "python -m benchmarks.scale --case=ring": why_not,
     "python -m benchmarks.stragglers": why_not,
-    "python -m tf_syncdist.launch --hosts": lambda: "tests/cluster/test_hosts.py runs such jobs",
     "examples/finetune_text.py": lambda: "tests/examples/test_finetuning.py installs what it needs",
     "python examples/ray/": lambda: "tests/examples/test_ray.py runs it, without asking clouds",
     "sbatch ": lambda: "it needs a Slurm cluster; see tests/platforms",
