@@ -70,6 +70,10 @@ def test_the_chief_prints_the_report(job: JobResult) -> None:
     assert not any("took part in" in job.logs[f"worker {w}"] for w in (1, 2))
 
 
+def test_a_straggler_is_not_reported_as_lost(job: JobResult) -> None:
+    assert not any("a worker was lost" in log for log in job.logs.values())
+
+
 def test_fast_workers_do_not_wait(job: JobResult) -> None:
     # A worker replays a round that had closed before it began its step, so the others were ahead.
     assert job.results[SLOW]["local"]["replayed"] >= EPOCHS
