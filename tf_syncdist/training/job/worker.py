@@ -122,7 +122,7 @@ class Worker:
         )
         self.controller = make_controller(session, state, cut, self._before_step, say, **options)
         self.common_state = state
-        self.epochs = EpochState(session, state, self.controller)
+        self.epochs = EpochState(session, state, self.controller, say)
         self.logs = StepLogs(session, self.controller, self.epochs)
         agree = functools.partial(copy_rates, session, self.controller, self.epochs)
         self.rates = CommonRates(session, self.controller, agree)

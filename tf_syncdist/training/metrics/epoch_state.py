@@ -6,7 +6,7 @@ find a worker that has diverged.
 """
 
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -41,12 +41,18 @@ class EpochState:
         forward_seconds: By worker, its time for a forward pass at the last reduction, or 0.
     """
 
-    def __init__(self, session: Session, state: CommonState, controller: RunController) -> None:
+    def __init__(
+        self,
+        session: Session,
+        state: CommonState,
+        controller: RunController,
+        log: Callable[[str], None],
+    ) -> None:
         self.lacks_callback_state = self.any_lacks_callback_state = False
         self._session = session
         self._state = state
         self._controller = controller
-        self._lost_metrics = LostMetrics(session, controller)
+        self._lost_metrics = LostMetrics(session, log)
         self._metrics = _VariablesById()
         # State that layers and user code update in training, and the subset that is always
         # averaged. Recurrent states are never combined, because they belong to each worker's own

@@ -1,16 +1,15 @@
 """Warns when a worker leaves the job before its training metrics have been combined."""
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
-from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.transport.session.session import Session
 
 
 class LostMetrics:
     """Compares the job's members at a metric reduction with those at the first step before it."""
 
-    def __init__(self, session: Session, controller: RunController) -> None:
-        self._session, self._controller = session, controller
+    def __init__(self, session: Session, log: Callable[[str], None]) -> None:
+        self._session, self._log = session, log
         self._initial: dict[int, int] = {}
 
     def begin_step(self) -> None:
@@ -32,11 +31,10 @@ class LostMetrics:
         # A straggler reads the reduction late, when other stragglers may have finished normally.
         reporter = min((worker for worker in survivors if worker in contributors), default=None)
         if len(survivors) < len(initial) and self._session.config.worker == reporter:
-            self._controller.say_once(
+            self._log(
                 "a worker was lost during this epoch, so the epoch's training metrics omit the "
                 "examples that it had computed, although the model was trained on them. Let "
-                "callbacks monitor a validation metric if they need exact values",
-                is_common=False,
+                "callbacks monitor a validation metric if they need exact values"
             )
 
     def _incarnations(self) -> dict[int, int]:
