@@ -104,6 +104,15 @@ def record(**fields: Any) -> None:
         json.dump(_recorded, file)
 
 
+def retract() -> None:
+    """Empties the launcher's record, because this worker has joined another strategy's job.
+
+    If the worker were killed now, the record of its previous job would make it look finished.
+    """
+    with contextlib.suppress(KeyError, OSError):
+        os.truncate(os.environ[_VARIABLE], 0)
+
+
 class DepartureFile:
     """An unnamed file in which one start of a worker records its departure."""
 

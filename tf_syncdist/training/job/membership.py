@@ -152,6 +152,7 @@ class Membership:
                 # It is about another task, and nobody should have to look for that in a traceback.
                 e.with_traceback(None)
             raise
+        departures.retract()
         self.session.on_evicted = self._exit_as_hung
         hung_process.accept_hang_signal()
         self._open.add(self)
