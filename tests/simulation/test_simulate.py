@@ -109,7 +109,7 @@ def test_only_unmeasured_stragglers_cause_a_warning_about_the_ranking(tmp_path, 
     traces.save(tmp_path / "trace", recorded)
     out = run(capsys, trace=str(tmp_path / "trace"), cutoff=["full", "backup:1"])
     assert "50 of 250 times were not measured" in out
-    assert ("overrate `full`" in out) == is_late
+    assert ("overrate `full`" in out) == ("Record with full sync" in out) == is_late
 
 
 def test_late_times_are_filled_with_longer_ones() -> None:

@@ -174,13 +174,14 @@ def _recorded(path: str, arguments: flags.FlagValues) -> tuple[np.ndarray, str, 
         print(
             f"note: {filled.late + filled.absent} of {filled.seconds.size} times were not measured "
             f"({filled.late} of late workers, {filled.absent} of absent ones) and are drawn from "
-            "those that were. Record with full sync to measure them all."
+            "those that were."
         )
     if filled.late:
         print(
             "warning: late workers may be much slower than any measured time. The results then "
             "overrate `full` and every policy that waits longer than the recorded job did. Do not "
-            "remove or relax a cutoff because of this trace."
+            "remove or relax a cutoff because of this trace. Record with full sync to measure "
+            "late workers."
         )
     return filled.seconds, f"trace {Path(path).name}", parts
 

@@ -38,7 +38,7 @@ class MissingShares:
         if has_cutoff:
             instead = " instead of `backup_workers` or `cutoff`"
         say(
-            f"{len(self._absent)} of {count} workers are missing (worker "
+            f"{len(self._absent)} of {count} workers are missing or catching up (worker "
             f"{', '.join(map(str, self._absent))}), so each epoch leaves out "
             f"{100 * fraction:.0f} % of the examples until they return. "
             + (
