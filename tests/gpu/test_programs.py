@@ -13,13 +13,16 @@ from .gpu_jobs import on_gpus
 
 pytestmark = pytest.mark.timeout(900)
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+ROOT = Path(__file__).parents[2]
+EXAMPLES = ROOT / "examples"
 
 
 def run_module(directory: Path, *arguments: str) -> str:
     """Returns the output of a command that must succeed. Its launcher assigns the GPUs."""
     variables = forking_variables()
-    path = os.pathsep.join([str(Path(__file__).parent / "simulator"), variables["PYTHONPATH"]])
+    simulator = Path(__file__).parent / "simulator"
+    # The benchmarks are not installed with the package.
+    path = os.pathsep.join([str(simulator), variables["PYTHONPATH"], str(ROOT)])
     variables |= {"PYTHONPATH": path, "CUDA_VISIBLE_DEVICES": "0,1"}
     with worker_slots.reserved(2), Processes(directory) as processes:
         processes.start("command", ["-m", *arguments], variables)
