@@ -33,7 +33,7 @@ from tf_syncdist.training.fingerprints import (
 )
 from tf_syncdist.training.fingerprints.first_rules import FirstRulesWalk
 from tf_syncdist.training.fingerprints.python_values import ValueWalk
-from tf_syncdist.training.job import project_files
+from tf_syncdist.training.known_code import project_files
 from tf_syncdist.training.results import call_identity
 from tf_syncdist.training.tf_internals import adapter, variables
 from tf_syncdist.training.tf_internals.datasets import eager_seeds

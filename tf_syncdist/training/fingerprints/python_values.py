@@ -33,8 +33,8 @@ from tf_syncdist.training.fingerprints import (
     restart_hazards,
 )
 from tf_syncdist.training.fingerprints.directory_shuffles import DirectoryShuffles
-from tf_syncdist.training.fingerprints.running_code import parts_of
-from tf_syncdist.training.job.project_files import is_of_project
+from tf_syncdist.training.known_code.code_objects import parts_of
+from tf_syncdist.training.known_code.project_files import is_of_project
 from tf_syncdist.training.results.call_identity import local_variables
 from tf_syncdist.training.tf_internals import adapter, variables
 

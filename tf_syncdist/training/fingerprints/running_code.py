@@ -11,16 +11,10 @@ import warnings
 from collections.abc import Iterator
 from pathlib import Path
 
+from tf_syncdist.training.known_code.code_objects import parts_of
+
 # The header of a .pyc file: its flags, and the time and size of its source. See PEP 552.
 _CACHE_HEADER = struct.Struct("<4xIII")
-
-
-def parts_of(code: types.CodeType) -> Iterator[types.CodeType]:
-    """Yields a function's code, and that of the functions and comprehensions in it."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from parts_of(constant)
 
 
 def differs_from_file(path: str, module: object) -> bool:

@@ -11,7 +11,7 @@ from tf_syncdist.cluster.departures import process_age
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.training.checkpoints.run_fingerprint import COMMAND_LINE
 from tf_syncdist.training.fingerprints import running_code
-from tf_syncdist.training.job import project_files
+from tf_syncdist.training.known_code import project_files
 
 # The clock of a file server may be behind by this much.
 _CLOCK_SKEW_SECONDS = 2.0

@@ -16,7 +16,7 @@ from tf_syncdist.cluster.deferred_termination import DeferredTermination
 from tf_syncdist.errors import ModelMismatchError
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.job import project_files
+from tf_syncdist.training.known_code import project_files
 from tf_syncdist.transport.collectives import value_trees
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.session.session import Session

@@ -1,1 +1,1 @@
-"""Decides which code is Keras' own, and so may take the shortcuts of a training step."""
+"""Decides which code is the script's, and which is Keras' own and so may take shortcuts."""

@@ -37,7 +37,7 @@ def is_of_project(module_name: object) -> bool:
 
 @functools.cache
 def is_installed(path: str) -> bool:
-    return path.startswith(_STANDARD_LIBRARY) or not _INSTALLED.isdisjoint(Path(path).parts)
+    return path.startswith(_STANDARD_LIBRARY) or not _INSTALLED.isdisjoint(path.split(os.sep))
 
 
 def add_installed_script(module_names: Iterable[str]) -> None:
