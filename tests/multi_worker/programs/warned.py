@@ -65,6 +65,29 @@ def attacking(direction):
     return fit(compiled(kind=Model), X[:24], Y[:24], batch_size=8)
 
 
+def warming_up(**options):
+    calls = [0]
+
+    class Model(keras.Sequential):
+        def train_step(self, data):
+            calls[0] += 1
+            return super().train_step((data[0], data[1] * min(1.0, calls[0] / 10)))
+
+    model = compiled(kind=Model, optimizer=lambda: keras.optimizers.Adam(0.05), **options)
+    return fit(model, X[:24], Y[:24], batch_size=8)
+
+
+def storing_batch_size():
+    class Model(keras.Sequential):
+        size = 0
+
+        def train_step(self, data):
+            self.size = data[0].shape[0]
+            return super().train_step(data)
+
+    return fit(compiled(kind=Model), X[:24], Y[:24], batch_size=8)
+
+
 def counting():
     class Model(keras.Sequential):
         def train_step(self, data):
@@ -208,6 +231,9 @@ beside_plain.main(
         "signs_in_loop": lambda: attacking(tf.sign),
         "gradient_in_loop": lambda: attacking(tf.identity),
         "counting": counting,
+        "warming_up": warming_up,
+        "warming_up_eager": lambda: warming_up(run_eagerly=True),
+        "storing_batch_size": storing_batch_size,
         "ftrl": ftrl,
         "unsaved_optimizer": unsaved_optimizer,
         "clipped_backward": clipped_backward,

@@ -4,8 +4,9 @@ import pytest
 
 from ...multi_worker import comparison
 
-EXACT = ("looped", "mel", "signs_in_loop", "ftrl", "clipped_backward")
+EXACT = ("looped", "mel", "signs_in_loop", "ftrl", "clipped_backward", "storing_batch_size")
 EXACT += ("loop_divided_gradients", "loop", "from_function")
+WITH_COUNTERS = ("warming_up", "warming_up_eager")
 MIXING = "the layer 'culprit' (Lambda) mixes the examples"
 CLIPPING = "clips or normalizes the gradients of each replica"
 UNWEIGHTED = "`fit` weights all replicas equally"
@@ -16,6 +17,7 @@ WARNINGS = {
     "flipping_on_batch": MIXING,
     "gradient_in_loop": "reads a value that depends on the number of examples",
     "counting": "the log(s) 'positive' cover only worker 0's part",
+    "warming_up": "the Python number `calls[0]`, which counts traces instead of steps",
     "unsaved_optimizer": "is not saved in backups",
     "loop_normalized": "BatchNormalization layer(s)",
     "loop_mean": "its gradient is 2 times that of one process",
@@ -33,7 +35,8 @@ WARNINGS = {
     "loss_in_scope": "divided by the number of replicas",
 }
 JOBS = comparison.jobs_for({2: EXACT})
-CASES = [*EXACT, *WARNINGS, "distributed_before_fit"]
+CASES = [*EXACT, *WARNINGS, "distributed_before_fit", "warming_up_eager"]
+JOBS["plain"]["arguments"]["cases"] += WITH_COUNTERS
 JOBS["2"]["arguments"] = {"cases": CASES, "repeats_warnings": True}
 
 
@@ -45,6 +48,11 @@ def test_the_result_is_that_of_one_process_without_a_warning(jobs, case):
 @pytest.mark.parametrize(("case", "phrase"), WARNINGS.items())
 def test_a_difference_is_announced_once(jobs, case, phrase):
     assert "".join(jobs["2"].each(case, "messages")).count(phrase) == 1
+
+
+@pytest.mark.parametrize("case", WITH_COUNTERS)
+def test_the_analysis_does_not_advance_a_python_counter(jobs, plain, case):
+    comparison.assert_same_state(jobs["2"], case, plain[case])
 
 
 def test_examples_that_are_repeated_to_fill_a_step_are_announced(jobs):

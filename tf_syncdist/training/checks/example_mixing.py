@@ -16,7 +16,7 @@ import tensorflow as tf
 from tf_syncdist.training.checks.mixing_experiment import MixingExperiment, Observations
 from tf_syncdist.training.data.batches import rows
 from tf_syncdist.training.loss_analysis.assumptions import Boundary, LayerAssumptions
-from tf_syncdist.training.losses import loss_warnings, planning
+from tf_syncdist.training.losses import loss_warnings, python_counters
 from tf_syncdist.training.tf_internals import adapter
 
 # Few examples keep the test fast. Other axes rarely have this size, or a multiple of it.
@@ -165,7 +165,7 @@ def _undoing_python_changes(model: keras.Model, owns_random_state: bool) -> Iter
     lengths = [(value, len(value)) for value in attributes if isinstance(value, list)]
     states = random.getstate(), np.random.get_state()
     try:
-        with planning.restoring_numbers(model):
+        with python_counters.undoing_changes(model, is_eager=True):
             yield
     finally:
         for values, length in lengths:

@@ -173,3 +173,11 @@ def size_branch(own_size: int, global_size: int) -> str:
         f"another branch for a replica's {own_size} example(s) than for the global batch of "
         f"{global_size}. Remove the condition on the batch size, or make it hold for both sizes"
     )
+
+
+def python_counter(name: str) -> str:
+    return (
+        f"the step changes the Python number `{name}`, which counts traces instead of steps. "
+        "Workers do not trace as often as one process, so the result may differ if the step "
+        "computes with that number. Use a `keras.Variable` or `optimizer.iterations` instead"
+    )

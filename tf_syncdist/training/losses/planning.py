@@ -18,7 +18,7 @@ from tf_syncdist.training.loss_analysis.planner import PlannedStep, StepConditio
 from tf_syncdist.training.loss_analysis.step_trace import StepTrace
 from tf_syncdist.training.loss_analysis.values import Doubt, Obstacle
 from tf_syncdist.training.loss_analysis.varying_constants import VaryingConstants
-from tf_syncdist.training.losses import loss_warnings
+from tf_syncdist.training.losses import loss_warnings, python_counters
 from tf_syncdist.training.losses.probe import StepProbe, TooLargeToGather
 from tf_syncdist.training.tf_internals import adapter
 from tf_syncdist.training.tf_internals.variables import optimizers_of
@@ -157,8 +157,12 @@ def _record(
     probe: StepProbe, tracer: Any, model: keras.Model, step: Callable, batch: Any, is_eager: bool
 ) -> None:
     with probe.trace.graph.as_default(), tracer.probing(probe):
-        with restoring_numbers(model) if is_eager else contextlib.nullcontext():
+        with python_counters.undoing_changes(model, is_eager) as counters:
             probe.record(step, batch)
+    for name, value in counters.items():
+        # A step may also store its batch size, which differs from probe to probe.
+        if not is_eager and value != probe.rows:
+            tracer.say(loss_warnings.python_counter(name))
 
 
 @dataclasses.dataclass
@@ -369,21 +373,3 @@ class _Planner:
             yield loss_warnings.ASSUMED_BATCH_SIZE
         if self.tracer.program_counts_replicas and self._is_custom and not planned.plan.rescales:
             yield loss_warnings.HIDDEN_REPLICA_COUNT
-
-
-@contextlib.contextmanager
-def restoring_numbers(model: keras.Model) -> Iterator[None]:
-    """Undoes what tracing does to counters that an eager model keeps in Python."""
-    before = [
-        (layer, name, value)
-        for layer in adapter.all_layers(model)
-        if layer.built
-        for name, value in (vars(type(layer)) | vars(layer)).items()
-        if type(value) in (int, float) and not name.startswith("__")
-    ]
-    try:
-        yield
-    finally:
-        for layer, name, value in before:
-            if name in vars(layer):
-                vars(layer)[name] = value

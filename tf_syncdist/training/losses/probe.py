@@ -68,7 +68,7 @@ class StepProbe:
         self.updates: list[tuple[Any, list]] = []
         self._skips_models, self._is_in_builtin = skips_models, False
         self.trace = step_trace.StepTrace(adapter.FuncGraph("loss_probe"))
-        self._rows, self._replicas, self._replicas_in_update = rows, replicas, replicas_in_update
+        self.rows, self._replicas, self._replicas_in_update = rows, replicas, replicas_in_update
         with self.trace.graph.as_default():
             self._counter = positions.PositionCounter(self._is_current)
 
@@ -272,13 +272,13 @@ class StepProbe:
         spec = value if isinstance(value, tf.TypeSpec) else tf.type_spec_from_value(value)
         if isinstance(spec, tf.TensorSpec):
             has_rows = spec.shape.rank != 0
-            shape = [self._rows, *spec.shape[1:]] if spec.shape.rank else spec.shape
+            shape = [self.rows, *spec.shape[1:]] if spec.shape.rank else spec.shape
             known = TensorValue(Form.ROWS if has_rows else Form.REPLICATED)
             self.trace.batch.append(
                 self._placeholder(shape, spec.dtype, step_trace.GivenValue(known))
             )
             return self.trace.batch[-1]
-        made = composite_inputs.placeholder_like(spec, self._rows)
+        made = composite_inputs.placeholder_like(spec, self.rows)
         rows = TensorValue(Form.ROWS, layout=RowLayout(selection="ragged"))
         for tensor in tf.nest.flatten(made, expand_composites=True):
             guessed = rows.doubted(Obstacle.UNKNOWN_OPERATION, tensor.op)
