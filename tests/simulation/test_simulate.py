@@ -95,6 +95,7 @@ def test_a_trace_is_compared_as_it_is(tmp_path, capsys: pytest.CaptureFixture) -
     file = tmp_path / "rows.json"
     out = run(capsys, trace=str(tmp_path / "trace"), json_out=str(file))
     assert "not measured" not in out and "warning" not in out
+    assert "a trace omits callbacks" in out
     rows = json.loads(file.read_text())["rows"]
     assert [row["policy"] for row in rows] == ["full", "backup:1", "backup:2", "learned"]
     expected = static_throughputs(recorded.seconds)[::-1]

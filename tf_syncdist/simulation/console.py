@@ -170,6 +170,10 @@ def _recorded(path: str, arguments: flags.FlagValues) -> tuple[np.ndarray, str, 
             f"Received: --rounds={arguments.rounds}."
         )
     filled = traces.fill(trace.part(0, arguments.rounds), arguments.seed)
+    print(
+        "note: a trace omits callbacks, validation and other time between steps that all workers "
+        "spend. A real job gains less than these results show."
+    )
     if filled.late or filled.absent:
         print(
             f"note: {filled.late + filled.absent} of {filled.seconds.size} times were not measured "
