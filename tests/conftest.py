@@ -3,6 +3,7 @@
 import collections
 import gc
 import math
+import os
 import signal
 import subprocess
 from typing import Any
@@ -18,6 +19,10 @@ _MAX_CORE_SECONDS = 6.0
 
 _CHANGED_PATHS = pytest.StashKey[list[str]]()
 _COLLECTED = pytest.StashKey[list[pytest.Item]]()
+
+# TensorFlow enables oneDNN only on some CPUs. There, its rewriting of each new graph takes a tenth
+# of the tests' time. This must precede the import of TensorFlow.
+os.environ.setdefault("TF_ENABLE_ONEDNN_OPTS", "0")
 
 # Hypothesis takes an example of 0.2 s for an error, but other tests may have the cores meanwhile.
 hypothesis.settings.register_profile(
