@@ -60,6 +60,9 @@ def holds_for_unknown_size(own: Computation, whole: Computation, unknown: Comput
     """Returns whether a trace with an unknown size computes what those with static sizes do."""
     if unknown.operations != whole.operations or _changed_constants(unknown, whole):
         return False
+    # `x.shape[0] or 32` agrees with a global batch of 32, but not with a replica's part of it.
+    if _changed_constants(unknown, own):
+        return False
     # Metrics align labels by the dimensions of the outputs.
     sizes = zip(own.output_sizes, whole.output_sizes, unknown.output_sizes, strict=False)
     return all(size == static for other, static, size in sizes if other == static)
