@@ -77,13 +77,26 @@ def warming_up(**options):
     return fit(model, X[:24], Y[:24], batch_size=8)
 
 
+def initializing():
+    class Model(keras.Sequential):
+        is_ready = False
+
+        def train_step(self, data):
+            if not self.is_ready:
+                self.weights[-1].assign([2.0])
+                self.is_ready = True
+            return super().train_step(data)
+
+    return fit(compiled(kind=Model, run_eagerly=True), X[:8], Y[:8], epochs=1)
+
+
 def storing_batch_size():
     class Model(keras.Sequential):
         size = 0
 
-        def train_step(self, data):
-            self.size = data[0].shape[0]
-            return super().train_step(data)
+        def compute_loss(self, x=None, y=None, y_pred=None, sample_weight=None, training=True):
+            self.size = x.shape[0]
+            return tf.reduce_sum((y - y_pred) ** 2) / (self.size or 8)
 
     return fit(compiled(kind=Model), X[:24], Y[:24], batch_size=8)
 
@@ -233,6 +246,7 @@ beside_plain.main(
         "counting": counting,
         "warming_up": warming_up,
         "warming_up_eager": lambda: warming_up(run_eagerly=True),
+        "initializing": initializing,
         "storing_batch_size": storing_batch_size,
         "ftrl": ftrl,
         "unsaved_optimizer": unsaved_optimizer,

@@ -6,7 +6,6 @@ from ...multi_worker import comparison
 
 EXACT = ("looped", "mel", "signs_in_loop", "ftrl", "clipped_backward", "storing_batch_size")
 EXACT += ("loop_divided_gradients", "loop", "from_function")
-WITH_COUNTERS = ("warming_up", "warming_up_eager")
 MIXING = "the layer 'culprit' (Lambda) mixes the examples"
 CLIPPING = "clips or normalizes the gradients of each replica"
 UNWEIGHTED = "`fit` weights all replicas equally"
@@ -18,6 +17,8 @@ WARNINGS = {
     "gradient_in_loop": "reads a value that depends on the number of examples",
     "counting": "the log(s) 'positive' cover only worker 0's part",
     "warming_up": "the Python number `calls[0]`, which counts traces instead of steps",
+    "warming_up_eager": "`calls[0]`, which also counts one call that only analyzes the step",
+    "initializing": "has changed the Python flag `Model.is_ready`",
     "unsaved_optimizer": "is not saved in backups",
     "loop_normalized": "BatchNormalization layer(s)",
     "loop_mean": "its gradient is 2 times that of one process",
@@ -35,8 +36,8 @@ WARNINGS = {
     "loss_in_scope": "divided by the number of replicas",
 }
 JOBS = comparison.jobs_for({2: EXACT})
-CASES = [*EXACT, *WARNINGS, "distributed_before_fit", "warming_up_eager"]
-JOBS["plain"]["arguments"]["cases"] += WITH_COUNTERS
+CASES = [*EXACT, *WARNINGS, "distributed_before_fit"]
+JOBS["plain"]["arguments"]["cases"].append("warming_up")
 JOBS["2"]["arguments"] = {"cases": CASES, "repeats_warnings": True}
 
 
@@ -50,9 +51,8 @@ def test_a_difference_is_announced_once(jobs, case, phrase):
     assert "".join(jobs["2"].each(case, "messages")).count(phrase) == 1
 
 
-@pytest.mark.parametrize("case", WITH_COUNTERS)
-def test_the_analysis_does_not_advance_a_python_counter(jobs, plain, case):
-    comparison.assert_same_state(jobs["2"], case, plain[case])
+def test_a_counter_of_traces_has_the_value_of_one_process(jobs, plain):
+    comparison.assert_same_state(jobs["2"], "warming_up", plain["warming_up"])
 
 
 def test_examples_that_are_repeated_to_fill_a_step_are_announced(jobs):

@@ -1,4 +1,4 @@
-"""Finds the Python numbers that the script's layers and losses assign, from their bytecode.
+"""Finds the Python numbers that the script's code may assign in a step, from its bytecode.
 
 A number that only other code assigns is left out, because a data generator may be changing it in
 another thread.
@@ -10,18 +10,18 @@ import functools
 import inspect
 import operator
 import types
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from tf_syncdist.training.known_code.code_objects import parts_of
 from tf_syncdist.training.known_code.project_files import is_of_project
 
-# These methods run once, and usually assign every attribute.
-_INITIALIZERS = ("__init__", "build", "compile")
+# The methods through which Keras enters the script's code in a step.
+_ENTRY_POINTS = {"call", "compute_loss", "compute_mask", "test_step", "train_step"}
 
 
 class AssignedNumber(NamedTuple):
-    """A variable, attribute or item that holds an `int` or a `float`.
+    """A variable, attribute or item that holds an `int`, a `float` or a `bool`.
 
     Attributes:
         name: Its name in a message.
@@ -46,25 +46,22 @@ class _CodeNames(NamedTuple):
 
 
 def assigned_by(owners: Iterable[Any]) -> list[AssignedNumber]:
-    """Returns the numbers that functions or the methods of objects assign, or their helpers."""
+    """Returns the numbers that these layers and losses assign, also through helpers."""
     found: dict[Hashable, AssignedNumber] = {}
-    for owner in owners:
-        pending, seen = list(_functions_of(owner)), set()
-        while pending:
-            function = pending.pop()
-            if function in seen:
-                continue
-            seen.add(function)
-            named = _named_values(function)
-            pending += filter(_is_script_function, named.values())
-            for number in _assigned_in(function, owner, named):
-                if is_number(number.read()):
-                    found.setdefault(number.key, number)
+    pending = [pair for owner in owners for pair in _functions_of(owner, _ENTRY_POINTS)]
+    seen = set()
+    while pending:
+        function, owner = pending.pop()
+        if (function, id(owner)) in seen:
+            continue
+        seen.add((function, id(owner)))
+        names, holders = _names_in(function.__code__), _holders(function, owner)
+        for _, holder in holders:
+            pending += _functions_of(holder, names.mentioned)
+        for number in _assigned_in(function, holders):
+            if type(number.read()) in (bool, int, float):
+                found.setdefault(number.key, number)
     return list(found.values())
-
-
-def is_number(value: Any) -> bool:
-    return type(value) in (int, float)
 
 
 def _is_script_function(value: Any) -> bool:
@@ -75,13 +72,19 @@ def _script_classes(owner: Any) -> list[type]:
     return [kind for kind in type(owner).__mro__ if is_of_project(kind.__module__)]
 
 
-def _functions_of(owner: Any) -> Iterator[types.FunctionType]:
-    if _is_script_function(owner):
-        yield owner
-    for kind in _script_classes(owner):
-        for name, member in vars(kind).items():
-            if name not in _INITIALIZERS and type(member) is types.FunctionType:
-                yield from filter(_is_script_function, [inspect.unwrap(member)])
+def _functions_of(owner: Any, names: Collection[str]) -> list[tuple[types.FunctionType, Any]]:
+    """Returns a function, or an object's methods and setters of these names, with their `self`."""
+    if type(owner) is types.MethodType:
+        members, owner = [owner.__func__], owner.__self__
+    else:
+        members = [owner] + [
+            member.fset if type(member) is property else member
+            for kind in _script_classes(owner)
+            for name, member in vars(kind).items()
+            if name in names or name == "__call__"
+        ]
+    functions = (inspect.unwrap(each) for each in members if type(each) is types.FunctionType)
+    return [(function, owner) for function in functions if _is_script_function(function)]
 
 
 @functools.lru_cache(maxsize=1024)
@@ -113,22 +116,28 @@ def _named_values(function: types.FunctionType) -> dict[str, Any]:
     return named
 
 
+def _holders(function: types.FunctionType, owner: Any) -> list[tuple[str, Any]]:
+    """Returns the name and value of each object that a function or method can reach directly."""
+    holders = list(_named_values(function).items())
+    if classes := _script_classes(owner):
+        label, attributes = type(owner).__name__, getattr(owner, "__dict__", {})
+        mentioned = _names_in(function.__code__).mentioned & attributes.keys()
+        holders += [(label, owner), *((kind.__name__, kind) for kind in classes)]
+        holders += [(f"{label}.{name}", attributes[name]) for name in sorted(mentioned)]
+    return holders
+
+
 def _assigned_in(
-    function: types.FunctionType, owner: Any, named: dict[str, Any]
+    function: types.FunctionType, holders: list[tuple[str, Any]]
 ) -> Iterator[AssignedNumber]:
     """Yields the places that a function may assign, whatever they hold."""
     names, cells = _names_in(function.__code__), _cells_of(function)
-    for name in names.variables & named.keys():
+    for name in names.variables & _named_values(function).keys():
         if name in cells:
             yield _cell(name, cells[name])
         else:
             yield _item(name, function.__globals__, name)
-
-    label = type(owner).__name__
-    held = getattr(owner, "__dict__", {})
-    attributes = {f"{label}.{name}": held[name] for name in names.mentioned & held.keys()}
-    classes = {kind.__name__: kind for kind in _script_classes(owner)}
-    for name, holder in [(label, owner), *classes.items(), *attributes.items(), *named.items()]:
+    for name, holder in holders:
         if isinstance(holder, dict):
             keys = [key for key in names.keys if key in holder]
             yield from (_item(f"{name}[{key!r}]", holder, key) for key in keys)
@@ -147,14 +156,20 @@ def _cell(name: str, cell: types.CellType) -> AssignedNumber:
 def _attribute(name: str, holder: Any, attribute: str) -> AssignedNumber:
     def read() -> Any:
         # This does not run a property, and so ignores a number that a property computes.
-        return inspect.getattr_static(holder, attribute, None)
+        value = inspect.getattr_static(holder, attribute, None)
+        return getattr(holder, attribute, None) if _is_slot(holder, attribute) else value
 
     def write(value: Any) -> None:
         # A new attribute would hide the class's, which is the one that the step has changed.
-        if attribute in getattr(holder, "__dict__", ()):
+        if _is_slot(holder, attribute) or attribute in getattr(holder, "__dict__", ()):
             setattr(holder, attribute, value)
 
     return AssignedNumber(name, (id(holder), attribute), read, write)
+
+
+def _is_slot(holder: Any, attribute: str) -> bool:
+    member = inspect.getattr_static(type(holder), attribute, None)
+    return type(member) is types.MemberDescriptorType
 
 
 def _item(name: str, holder: Any, key: int | str) -> AssignedNumber:

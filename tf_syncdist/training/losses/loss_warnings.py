@@ -175,9 +175,20 @@ def size_branch(own_size: int, global_size: int) -> str:
     )
 
 
-def python_counter(name: str) -> str:
+def python_counter(name: str, is_eager: bool) -> str:
+    difference = "counts traces instead of steps, and workers do not trace as often as one process"
+    if is_eager:
+        difference = "also counts one call that only analyzes the step"
     return (
-        f"the step changes the Python number `{name}`, which counts traces instead of steps. "
-        "Workers do not trace as often as one process, so the result may differ if the step "
-        "computes with that number. Use a `keras.Variable` or `optimizer.iterations` instead"
+        f"the step changes the Python number `{name}`, which {difference}. The result may differ "
+        "from that of one process if the step computes with that number. Use a `keras.Variable` or "
+        "`optimizer.iterations` instead"
+    )
+
+
+def python_flag(name: str) -> str:
+    return (
+        f"the step has changed the Python flag `{name}` in a call that only analyzes it, and "
+        "assigns no variables. The result differs from that of one process if that flag guards an "
+        "initialization of values. Initialize them before `fit`, or in `build`"
     )

@@ -157,12 +157,14 @@ def _record(
     probe: StepProbe, tracer: Any, model: keras.Model, step: Callable, batch: Any, is_eager: bool
 ) -> None:
     with probe.trace.graph.as_default(), tracer.probing(probe):
-        with python_counters.undoing_changes(model, is_eager) as counters:
+        with python_counters.undoing_changes(model, is_eager) as effects:
             probe.record(step, batch)
-    for name, value in counters.items():
+    for name, value in effects.counters.items():
         # A step may also store its batch size, which differs from probe to probe.
-        if not is_eager and value != probe.rows:
-            tracer.say(loss_warnings.python_counter(name))
+        if value != probe.rows:
+            tracer.say(loss_warnings.python_counter(name, is_eager))
+    if is_eager and effects.flags:
+        tracer.say(loss_warnings.python_flag(effects.flags[0]))
 
 
 @dataclasses.dataclass
