@@ -300,6 +300,10 @@ def layer_and_input(name):
     return layer, IMAGES if axes == 2 else floats(*[8] * axes, 3)
 
 
+# The experiment would undo the changes of a counter.
+COMPLETED_STEPS = []
+
+
 class Calls(keras.Model):
     def __init__(self, layer):
         super().__init__()
@@ -311,7 +315,7 @@ class Calls(keras.Model):
 
     def train_step(self, data):
         self.call(data[0])
-        type(self).completed += 1
+        COMPLETED_STEPS.append(self.name)
 
 
 @pytest.mark.parametrize("name", sorted(LAYERS))
@@ -322,8 +326,8 @@ def test_only_the_known_layers_of_keras_mix_examples(strategy, name):
         layer, x = layer_and_input(name)
         model = Calls(layer)
         model.call(x := tf.nest.map_structure(tf.constant, x))
-    Calls.completed = 0
+    COMPLETED_STEPS.clear()
     tracer = strategy.extended.tracer
     warnings = example_mixing.warnings_for(tracer, model, (x,), LayerAssumptions(), False, True)
-    assert Calls.completed >= 2
+    assert len(COMPLETED_STEPS) >= 2
     assert bool(warnings) == (name in MIXING) or not builtin_layers.is_builtin(layer)
