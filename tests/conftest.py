@@ -15,7 +15,7 @@ from . import durations, selection, tiers
 from .multi_worker.harness import JobResult, Jobs
 
 # Files that were recorded at no more than this belong to the core without a marker.
-_MAX_CORE_SECONDS = 6.0
+_MAX_CORE_SECONDS = 4.0
 
 _CHANGED_PATHS = pytest.StashKey[list[str]]()
 _COLLECTED = pytest.StashKey[list[pytest.Item]]()

@@ -6,10 +6,11 @@ import pytest
 
 from . import durations, tiers
 
-# With these, `.ci/run` should take at most 55 minutes on two cores of a 2 GHz Xeon.
-MAX_GATE_CPU_SECONDS, MAX_PART_CPU_SECONDS = 1300, 2600
+# The record is from a 2.6 GHz Xeon. With these, `.ci/run` should take at most 55 minutes on two
+# cores of a 2 GHz Xeon, which needs about a third more CPU time.
+MAX_GATE_CPU_SECONDS, MAX_PART_CPU_SECONDS = 850, 1750
 # Do not raise this: make room for a new job by making other tests cheaper.
-MAX_TOTAL_CPU_SECONDS = 11_300
+MAX_TOTAL_CPU_SECONDS = 6500
 
 ROOT = Path(__file__).parents[1]
 RECORDED = durations.recorded()

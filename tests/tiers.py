@@ -49,7 +49,7 @@ _PART_OF_FOLDER = {folder: part for part, folders in PARTS.items() for folder in
 _RECENT_COMMITS = 20
 
 # Files of at most this many CPU seconds are unit tests or small jobs, and belong to the gate.
-_MAX_SMALL_CPU_SECONDS = 11
+_MAX_SMALL_CPU_SECONDS = 8
 _IN_GATE = (
     # Simulated jobs with random faults of every kind, and with those that once revealed a bug.
     "tests/simulated/test_found.py",
