@@ -172,7 +172,7 @@ def _recorded(path: str, arguments: flags.FlagValues) -> tuple[np.ndarray, str, 
     filled = traces.fill(trace.part(0, arguments.rounds), arguments.seed)
     print(
         "note: a trace omits callbacks, validation and other time between steps that all workers "
-        "spend. A real job gains less than these results show."
+        "spend. A real job may gain less than these results show."
     )
     if filled.late or filled.absent:
         print(

@@ -188,7 +188,8 @@ def python_counter(name: str, is_eager: bool) -> str:
 
 def python_flag(name: str) -> str:
     return (
-        f"the step has changed the Python flag `{name}` in a call that only analyzes it, and "
-        "assigns no variables. The result differs from that of one process if that flag guards an "
-        "initialization of values. Initialize them before `fit`, or in `build`"
+        f"the step has changed the Python flag `{name}` during the loss analysis, which calls "
+        "the step without executing its tensor operations. If that flag guards the initialization "
+        "of a variable, that initialization is lost, and the result differs from that of one "
+        "process. Initialize the variable before `fit`, or in `build`"
     )

@@ -45,6 +45,7 @@ class StepProbe:
 
     Attributes:
         trace: The result.
+        rows: The argument of that name.
         has_skipped_models: Whether a call was replaced.
         logs: What the step returns.
         updates: Each optimizer that the step applies, with the variables that it is given.
