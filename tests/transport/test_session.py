@@ -65,6 +65,21 @@ def test_everybody_gets_the_sum_of_the_first_n_and_the_late_one_too(
         assert server.job.report().rounds == 1
 
 
+@pytest.mark.parametrize(
+    ("weights", "expected"), [((0.5, 1.5), 2 * 3.5 / 2), ((None, 3.0), 2 * 7 / 4), ((0.0, 0.0), 0)]
+)
+def test_a_slice_is_a_mean_by_the_weights_of_its_contributors(serve, weights, expected):
+    *in_time, late = serve(3, b=1, shards=2).sessions()
+    cut = plan([TensorSpec("float32", (24,))], 48, 2)
+    for value, (session, weight) in enumerate(zip(in_time, weights, strict=True), 1):
+        factor = 1.0 if weight is None else weight
+        session.send(0, 0, cut, [np.full(24, value * factor, "f4")], weight=weight)
+    for session in (*in_time, late):
+        result = np.empty(24, "f4")
+        session.receive(0, 0, cut, [result])
+        assert (result == expected).all()
+
+
 def test_tensors_that_are_not_contiguous_can_be_sent(serve: Serve) -> None:
     (session,) = serve(1).sessions()
     mine = values_of(SPECS, 0)

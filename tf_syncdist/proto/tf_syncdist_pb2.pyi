@@ -775,7 +775,7 @@ class Location(_message.Message):
     def __init__(self, segment: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("step", "all_reduce", "slice", "num_slices", "dtype", "elements", "layout", "location", "row_elements", "priority", "elapsed_seconds", "withheld", "memory", "others", "offset", "buffer_bytes", "lineage", "worker_shares")
+    __slots__ = ("step", "all_reduce", "slice", "num_slices", "dtype", "elements", "layout", "location", "row_elements", "priority", "elapsed_seconds", "withheld", "memory", "others", "offset", "buffer_bytes", "lineage", "worker_shares", "weight")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
     SLICE_FIELD_NUMBER: _ClassVar[int]
@@ -794,6 +794,7 @@ class Contribution(_message.Message):
     BUFFER_BYTES_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     WORKER_SHARES_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduce: int
     slice: int
@@ -812,7 +813,8 @@ class Contribution(_message.Message):
     buffer_bytes: int
     lineage: int
     worker_shares: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., row_elements: _Optional[int] = ..., priority: _Optional[int] = ..., elapsed_seconds: _Optional[float] = ..., withheld: bool = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., others: _Optional[_Iterable[int]] = ..., offset: _Optional[int] = ..., buffer_bytes: _Optional[int] = ..., lineage: _Optional[int] = ..., worker_shares: _Optional[_Iterable[int]] = ...) -> None: ...
+    weight: float
+    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., row_elements: _Optional[int] = ..., priority: _Optional[int] = ..., elapsed_seconds: _Optional[float] = ..., withheld: bool = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., others: _Optional[_Iterable[int]] = ..., offset: _Optional[int] = ..., buffer_bytes: _Optional[int] = ..., lineage: _Optional[int] = ..., worker_shares: _Optional[_Iterable[int]] = ..., weight: _Optional[float] = ...) -> None: ...
 
 class LocalSum(_message.Message):
     __slots__ = ("step", "all_reduce", "slice", "others")

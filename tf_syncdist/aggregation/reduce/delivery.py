@@ -111,6 +111,8 @@ class Delivery(JobPart):
                 slot.incarnations[sender] = self._quorum.processes.get(sender, 0)
         if message.HasField("lineage"):
             slot.lineages[worker] = message.lineage
+        if message.HasField("weight"):
+            slot.weights[worker] = message.weight
         return slot
 
     def is_turn(self, worker: int, key: SliceKey) -> bool:

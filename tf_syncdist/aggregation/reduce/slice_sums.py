@@ -32,6 +32,7 @@ class SliceSum:
         lineages: Those of its contributors, if they have named them. Guarded by the job's lock.
         lineage: The one of them that the result names.
         incarnations: In an elastic job, the process from which each worker's values have come.
+        weights: The weights of the contributions that have one. Guarded by the job's lock.
         nbytes: Size of the values if all of them travel.
         row_elements: Size of a row, if workers may send some rows only; else 0.
         worker_shares: The relative sizes of the workers' parts of the batch, if they differ.
@@ -44,6 +45,7 @@ class SliceSum:
         self.lineages: dict[int, int] = {}
         self.lineage: int | None = None
         self.incarnations: dict[int, int] = {}
+        self.weights: dict[int, float] = {}
         self.row_elements = message.row_elements
         self.worker_shares = message.worker_shares
         self._message = message
@@ -64,7 +66,8 @@ class SliceSum:
         if shares:
             sums.scale(total, sum(shares[worker] for worker in contributors), sum(shares))
         else:
-            sums.scale(total, len(contributors), replicas_to_aggregate)
+            weight = sum(self.weights.get(worker, 1.0) for worker in contributors)
+            sums.scale(total, weight, replicas_to_aggregate)
 
     def _header(self, nbytes: int, **more: Any) -> pb.ToWorker:
         more.update(aggregator=self._service, lineage=self.lineage, sum_seconds=self._sum_seconds)

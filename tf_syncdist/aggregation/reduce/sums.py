@@ -64,12 +64,16 @@ def add(total: np.ndarray, first: np.ndarray | None, values: np.ndarray) -> None
         np.add(total if first is None else first, values, out=total)
 
 
-def scale(total: np.ndarray, contributions: int, replicas_to_aggregate: int) -> None:
+def scale(total: np.ndarray, contributions: float, replicas_to_aggregate: int) -> None:
     """Turns a sum into the mean over the contributions, times N.
 
-    With exactly N contributions that is the sum itself, bit for bit.
+    With exactly N contributions that is the sum itself, bit for bit. Weighted contributions count
+    by their weights, and the mean over no weight is zero.
     """
     if contributions == replicas_to_aggregate:
+        return
+    if not contributions:
+        total[...] = 0
         return
     factor = replicas_to_aggregate / contributions
     if total.dtype.kind == "i":

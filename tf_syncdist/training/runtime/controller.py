@@ -188,6 +188,14 @@ class RunController:
                 continues = mode is Mode.COMPUTE and self._pending is not None
             return Mode.CONTINUE if continues else mode
 
+    def set_weight(self, weight: float) -> None:
+        """Declares by what this worker has multiplied its values for the next all-reduce.
+
+        Each slice of the result is then a mean by the weights of its contributors, times N. The
+        graph must call this before it offers any of those values.
+        """
+        self._exchanges.weight = weight
+
     def exchange(
         self, arrays: Sequence[np.ndarray], tables: Mapping[int, TensorSpec] | None = None
     ) -> list[np.ndarray]:

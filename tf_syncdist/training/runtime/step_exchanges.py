@@ -81,6 +81,7 @@ class RunExchanges:
         nonfinite: whether they were in this one.
         is_in_last_sum: Whether any slice of the last result contains this worker's values.
         last_plans: The all-reduces of the last step that had any.
+        weight: The weight of this worker's values in the next all-reduce, if they have one.
         lost: Whether a result can no longer be had.
         settings: What the update needs besides, such as a learning rate, if that waits for the next
             run; `None` otherwise.
@@ -102,6 +103,7 @@ class RunExchanges:
         # Where the result of the next exchange is going to be, and how that is cut.
         self._awaited: tuple[ExchangePlan, list[Output]] | None = None
         self.gives = self.is_in_last_sum = False
+        self.weight: float | None = None
         self.late = self.lost = self.withheld = self.nonfinite = False
         self.run = run
         self.site = site
@@ -147,7 +149,7 @@ class RunExchanges:
             self._session.expect(self.run, self.count, *self._awaited)
         given = {} if self.withheld else tensors
         started = time.monotonic()
-        self._session.send(self.run, self.count, used, given, buckets)
+        self._session.send(self.run, self.count, used, given, buckets, self.weight)
         self._session.wait_seconds += time.monotonic() - started
         count = len(plan.specs)
         if warning := self._nan_origin.on_sent(self.run, self.site, self.count, given, count):
@@ -178,7 +180,7 @@ class RunExchanges:
     def _end(self, plan: ExchangePlan) -> list[Output]:
         """Ends the current exchange; returns the memory for its results."""
         awaited, self._awaited = self._awaited, None
-        self._collected = {}
+        self._collected, self.weight = {}, None
         self.last_plans[self.count :] = [plan]
         self.count += 1
         if awaited is not None and awaited[0] is plan:
