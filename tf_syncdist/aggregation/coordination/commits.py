@@ -46,9 +46,11 @@ class Commits(JobPart):
 
     def _has_result(self, worker: int, step: int) -> bool:
         # A worker that defers its update completes a step only in the next one, which may be
-        # waiting for the worker that asks.
+        # waiting for the worker that asks. Under a cutoff, a worker that is further behind also
+        # acknowledges the end of the round, but may lack its results.
+        position = self._rounds.position(worker)
         is_deferred = self._hello.steps_ahead > 0 and self._rounds.has_heard(worker, step)
-        return is_deferred or self._rounds.position(worker) > step
+        return position > step or (position == step and is_deferred)
 
     def _agrees(self, worker: int, request: pb.CommitRequest) -> bool:
         lineage = self._lineages.get(worker, {}).get(request.step)
