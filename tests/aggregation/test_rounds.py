@@ -43,29 +43,6 @@ def test_duplicates_are_not_added_before_or_after_the_slice_closed() -> None:
     assert send(rounds, 1).closed
     assert send(rounds, 0).verdict is Verdict.DUPLICATE
     assert [send(rounds, 2).verdict for _ in range(2)] == [Verdict.LATE] * 2
-    assert rounds.contributed(0, 0) == (1, 1) and rounds.contributed(2, 0) == (0, 1)
-
-
-def test_who_is_late_in_one_of_two_slices_is_late_and_partly_used() -> None:
-    rounds = backup()
-    for worker, index in [(0, 0), (1, 0), (2, 1), (0, 1)]:
-        assert send(rounds, worker, index=index, spec=TWO).verdict is Verdict.ADD
-    assert send(rounds, 2, index=0, spec=TWO).verdict is Verdict.LATE
-    assert send(rounds, 1, index=1, spec=TWO).verdict is Verdict.LATE
-    # The service knows better than a worker that claims to be in all slices.
-    for worker, outcome in [(0, Outcome.CONTRIBUTED), (1, Outcome.CONTRIBUTED), (2, Outcome.LATE)]:
-        rounds.finish(worker, 0, 1, outcome)
-    assert [outcomes(rounds, w) for w in range(3)] == [(1, 0, 0, 0), (0, 1, 0, 1), (0, 1, 0, 1)]
-
-
-def test_who_is_late_on_another_shard_only_is_partly_used_too() -> None:
-    """A worker in all slices of this shard says LATE, so it is in some slices and not in all."""
-    rounds = backup()
-    send(rounds, 0)
-    send(rounds, 1)
-    rounds.finish(0, 0, 1, Outcome.CONTRIBUTED)
-    rounds.finish(1, 0, 1, Outcome.LATE)
-    assert outcomes(rounds, 1) == (0, 1, 0, 1)
 
 
 def test_missed_rounds_count_as_replayed_and_need_not_know_the_number_of_exchanges() -> None:
@@ -105,7 +82,7 @@ def test_workers_must_agree_on_a_slice(wrong: SliceSpec, named: str) -> None:
         send(rounds, 1, spec=wrong)
     assert named in str(error.value) and "10 x float32 in 2 slice" in str(error.value)
     # Nothing was taken, and the worker may not slip in by another slice either.
-    assert rounds.contributed(1, 0) == (0, 1)
+    assert send(rounds, 2, spec=TWO).closed[0].contributors == (0, 2)
     if wrong.layout != TWO.layout or wrong.num_slices != TWO.num_slices:
         with pytest.raises(RoundError):
             send(rounds, 1, index=1, spec=wrong)

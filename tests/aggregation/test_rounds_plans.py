@@ -34,7 +34,7 @@ class Planned(CutoffPolicy):
 
 
 class Timer(CutoffPolicy):
-    """Closes two seconds after the first contribution to the round."""
+    """Closes two seconds after the first contribution to the slice."""
 
     def decide(self, view: SliceView) -> Decision:
         until = view.opened_at + 2.0
@@ -205,7 +205,8 @@ def test_wake_at_tells_when_to_ask_again() -> None:
     send(rounds, 1, now=1.5, elapsed=1.0, index=1, spec=TWO)
     assert rounds.tick(2.9) == ()
     assert rounds.wake_at == 3.0
-    assert len(rounds.tick(3.0)) == 2
+    assert len(rounds.tick(3.0)) == 1 and rounds.wake_at == 3.5
+    assert len(rounds.tick(3.5)) == 1
     assert rounds.wake_at == math.inf
     rounds.finish(0, 0, 1, Outcome.CONTRIBUTED)
     send(rounds, 0, run=1, now=4.0)

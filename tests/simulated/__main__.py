@@ -8,10 +8,14 @@ import itertools
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
+from unittest import mock
 
-from .drawn import drawn, hanging
+from tf_syncdist.propagation.schedule_choice import ScheduleChooser
+
+from .drawn import drawn, hanging, with_cutoff
 from .faults import KINDS, STRANGE_KINDS
 from .job import Job, Result, Settings
+from .layered import alternate
 
 # So many jobs for each process are begun before the oldest of them has ended.
 _MOST_AHEAD = 3
@@ -31,6 +35,12 @@ def run(settings: Settings | None, is_mixed: bool, seed: int) -> Result:
 def run_hanging(seed: int) -> Result:
     """Runs a job with hung workers, for which the others are expected to wait."""
     return Job(seed, hanging(seed)).run()._replace(waited=0.0)
+
+
+def run_with_cutoff(seed: int) -> Result:
+    """Runs a job with a cutoff, whose schedule keeps changing if it is layered."""
+    with mock.patch.object(ScheduleChooser, "changes", alternate):
+        return Job(seed, with_cutoff(seed)).run()
 
 
 def run_all(
@@ -77,6 +87,7 @@ def main() -> int:
     parser.add_argument("--mixed", action="store_true", help="draw all but the faults by the seed")
     parser.add_argument("--drawn", action="store_true", help="draw all, as test_jobs.py does")
     parser.add_argument("--hanging", action="store_true", help="draw jobs with hung workers")
+    parser.add_argument("--cutoffs", action="store_true", help="draw jobs with cutoffs")
     args = parser.parse_args()
     settings = Settings(
         tuple(args.faults.split(",")),
@@ -96,6 +107,8 @@ def main() -> int:
     run_one = functools.partial(run, None if args.drawn else settings, args.mixed)
     if args.hanging:
         run_one = run_hanging
+    if args.cutoffs:
+        run_one = run_with_cutoff
     seeds = range(args.first, args.first + args.count)
     began = time.monotonic()
     wrong: collections.Counter[str] = collections.Counter()

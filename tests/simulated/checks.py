@@ -9,10 +9,11 @@ class Checks:
     Args:
         wanted: How many workers a round waits for.
         workers: How many there are.
+        min_contributors: With how few a round may close; by default, `wanted`.
     """
 
-    def __init__(self, wanted: int, workers: int) -> None:
-        self._wanted, self._are_few = wanted, 2 * wanted <= workers
+    def __init__(self, wanted: int, workers: int, min_contributors: int = 0) -> None:
+        self._wanted, self._are_few = wanted, 2 * (min_contributors or wanted) <= workers
         # How many runs each worker was told to be over.
         self._heard: dict[int, int] = {}
         # Where few are enough for a round, they are ahead of the results that the others have. If

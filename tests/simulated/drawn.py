@@ -1,5 +1,9 @@
 """The kinds of jobs that the tests draw. The seed says which it is."""
 
+import random
+
+from tf_syncdist.cutoff import Deadline, LearnedCutoff, OrderStatistics
+
 from .faults import ALL_KINDS, KINDS, STRANGE_KINDS
 from .job import Settings
 
@@ -75,6 +79,35 @@ def hanging(seed: int) -> Settings:
     faults = (*others, *["hang_worker"] * len(others))
     settings = Settings(faults, 4, 3.0, timeout_seconds=30.0).mixed(seed)
     return settings._replace(workers=4 + seed % 2)
+
+
+_PARTITIONS_AND_FAILOVERS = (
+    *("cut_host", "cut_link", "split", "cut_and_kill", "cut_in_turn", "cut_all_shards"),
+    *("kill_service", "kill_worker", "lose_host", "suspend_worker", "suspend_host"),
+)
+# No simulated job is long enough to train a model.
+_POLICIES = (None, LearnedCutoff(), Deadline(0.1), None, LearnedCutoff(), OrderStatistics())
+
+
+def with_cutoff(seed: int) -> Settings:
+    """Returns a job whose slices have different contributors, with partitions and failovers."""
+    dice = random.Random(seed)
+    workers, policy = dice.choice((3, 4, 4, 5, 6)), _POLICIES[seed % len(_POLICIES)]
+    is_layered = dice.random() < 0.7
+    return Settings(
+        faults=dice.choice((_PARTITIONS_AND_FAILOVERS, _PARTITIONS_AND_FAILOVERS, _ALL)),
+        count=3,
+        pause=2.0,
+        workers=workers,
+        b=0 if policy else dice.choice((1, 1, 2)),
+        policy=policy,
+        ps=dice.choice((0, 0, 0, 2)),
+        unknown_length=dice.random() < 0.3,
+        compute_seconds=0.3,
+        alike=dice.random() < 0.5,
+        layered=is_layered,
+        staggered=is_layered,
+    )
 
 
 DRAWS = (

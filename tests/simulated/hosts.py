@@ -255,6 +255,7 @@ class Host:
         )
         program.weights += 0 if job.settings.alike else self.index
         program.on_update = lambda view: job.ran(self, view)
+        program.between_buckets = job.compute_backward if job.settings.staggered else None
         program.on_read = lambda: job.hang_if_due("state transfer")
         controller = program.controller
         started = session.wait_started()

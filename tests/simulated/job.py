@@ -10,6 +10,7 @@ from tf_syncdist import cutoff
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.job_state import newest
 from tf_syncdist.control.quorum import may_take_over
+from tf_syncdist.cutoff.planning import least_count
 from tf_syncdist.propagation.policies import MAX_CREDIT_BYTES
 from tf_syncdist.transport.session.session import Session, SessionConfig
 
@@ -61,6 +62,8 @@ class Settings(NamedTuple):
         layered: Whether workers use the default propagation between hosts; see layered.py.
         scatters: Whether the initial variables go through all shards, as those of a large model do.
         timeout_seconds: The workers' timeout, after which they evict a hung one.
+        policy: The cutoff policy, in place of `b` backup workers.
+        staggered: Whether a layered worker computes between its two buckets.
     """
 
     faults: tuple[str, ...]
@@ -81,6 +84,14 @@ class Settings(NamedTuple):
     layered: bool = False
     scatters: bool = False
     timeout_seconds: float = 600.0
+    policy: cutoff.CutoffPolicy | None = None
+    staggered: bool = False
+
+    @property
+    def min_contributors(self) -> int:
+        if self.policy is None:
+            return self.workers - self.b
+        return least_count(self.policy.min_fraction, self.workers)
 
     def mixed(self, seed: int) -> "Settings":
         """Returns settings with the same faults, and the rest as chance has it."""
@@ -159,7 +170,9 @@ class Job:
         self._named = named
         numbers = range(settings.workers, settings.workers + settings.newcomers)
         self.hosts = [*named, *(Newcomer(self, number) for number in numbers)]
-        self._checks = Checks(settings.workers - settings.b, settings.workers)
+        self._checks = Checks(
+            settings.workers - settings.b, settings.workers, settings.min_contributors
+        )
         self.faults = Faults(self, settings)
         self._waited = 0.0
 
@@ -257,7 +270,7 @@ class Job:
             *(Standby(task.address, (), is_ps=True) for task in self.tasks),
             *(Standby(host.address, (host.index,)) for host in self._named),
         )
-        defers = self.settings.layered and not self.settings.b
+        defers = self.settings.layered
         return SessionConfig(
             addresses=tuple(host.address for host in self.tasks or self._named[:1]),
             worker=host.number,
@@ -270,7 +283,7 @@ class Job:
             cluster=(tuple(host.address for host in self._named), ()),
             elastic=bool(self.settings.first),
             min_workers=self.settings.first or 1,
-            cutoff=cutoff.serialize(cutoff.BackupWorkers(self.settings.b)),
+            cutoff=cutoff.serialize(self.settings.policy or cutoff.BackupWorkers(self.settings.b)),
             credentials=self.network,
             timeout_seconds=self.settings.timeout_seconds,
         )
@@ -281,6 +294,11 @@ class Job:
         dice = self.world.random
         self.world.sleep(dice.expovariate(1.0 / self.settings.compute_seconds))
         return dice.random()
+
+    def compute_backward(self) -> None:
+        """Takes as long as the rest of a backward pass, after its first bucket."""
+        self.hang_if_due("backward")
+        self.world.sleep(self.world.random.expovariate(2.0 / self.settings.compute_seconds))
 
     def hang_if_due(self, place: str) -> None:
         """Blocks the calling worker's script if a fault has ordered that; see `Host.hang`."""

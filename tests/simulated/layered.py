@@ -30,6 +30,7 @@ class LayeredProgram(Program):
 
     Attributes:
         on_update: Called with a view of this program after each step's update, or skipped step.
+        between_buckets: If set, computes the second bucket, after the first one has been sent.
     """
 
     variables = frozenset()
@@ -38,6 +39,7 @@ class LayeredProgram(Program):
         super().__init__(session, *args)
         self.deferral = self if session.config.steps_ahead else None
         self.on_update = lambda view: None
+        self.between_buckets = None
 
     def make_controller(self, session, store, _, *args):
         def cut(specs, priorities=None, layered=True):
@@ -61,11 +63,17 @@ class LayeredProgram(Program):
             gradient = np.full(self._size, compute(), "f4")
             gradient[::4] = self._mark
             tensors = [gradient[:4], gradient[4:]]
-            arrays = [tensors[t] for bucket in layers.buckets for t in bucket.tensors]
+            buckets = [[tensors[t] for t in bucket.tensors] for bucket in layers.buckets]
+            sent = 0
+            if self.between_buckets:
+                controller.offer(layers, 0, buckets[0])
+                sent = 1
+                self.between_buckets()
+            arrays = [array for bucket in buckets[sent:] for array in bucket]
             if self.deferral and controller.is_layered:
-                controller.offer_last(layers, 0, [*_SETTINGS, *arrays])
+                controller.offer_last(layers, sent, [*_SETTINGS, *arrays])
             else:
-                results = controller.exchange_last(layers, 0, arrays)
+                results = controller.exchange_last(layers, sent, arrays)
         self.result = None if results is None else np.concatenate(results)
         if self.result is not None:
             self.weights = self.weights + self.result
@@ -86,6 +94,9 @@ class LayeredProgram(Program):
     def apply_pending(self, results, settings=None):
         self.result = np.concatenate(results)
         self.weights = self.weights + self.result
+        if self._session.exchanges.differs:
+            # As without deferral, the checks see a worker with another lineage after its resync.
+            return
         view = types.SimpleNamespace(
             weights=self.weights,
             result=self.result,

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from unittest import mock
 
 from tf_syncdist.aggregation import leadership, server, shards, streams, voucher
+from tf_syncdist.aggregation.adaptive_cutoff import planner_thread
 from tf_syncdist.aggregation.reduce import slice_sums
 from tf_syncdist.aggregation.workers import job_lock, outbox, part
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -36,6 +37,7 @@ _WITH_THREADS = (
     failures,
     leadership,
     job_lock,
+    planner_thread,
     link,
     reconnection,
     session_shares,

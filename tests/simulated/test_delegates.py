@@ -4,8 +4,6 @@ import collections
 
 import pytest
 
-from tf_syncdist.control.delegates import NUM_DELEGATES
-from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.wire import messages
 
 from . import program
@@ -37,17 +35,8 @@ def bodies(monkeypatch):
 def test_control_messages_grow_with_the_shards_but_not_with_the_workers(bodies):
     run((8.0, all_go_on), workers=WORKERS, b=1, compute_seconds=0.1)
     for step in range(3, 12):
-        # A shard's periodic request may cross the delegates' messages.
-        assert NUM_DELEGATES <= bodies["round_choice", step] / WORKERS < NUM_DELEGATES + 1
         # Each shard notifies the late worker, twice if that is far behind.
         assert bodies["step_over", step] <= 2 * WORKERS
-
-
-@pytest.mark.parametrize("ps", [0, 2])
-def test_a_shard_asks_for_a_choice_that_no_delegate_relays(monkeypatch, bodies, ps):
-    monkeypatch.setattr(Session, "_on_round_choice", lambda *_: False)
-    run((6.0, all_go_on), workers=5, b=1, ps=ps)
-    assert bodies["want_choice", None]
 
 
 def test_a_shard_without_a_slice_gets_the_reports_in_batches(monkeypatch):

@@ -270,6 +270,8 @@ class Condition:
         for sleeper in waiting:
             sleeper.wake()
 
+    notify = notify_all
+
     def wait(self, timeout: float | None = None) -> bool:
         sleeper = _Sleeper(self._world)
         self._waiting.append(sleeper)

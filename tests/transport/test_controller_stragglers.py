@@ -56,7 +56,8 @@ def test_a_worker_late_in_some_slices_still_takes_part_in_the_next_exchange(serv
     service.together(
         lambda: first.do_run(sites[0], exchanges=2), lambda: second.do_run(sites[1], exchanges=2)
     )
-    assert sorted(w.counts for w in (first, second)) == [(0, 1, 0, 0), (1, 0, 0, 0)]
+    assert first.counts == second.counts == (1, 0, 0, 0)
+    service.until(lambda: sum(w.partly_used for w in third.session.report().workers) == 1)
 
 
 def test_a_worker_late_in_some_slices_counts_as_part_of_the_sum(serve: Serve) -> None:
@@ -74,5 +75,6 @@ def test_a_worker_late_in_some_slices_counts_as_part_of_the_sum(serve: Serve) ->
         exchange.send(whole, whole, whole.buckets, [np.ones((3, 5), "f4")])
     for exchange in exchanges:
         exchange.receive(whole)
-    assert sorted(exchange.late for exchange in exchanges) == [False, True]
+    fractions = sorted(exchange.ended.used_fraction for exchange in exchanges)
+    assert fractions == [2 / 3, 1]
     assert all(exchange.is_in_last_sum for exchange in exchanges)

@@ -137,11 +137,10 @@ def test_sums_in_order_need_all_workers(serve: Serve, policy: CutoffPolicy) -> N
         service.session(0)
 
 
-@pytest.mark.parametrize("shard", [0, 1])
-def test_only_sensible_choices_are_taken(serve: Serve, shard: int) -> None:
-    service = start(serve, OrderStatistics(), shards=2)
-    first = service.sessions()[0]
-    choice = pb.RoundChoice(workers=[0, 1 if shard == 0 else 3])
-    first.shards[shard].tell(pb.ToAggregator(round_choice=choice))  # noqa: SLF001
-    with pytest.raises(ServiceError, match="non-empty subset of the 3 workers"):
+@pytest.mark.parametrize("plan", [{"count": 0}, {"count": 4}, {"count": 2, "limit_seconds": -1.0}])
+def test_an_invalid_plan_is_rejected(serve: Serve, plan: dict) -> None:
+    first = start(serve, OrderStatistics(), shards=2).sessions()[0]
+    message = pb.Contribution(num_slices=1, dtype=pb.FLOAT32, withheld=True, plan=plan)
+    first.shards[1].tell(pb.ToAggregator(contribution=message))
+    with pytest.raises(ServiceError, match="cutoff plan with a count from 1 to 3"):
         first.wait_over(0)

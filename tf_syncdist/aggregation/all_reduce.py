@@ -1,11 +1,10 @@
 """All-reduce on one shard: sums the workers' gradient slices and sends the results back."""
 
 import contextlib
-import functools
 from collections.abc import Callable, Iterator
 
 from tf_syncdist import cutoff
-from tf_syncdist.aggregation.adaptive_cutoff.cutoff_relay import CutoffRelay
+from tf_syncdist.aggregation.adaptive_cutoff.cutoff_plans import CutoffPlans
 from tf_syncdist.aggregation.reduce import contributions
 from tf_syncdist.aggregation.reduce.delivery import Delivery
 from tf_syncdist.aggregation.reduce.local_sums import LocalSums
@@ -13,7 +12,6 @@ from tf_syncdist.aggregation.reduce.shared_memory import ResultMemory
 from tf_syncdist.aggregation.rounds.round_events import (
     Closed,
     Outcome,
-    RoundError,
     SliceKey,
     SliceSpec,
     Verdict,
@@ -59,12 +57,7 @@ class AllReduce(JobPart):
         self._memory = ResultMemory(shard)
         self.local_sums = LocalSums(shard)
         self.delivery = Delivery(shard, self._memory, self.local_sums)
-        # Contributions that wait until their round's contributors are chosen, the value of
-        # `Rounds.stamp` at their last check, and those that are now ready to be retried.
-        self._deferred: list[tuple[int, SliceKey, Callable[[], None]]] = []
-        self._deferred_at = 0
-        self._due: list[Callable[[], None]] = []
-        self.cutoffs = CutoffRelay(shard, self._take_plan, self._fail_planner)
+        self.cutoffs = CutoffPlans(shard, self._take_plan, self._fail_planner)
 
     @contextlib.contextmanager
     def act(self) -> Iterator[None]:
@@ -85,6 +78,7 @@ class AllReduce(JobPart):
     def _take_plan(self, step: int, plan: cutoff.Plan) -> None:
         """Applies the straggler policy's plan for round `step`. Called on the planner thread."""
         with self.act():
+            self.cutoffs.announce(plan)
             self._after(self._rounds.set_plan(step, plan, self._clock()))
 
     def _fail_planner(self, what: str, error: Exception) -> None:
@@ -102,7 +96,7 @@ class AllReduce(JobPart):
     # Workers.
 
     def catch_up(self, worker: int) -> None:
-        """Sends a late-joining worker the shared memory, cutoff plans and results it missed."""
+        """Sends a late-joining worker the shared memory, cutoff plan and results it missed."""
         self._memory.offer(worker, *self._memory.segments)
         self.cutoffs.catch_up(worker)
         self.delivery.catch_up(worker)
@@ -115,61 +109,34 @@ class AllReduce(JobPart):
     # Results.
 
     def look(self, closed: tuple[Closed, ...]) -> None:
-        """Queues fully aggregated slices for delivery, and rechecks deferred contributions."""
+        """Queues fully aggregated slices for delivery."""
         if closed:
             self.delivery.close(closed)
         if self._in_order:
             self._turned.notify_all()
-        if self._deferred and self._deferred_at != self._rounds.stamp:
-            self._deferred_at = self._rounds.stamp
-            waiting, self._deferred = self._deferred, []
-            for worker, key, contribute in waiting:
-                if self._rounds.defers(worker, key):
-                    self._deferred.append((worker, key, contribute))
-                else:
-                    self._due.append(contribute)
         self.local_sums.look()
-        if self.cutoffs.is_used:
-            self.cutoffs.look(closed)
-
-    def tick(self) -> None:
-        """Sends the messages that are needed only if a round takes long."""
-        for step in sorted({key.run for _, key, _ in self._deferred}):
-            if not self._rounds.chosen(step):
-                self.cutoffs.request_choice(step)
-        self.delivery.announce_overdue()
+        self.cutoffs.look(closed)
 
     def publish(self) -> None:
         """Sends all completed results. Acquires the lock, but finalizes the sums outside it."""
         delivery = self.delivery
-        while delivery.ready or self._due:
+        while delivery.ready:
             with self._lock:
                 slot = delivery.ready.popleft() if delivery.ready else None
-                contribute = self._due.pop(0) if slot is None and self._due else None
             if slot is not None:
                 slot.finish(self._rounds.replicas_to_aggregate)
                 with self._lock:
                     delivery.publish(slot)
-            elif contribute is not None:
-                # The worker may have left since its contribution was deferred.
-                with contextlib.suppress(RoundError, Refused):
-                    contribute()
 
     # Contributions.
 
     def _on_contribution(
-        self,
-        worker: int,
-        message: pb.Contribution,
-        payload: memoryview,
-        outbox: Outbox,
-        is_new: bool = True,
+        self, worker: int, message: pb.Contribution, payload: memoryview, outbox: Outbox
     ) -> None:
         """Adds a worker's gradients to a slice's sum. Acquires the lock, but adds outside it.
 
         Args:
             outbox: The stream on which the message arrived; the worker may have reconnected since.
-            is_new: False when a deferred contribution is retried.
         """
         rounds, delivery, local_sums = self._rounds, self.delivery, self.local_sums
         in_memory = message.HasField("location")
@@ -180,15 +147,15 @@ class AllReduce(JobPart):
             # the aggregator.
             if self._in_order and values is not None and not in_memory:
                 self._await_turn(worker, key, spec, outbox)
-            is_late = not is_new and key.run < rounds.runs_over
-            if is_late or self._streams.get(worker) is not outbox:
+            if self._streams.get(worker) is not outbox:
                 return
             if message.row_elements:
                 delivery.check_rows(key, message.row_elements, worker)
             delivery.check_shares(key, message.worker_shares, worker)
             if not local_sums.admits(worker, key, spec, message.others):
                 return
-            is_first = is_new and not local_sums.has_offered(worker, key)
+            closed = self.cutoffs.adopt(worker, message) if message.HasField("plan") else ()
+            is_first = not local_sums.has_offered(worker, key)
             now, elapsed = self._clock(), message.elapsed_seconds
             receipt = rounds.contribute(
                 worker, key, spec, now, elapsed, message.withheld, is_first, message.others
@@ -196,19 +163,14 @@ class AllReduce(JobPart):
             slot = None
             if receipt.verdict is Verdict.ADD:
                 slot = delivery.claim(worker, key, message)
-            elif receipt.verdict is Verdict.DEFER:
-                again = functools.partial(
-                    self._on_contribution, worker, message, payload, outbox, is_new=False
-                )
-                self._deferred.append((worker, key, again))
-            self._after(receipt.closed)
+            self._after(closed + receipt.closed)
         if slot is not None and values is not None:
             slot.add(worker, values, in_turn=not in_memory)
             with self._lock:
                 delivery.settle(slot, worker)
                 if self._in_order:
                     self._turned.notify_all()
-        if outbox.has_credit and is_new:
+        if outbox.has_credit:
             with self._lock:
                 outbox.arrived(spec.elements * ITEM_BYTES[spec.dtype])
 

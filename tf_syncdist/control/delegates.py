@@ -1,7 +1,7 @@
 """Chooses the workers that inform all shards about a round on behalf of its other contributors.
 
-Shards have no connections to each other. If every worker sent every shard the coordinator's choice
-and a separate end-of-step report, control messages would outnumber the gradient slices.
+Shards have no connections to each other. If every worker sent every shard a separate end-of-step
+report, control messages would be as numerous as the gradient slices.
 See "Messages of a round" in docs/architecture.md.
 """
 
@@ -23,10 +23,3 @@ def delegates_of(contributors: Sequence[int]) -> list[int]:
     """
     last = len(contributors) - 1
     return [contributors[rank * last // (NUM_DELEGATES - 1)] for rank in range(NUM_DELEGATES)]
-
-
-def substitutes(workers: Collection[int], attempt: int) -> list[int]:
-    """Returns the workers that a shard asks if the delegates are silent: all of them in turn."""
-    ordered = sorted(workers)
-    ranks = range(min(NUM_DELEGATES, len(ordered)))
-    return [ordered[(attempt * NUM_DELEGATES + rank) % len(ordered)] for rank in ranks]

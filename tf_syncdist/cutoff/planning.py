@@ -48,11 +48,14 @@ class Plan(NamedTuple):
         count: Number of contributions to wait for, from 1 to the number of workers.
         expected_seconds: Predicted duration of the round, or `None` without a prediction.
         reason: Short explanation for reports.
+        limit_seconds: Time since the start of the round after which fewer contributions may
+            suffice, or `None` to wait for `count` however long that takes.
     """
 
     count: int  # type: ignore[assignment]  # It hides a method of tuples.
     expected_seconds: float | None
     reason: str
+    limit_seconds: float | None = None
 
 
 class Planner(Protocol):
@@ -70,11 +73,15 @@ class SliceView(NamedTuple):
 
     Attributes:
         now: Time of the decision, in seconds on the aggregator's monotonic clock.
-        opened_at: Time of the round's first arrival, on the same clock.
+        opened_at: Time of the slice's first arrival, on the same clock.
         contributions: Number of workers whose gradients for the slice have arrived.
         possible: Maximum number of contributions, given that workers may have left.
         num_workers: Number of workers that the job started with.
         plan: The plan for this round, or `None` if there is no planner or no plan yet.
+        round_started_at: When the round started, as in `RoundTimes`; `None` if that is unknown.
+        last_arrival_at: Time of the slice's latest contribution.
+        stalled: Number of the `possible` workers that were late for the previous round, and have
+            sent nothing since it ended.
     """
 
     now: float
@@ -83,6 +90,9 @@ class SliceView(NamedTuple):
     possible: int
     num_workers: int
     plan: Plan | None = None
+    round_started_at: float | None = None
+    last_arrival_at: float = 0.0
+    stalled: int = 0
 
 
 class Decision(NamedTuple):

@@ -27,9 +27,10 @@ class WorkerReport(NamedTuple):
 
     Attributes:
         worker: Index of the worker.
-        contributed: Rounds that used all of the worker's gradients.
-        late: Rounds in which at least one of its gradient slices arrived too late.
-        partly_used: Late rounds that still used some of its slices.
+        contributed: Rounds that used the worker's gradients. A round that used only some of their
+            slices counts by that fraction.
+        late: The rest of the rounds in which it computed gradients.
+        partly_used: Rounds that used only some of its slices.
         replayed: Rounds whose result it applied without computing gradients, including `missed`.
         missed: Rounds that it skipped by restoring its training state from a peer.
         mean_delay_seconds: Mean arrival delay behind the first worker, over the rounds in which it
@@ -314,8 +315,8 @@ class LocalReport(NamedTuple):
         worker: Index of this worker.
         num_workers: Number of workers in the job.
         rounds: The sum of `contributed`, `late` and `replayed`.
-        contributed: Rounds that used all of this worker's gradients.
-        late: Rounds in which at least one of its gradient slices arrived too late.
+        contributed: Rounds that used this worker's gradients, counted as in `WorkerReport`.
+        late: The rest of the rounds in which it computed gradients.
         replayed: Rounds whose result it applied without computing gradients, including `missed`.
         missed: Rounds that it skipped by restoring its training state from a peer.
         wall_seconds: Time from the end of its first step to the end of its last step.

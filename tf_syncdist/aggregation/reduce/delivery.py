@@ -69,8 +69,9 @@ class Delivery(JobPart):
         self._readers: dict[int, frozenset[int]] = {}
         self._withheld: collections.deque[_Announcement] = collections.deque()
         # With deferred updates, the coordinator commits a step by the replies to `StepOver`.
+        has_sharded_cutoff = shard.has_other_shards and not shard.waits_for_all
         rounds = self._rounds
-        self._may_withhold = rounds.follows or (rounds.chooses and not rounds.steps_ahead)
+        self._may_withhold = rounds.follows or (has_sharded_cutoff and not rounds.steps_ahead)
 
     def check_rows(self, key: SliceKey, row_elements: int, worker: int) -> None:
         """Checks that workers agree about the rows of a slice, which the rounds do not look at."""

@@ -22,7 +22,7 @@ class Record(NamedTuple):
     Args:
         closed_at: When the round's last slice closed, in seconds.
         contributors: Number of workers that contributed to that slice.
-        reason: Why the round's first slice closed.
+        reason: Why that slice closed.
         outcomes: Each worker's `Outcome` value; 0 if not yet known or the worker took no part.
         delays: Each worker's arrival after the first worker, in seconds; NaN if it did not arrive.
         late: Step time of each late worker by its own clock, in seconds.
@@ -118,8 +118,8 @@ class RecordedRounds(Rounds):
         step, count = closed.key.run, len(closed.contributors)
         record = self._records.get(step)
         if record is not None:
-            # Keep the first slice's reason: it may have fixed the contributors of all slices.
-            self._records[step] = record._replace(closed_at=now, contributors=count)
+            last = record._replace(closed_at=now, contributors=count, reason=closed.reason)
+            self._records[step] = last
             return
         if len(self._records) >= self._most_rounds:
             del self._records[next(iter(self._records))]

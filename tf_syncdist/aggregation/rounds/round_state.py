@@ -23,9 +23,12 @@ class SliceState:
     """A slice of a run that is not forgotten.
 
     Attributes:
+        opened_at: When the first worker's values arrived.
+        last_arrival_at: When the latest contributor's values arrived.
         contributors: The workers that are in it, in the order of their arrival.
         withheld: Those that keep their values back.
         possible: How many may be in it at most.
+        stalled: How many of those are stalled; see `SliceView`.
         stamp: What was known of the workers when that was counted.
         closed: Whether no more are accepted.
         ask_at: With how many contributions to ask the policy again, if nothing else changes before.
@@ -33,9 +36,12 @@ class SliceState:
     """
 
     spec: SliceSpec
+    opened_at: float = 0.0
+    last_arrival_at: float = 0.0
     contributors: dict[int, None] = dataclasses.field(default_factory=dict)
     withheld: set[int] = dataclasses.field(default_factory=set)
     possible: int = 0
+    stalled: int = 0
     stamp: int = -1
     closed: bool = False
     ask_at: int = 0
@@ -109,9 +115,7 @@ class RoundState:
         history_bytes: And for more, while they need at most this many bytes.
         min_workers: No slice closes while fewer workers than this can be in it.
         steps_ahead: By how many runs a worker may be ahead of the last result that it has.
-        chooses: Whether the workers whose values are in the first slice of a round that closes are
-            in all others, too, and in those of the other shards.
-        follows: Whether another shard chooses them.
+        follows: Whether another shard is the coordinator.
         quorum: Who may go on without the others; by default anybody may.
         is_timed: Whether it is told how long the workers took.
         elastic: Whether it depends on who is there how many exchanges a run has. A worker with
@@ -139,7 +143,6 @@ class RoundState:
         history_bytes: int = 512 * 2**20,
         min_workers: int = 1,
         steps_ahead: int = 0,
-        chooses: bool = False,
         follows: bool = False,
         quorum: Quorum | None = None,
         is_timed: bool = True,
@@ -160,13 +163,13 @@ class RoundState:
         self._decisions: dict[tuple[int, int], Decision] = {}
         self._min_workers = min_workers
         self.steps_ahead = steps_ahead
-        self.chooses = chooses
         self.follows = follows
         self._is_timed = is_timed
         self._elastic = elastic
         # The last run that was over when a worker wanted one more exchange in it.
         self._too_short: int | None = None
-        self._chosen: dict[int, frozenset[int]] = {}
+        # The workers that were late for the last round, and have sent nothing since it ended.
+        self._stalled: set[int] = set()
         self._runs: dict[int, Run] = {}
         self.runs_over = 0
         self.runs_announced = 0
@@ -263,23 +266,6 @@ class RoundState:
         is_known = key.slice < spec.num_slices if state is None else state.spec == spec
         return is_known and key.run == self._positions[worker] and self.lacks(worker, key)
 
-    def chosen(self, run: int) -> frozenset[int]:
-        """Returns the workers whose values are in a round, if they are chosen and known."""
-        return self._chosen.get(run, frozenset())
-
-    def defers(self, worker: int, key: SliceKey) -> bool:
-        """Returns whether a worker's values have to wait until it is known if they are needed."""
-        if not self.chooses or key.run < self.runs_over:
-            return False
-        chosen = self.chosen(key.run)
-        if not chosen:
-            return self.follows
-        if worker in chosen:
-            return False
-        state = self._find(key)
-        left = chosen - state.contributors.keys() if state is not None else chosen
-        return left <= self.expected(key)
-
     def arrived(self, run: int) -> int:
         """Returns how many workers have sent something for a run that is not over."""
         return len(self._runs[run].arrivals) if run in self._runs else 0
@@ -299,11 +285,6 @@ class RoundState:
         """
         return max(run, max(self.open_run, self.furthest) + 1 + self.steps_ahead)
 
-    def contributed(self, worker: int, run: int) -> tuple[int, int]:
-        """Returns how many slices of a kept run have a worker's values, and how many there are."""
-        slices = self._runs[run].slices.values()
-        return sum(worker in state.contributors for state in slices), len(slices)
-
     def _are_enough(self, contributors: Iterable[int] = ()) -> bool:
         """Returns whether enough workers are there, or in a slice already, to close it."""
         if not self.quorum.is_alone and not self.quorum.allows(self.roster.voting):
@@ -313,7 +294,8 @@ class RoundState:
     def _is_known(self, contributors: Collection[int]) -> bool:
         """Returns whether most members know that the last round is over.
 
-        Else a few that are cut off could go on alone, where few are enough to close a round.
+        Else a few that are cut off could go on alone, where few are enough to close a round. Only
+        the coordinator checks this, because it has a slice of every all-reduce.
         """
         if 2 * len(contributors) > self.num_workers or self.quorum.is_alone or self.follows:
             return True

@@ -11,6 +11,13 @@ _STEPS_PER_WORKER = 32
 _MAX_SAMPLES, _MIN_UPDATES = 4000, 20
 
 
+def was_on_time(step: pb.StepFinished) -> bool:
+    """Returns whether at least half of a step's slices have used the worker's values."""
+    if step.HasField("used_fraction"):
+        return step.used_fraction >= 0.5
+    return step.outcome == pb.CONTRIBUTED
+
+
 class _Times(NamedTuple):
     compute: float = 0.0
     other: float = 0.0
@@ -42,7 +49,7 @@ class WorkerTimes:
         times = _Times(before.compute + compute, before.other + busy - compute, step.wait_seconds)
         if not step.all_reduces:
             self._accumulating[worker] = times
-        elif step.outcome == pb.CONTRIBUTED:
+        elif was_on_time(step):
             self._updates.setdefault(step.step, {})[worker] = times
             if len(self._updates) > self._max_updates:
                 del self._updates[next(iter(self._updates))]

@@ -36,6 +36,7 @@ class Shard:
         lock: Guards all `JobPart`s. Callers must hold it unless a method states otherwise.
         members: All workers that have ever connected.
         waits_for_all: Whether rounds wait for all workers.
+        has_other_shards: Whether the job has, or may get, more than one shard.
         center_policy: How workers average with a central model; `None` if the job has none.
         handlers: The handler for each message type.
     """
@@ -53,6 +54,7 @@ class Shard:
         self.config = config = ShardConfig.from_hello(hello)
         self.hello, self.clock, self.log = hello, clock, unfailing(log)
         self.worker_bytes, self.record_trace = worker_bytes, record_trace
+        self.has_other_shards = max(hello.num_shards, hello.standbys) > 1
         dice = random.SystemRandom()
         self.aggregator_id = dice.getrandbits(63)
         self.lock = JobLock()
@@ -85,7 +87,6 @@ class Shard:
                 hello.history_bytes,
                 hello.min_workers,
                 hello.steps_ahead,
-                chooses=not self.waits_for_all and max(hello.num_shards, hello.standbys) > 1,
                 follows=hello.shard > 0,
                 quorum=self.quorum,
                 is_timed=bool(record_trace) or not cutoff.is_fixed(self.policy),

@@ -22,6 +22,7 @@ from tf_syncdist.training.runtime.interfaces import StepRecord, VariableStore
 from tf_syncdist.training.runtime.outside_reads import OutsideReads
 from tf_syncdist.training.runtime.state_sync import StateSync
 from tf_syncdist.training.runtime.step_exchanges import RunExchanges, RunTimeline, zeros
+from tf_syncdist.training.runtime.step_outcomes import StepEnd, StepOutcomes
 from tf_syncdist.transport.session.session import Session
 
 
@@ -93,6 +94,7 @@ class RunController:
         self._exchanges = RunExchanges(session, nonfinite)
         self.input = InputPasses(session)
         self.speed = SpeedMeter()
+        self._outcomes = StepOutcomes()
         self.after_round: Callable[[int], None] = lambda outcome: None
         self._executed: weakref.WeakSet[StepRecord] = weakref.WeakSet()
         self._must_defer = must_defer
@@ -280,7 +282,7 @@ class RunController:
                 # takes its place when all of it is done, and not while it still writes.
                 self._exchanges.lost, self._exchanges.gives = True, False
             else:
-                self._report_step(pending.run, *pending.ended)
+                self._report_step(pending.run, pending.ended)
 
     def keep_unless_known(self, flags: Sequence[np.ndarray]) -> list[np.ndarray]:
         """Keeps back values that are not finite if the others go on as if all were.
@@ -326,13 +328,12 @@ class RunController:
                 site.outputs = None if outputs is None else [np.array(o) for o in outputs]
                 self._computed += 1
             ended = self._exchanges.ended
-            count, outcome, _ = ended
             if site.local_steps is not None:
-                site.local_steps.note(computed, count > 0, outcome == pb.CONTRIBUTED)
+                site.local_steps.note(computed, ended.all_reduces > 0, ended.used_fraction >= 0.5)
             # A thread that reads ahead may give this worker's state as soon as the run is finished.
             done, self.run = self.run, self.run + 1
             if self._exchanges.settings is None:
-                self._report_step(done, *ended)
+                self._report_step(done, ended)
             else:
                 self._pending = copy.copy(self._exchanges)
                 self.why_not_deferred = ""
@@ -486,12 +487,14 @@ class RunController:
 
     # How.
 
-    def _report_step(self, step: int, all_reduces: int, outcome: int, nonfinite: bool) -> None:
+    def _report_step(self, step: int, end: StepEnd) -> None:
         session = self._session
         if not session.is_first_step:
             self.speed.add(session.step_seconds - session.wait_seconds, self.share)
-        session.finish(step, all_reduces, outcome, nonfinite)
-        if all_reduces:
+        outcome = self._outcomes.next(end)
+        used_fraction = end.used_fraction if end.is_partly_used else None
+        session.finish(step, end.all_reduces, outcome, end.nonfinite, used_fraction)
+        if end.all_reduces:
             self.after_round(outcome)
 
     def _used(self, plan: ExchangePlan) -> ExchangePlan:

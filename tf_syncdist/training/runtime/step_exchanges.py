@@ -14,9 +14,9 @@ from tf_syncdist.errors import NonFiniteGradientError
 from tf_syncdist.observability.timeline import Timeline
 from tf_syncdist.propagation.rows import RowCollector, Rows
 from tf_syncdist.propagation.slices import Bucket, ExchangePlan, TensorSpec
-from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.training.runtime.interfaces import StepRecord
 from tf_syncdist.training.runtime.nan_origin import NanOrigin
+from tf_syncdist.training.runtime.step_outcomes import StepEnd
 from tf_syncdist.transport.session.results import Output
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.wire.message_socket import SMALL_BYTES
@@ -104,19 +104,25 @@ class RunExchanges:
         self._awaited: tuple[ExchangePlan, list[Output]] | None = None
         self.gives = self.is_in_last_sum = False
         self.weight: float | None = None
-        self.late = self.lost = self.withheld = self.nonfinite = False
+        self.lost = self.withheld = self.nonfinite = False
+        self._has_withheld = self._has_reported_late = False
+        self._used_slices = self._slices = 0
         self.run = run
         self.site = site
         self._outputs: list[Output] = []
         self.settings: list[np.ndarray] | None = None
 
     @property
-    def ended(self) -> tuple[int, int, bool]:
-        """How many exchanges the run had, its outcome, and whether values were not finite."""
-        outcome = pb.LATE if self.late else pb.CONTRIBUTED
-        if self.count and not self.gives:
-            outcome = pb.REPLAYED
-        return self.count, outcome, self.nonfinite
+    def ended(self) -> StepEnd:
+        """What became of this worker's values, as far as their results have been received."""
+        is_replay = self.count > 0 and not self.gives
+        if is_replay or self._has_withheld:
+            used_fraction = 0.0
+        elif self._slices:
+            used_fraction = self._used_slices / self._slices
+        else:
+            used_fraction = float(not self._has_reported_late)
+        return StepEnd(self.count, is_replay, used_fraction, self.nonfinite)
 
     def send(
         self,
@@ -140,9 +146,9 @@ class RunExchanges:
                 if not before.issuperset(b.tensors) and tensors.keys() >= set(b.tensors)
             ]
         if self._session.exchanges_of(self.run) is not None:
-            if not self.late:
+            if not self._has_reported_late:
                 self._session.send_late(self.run)
-            self.late = True
+            self._has_reported_late = True
             return
         if self._awaited is None and sum(used.nbytes) > SMALL_BYTES:
             self._awaited = (used, self._memory(used.specs))
@@ -175,7 +181,7 @@ class RunExchanges:
 
     def withhold(self) -> None:
         if self.gives:
-            self.withheld = self.late = True
+            self.withheld = self._has_withheld = True
 
     def _end(self, plan: ExchangePlan) -> list[Output]:
         """Ends the current exchange; returns the memory for its results."""
@@ -233,7 +239,8 @@ class RunExchanges:
             self.lost = True
             return 0
         used, total = found
-        self.late = self.late or (self.gives and used < total)
+        self._used_slices += used
+        self._slices += total
         return used
 
     def _memory(self, specs: Sequence[TensorSpec]) -> list[Output]:

@@ -1,6 +1,7 @@
 """Stores the all-reduce results that a worker receives, and writes them into tensors."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+import collections
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,6 +17,9 @@ from tf_syncdist.transport.wire.shared_segment import Segment
 # Minimum size for zero-copy results. Copying less is about as fast as checking whether the memory
 # was modified.
 _LEAST_BYTES = 2**22
+
+# More than the completed steps of a snapshot, plus the steps whose results arrive ahead of time.
+_REMEMBERED_STEPS = 32
 
 # Receives the result for one tensor: a contiguous array, or a collector if the tensor is sparse.
 Output = np.ndarray | rows.RowCollector
@@ -75,6 +79,10 @@ class LastSteps:
         self.over: dict[int, pb.StepOver] = {}
         self.results: dict[int, dict[tuple[int, int], Received]] = {}
         self.offered: list[SliceMessage] = []
+        # A shard has no slice in a step if it is excluded, or if the gradients are small.
+        self._steps_with_slices: collections.deque[int] = collections.deque(
+            maxlen=_REMEMBERED_STEPS
+        )
 
     def forget(self, step: int) -> None:
         """Drops the records of steps before `step`, except for the previous step's results."""
@@ -85,15 +93,17 @@ class LastSteps:
     def keep(self, received: Received, members: frozenset[int]) -> None:
         """Stores a received result, in case the shard needs it for recovery."""
         message = received.message
+        if message.step not in self.results:
+            self._steps_with_slices.append(message.step)
         self.results.setdefault(message.step, {})[message.all_reduce, message.slice] = received
         if members.issubset(message.contributors):
             # All members have completed the previous step, so none can need its results.
             self.results = {r: found for r, found in self.results.items() if r >= message.step}
 
     def contributors(self, step: int) -> Sequence[int]:
-        """Returns the workers in a step's first result, if one has arrived."""
-        results = self.results.get(step)
-        return next(iter(results.values())).message.contributors if results else ()
+        """Returns the workers in a step's first slice, which are the same for all receivers."""
+        first = self.results.get(step, {}).get((0, 0))
+        return first.message.contributors if first else ()
 
     def has_all(self, over: pb.StepOver) -> bool:
         results = self.results.get(over.step, {})
@@ -101,21 +111,17 @@ class LastSteps:
         return len(counts) == over.all_reduces and sum(counts.values()) == len(results)
 
     def add_to_snapshot(
-        self,
-        snapshot: pb.WorkerSnapshot,
-        done: Mapping[int, pb.StepFinished],
-        has_part: Callable[[int], bool],
+        self, snapshot: pb.WorkerSnapshot, done: Mapping[int, pb.StepFinished]
     ) -> None:
         """Lists in a recovery snapshot the steps and results that this worker holds.
 
         Completed steps that the worker missed, or whose results it has dropped, are omitted.
-        `has_part` returns whether the shard aggregated any gradients in a step.
         """
         for step in sorted({*self.results, *done}):
             end = done.get(step, pb.StepFinished(outcome=pb.MISSED))
             results = self.results.get(step, {})
             is_done = step < snapshot.step
-            is_forgotten = end.all_reduces and not results and has_part(step)
+            is_forgotten = not results and step in self._steps_with_slices
             if is_done and (end.outcome == pb.MISSED or is_forgotten):
                 continue
             held = snapshot.held.add(step=step, done=is_done, all_reduces=end.all_reduces)

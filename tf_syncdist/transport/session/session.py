@@ -70,11 +70,7 @@ class Session(Reconnecting):
         on_warning: Callable[[str], None] | None = None,
     ) -> None:
         super().__init__(config, on_notice, on_warning)
-        self.route(
-            round_choice=self._on_round_choice,
-            want_choice=self._on_want_choice,
-            all_gone=self._on_all_gone,
-        )
+        self.route(all_gone=self._on_all_gone)
         self.chief = 0
         # For each former member, the number of steps that this worker had completed when it left.
         self._left_at: dict[int, int] = {}
@@ -331,24 +327,9 @@ class Session(Reconnecting):
                     "logs, saves backups and writes files"
                 )
 
-    def _on_round_choice(self, shard: ShardLink, message: pb.RoundChoice, *_: object) -> bool:
-        """Hands a choice of the first shard on to the others, which do not know one another."""
-        for other in self.shards[1:]:
-            other.tell_ahead(pb.ToAggregator(round_choice=message))
-        return False
-
-    def _on_want_choice(self, shard: ShardLink, step: int, *_: object) -> bool:
-        """Sends a shard the coordinator's choice, which its results show, in a delegate's place."""
-        if chosen := self.first.last.contributors(step):
-            choice = pb.RoundChoice(step=step, workers=sorted(chosen))
-            shard.tell_ahead(pb.ToAggregator(round_choice=choice))
-        return False
-
     def _repeat(self, shard: ShardLink) -> None:
         if shard.is_first:
             self._say_batches(self._batches)
-        elif not self.config.waits_for_all:
-            self._on_want_choice(shard, self.exchanges.finished)
         super()._repeat(shard)
 
     def _on_all_gone(self, shard: ShardLink, message: pb.AllGone, *_: object) -> None:

@@ -1,6 +1,7 @@
-"""Tells of cutoffs: choices to workers, rounds to the planner."""
+"""Feeds an adaptive cutoff's planner, distributes its plans, and reports its decisions."""
 
 import collections
+import math
 import re
 import statistics
 from collections.abc import Callable, Collection
@@ -11,12 +12,8 @@ from tf_syncdist.aggregation.adaptive_cutoff.planner_thread import Planning, Tra
 from tf_syncdist.aggregation.rounds.round_events import Closed
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.aggregation.workers.rejections import invalid
-from tf_syncdist.control.delegates import delegates_of, has_delegates, substitutes
 from tf_syncdist.cutoff import Plan, RoundTimes, is_fixed
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-
-# The first shard may have closed rounds of which another one has no slice yet.
-_RUNS_AHEAD = 2**16
 
 _RECENT_ROUNDS = 100
 
@@ -24,17 +21,14 @@ _RECENT_ROUNDS = 100
 _AGAIN_SECONDS = 60.0
 
 
-class CutoffRelay(JobPart):
-    """What is said and done about cutoffs besides closing slices.
+class CutoffPlans(JobPart):
+    """Connects a shard to the planner of an adaptive policy.
 
-    The first shard has a part of every exchange. So it chooses for all whose values are in a round,
-    and delegates relay its choice. It has a planner, too, if the policy does.
+    Only the coordinator has a planner, because it has a slice of every all-reduce. It sends each
+    plan to the workers, which attach the newest one to their slices for the other shards.
 
     Args:
         on_plan: See `Planning`, also for `on_planner_failed`.
-
-    Attributes:
-        is_used: Whether anything is said about the closing of slices.
     """
 
     def __init__(
@@ -44,16 +38,12 @@ class CutoffRelay(JobPart):
         on_planner_failed: Callable[[str, Exception], None],
     ) -> None:
         super().__init__(shard)
-        shard.route(round_choice=self._on_round_choice)
-        self._tells_choices = self._rounds.chooses and not self._hello.shard
-        self._told = pb.RoundChoice()
-        self._choice_requests = 0
+        self._announced: pb.ToWorker | None = None
         # The last rounds that had a time, with their plans, and why the last one was closed.
         self._recent: collections.deque[tuple[RoundTimes, Plan | None]]
         self._recent = collections.deque(maxlen=_RECENT_ROUNDS)
         self._reason = ""
         self._reasons = None if is_fixed(shard.policy) else Reasons()
-        self.is_used = self._tells_choices or self._reasons is not None
         # To whom it was said that the policy failed.
         self._failure_logged = self._failure_told = False
         self._is_planned = False
@@ -85,48 +75,41 @@ class CutoffRelay(JobPart):
         """Says what is to be said after anything that may have closed slices."""
         if self._rounds.cutoff.failure and not self._failure_told:
             self._tell_failure()
-        if not closed:
+        if closed and self._reasons is not None and not self._rounds.follows:
+            self._explain(closed[-1], self._reasons)
+
+    def _explain(self, closed: Closed, reasons: "Reasons") -> None:
+        if not self._is_planned:
+            self._reason = closed.reason
+        if reasons.is_news(closed.reason, self._clock()):
+            self._log(f"round {closed.key.run}: {closed.reason}")
+
+    def announce(self, plan: Plan) -> None:
+        """Sends the workers a new plan for the other shards."""
+        if not self.shard.has_other_shards:
             return
-        first, run = closed[0], closed[-1].key.run
-        if self._tells_choices and (run != self._told.step or not self._told.workers):
-            self._told = pb.RoundChoice(step=run, workers=sorted(self._rounds.chosen(run)))
-            chosen = closed[-1].contributors
-            for worker in delegates_of(chosen) if has_delegates(chosen) else self._streams:
-                self._streams.tell(worker, pb.ToWorker(round_choice=self._told))
-        # Only the slice with which a round's workers are chosen is closed for a reason of its own.
-        if first.reason and self._reasons is not None:
-            if not self._is_planned:
-                self._reason = first.reason
-            if self._reasons.is_news(first.reason, self._clock()):
-                self._log(f"round {first.key.run}: {first.reason}")
+        cutoff_plan = pb.CutoffPlan(count=plan.count, limit_seconds=plan.limit_seconds)
+        message = pb.ToWorker(cutoff_plan=cutoff_plan)
+        if message != self._announced:
+            self._announced = message
+            self._streams.tell_all(message)
 
-    def request_choice(self, step: int) -> None:
-        """Asks a few workers for a choice that is missing, in case its delegates have failed."""
-        for worker in substitutes(self._roster.here, self._choice_requests):
-            self._streams.tell(worker, pb.ToWorker(want_choice=step))
-        self._choice_requests += 1
-
-    def _on_round_choice(
-        self, worker: int, message: pb.RoundChoice, *_: object
-    ) -> tuple[Closed, ...]:
-        """Takes a choice of the first shard's that a worker has handed on."""
-        last = self._rounds.runs_over + _RUNS_AHEAD
-        num_workers = self._rounds.num_workers
-        chosen = set(message.workers)
-        follows = self._rounds.chooses and not self._tells_choices
-        if not follows or not chosen or max(chosen) >= num_workers or message.step > last:
+    def adopt(self, worker: int, message: pb.Contribution) -> tuple[Closed, ...]:
+        """Uses the plan that a worker has attached to a slice, unless the round has one."""
+        count, num_workers = message.plan.count, self._rounds.num_workers
+        limit = message.plan.limit_seconds if message.plan.HasField("limit_seconds") else None
+        if not 1 <= count <= num_workers or not 0 <= (limit or 0) < math.inf:
             raise invalid(
-                f"Invalid choice of contributors. Expected a non-empty subset of the {num_workers} "
-                f"workers for a step up to {last}, sent to a non-coordinator shard whose cutoff "
-                f"does not wait for all workers. Received: {sorted(chosen)[:99]} for step "
-                f"{message.step} from worker {worker}."
+                f"Expected a cutoff plan with a count from 1 to {num_workers} and a finite time "
+                f"limit. Received: count={count}, limit_seconds={limit} from worker {worker}."
             )
-        return self._rounds.choose(message.step, chosen, self._clock())
+        plan = Plan(count, None, "planned by the coordinator", limit)
+        return self._rounds.set_plan(message.step, plan, self._clock())
 
     def catch_up(self, worker: int) -> None:
-        """Tells a worker that comes late what the others have been told."""
-        if self._told.workers:
-            self._streams.tell(worker, pb.ToWorker(round_choice=self._told))
+        """Sends the newest plan to a worker that has connected since."""
+        if self._announced is not None:
+            self._streams.tell(worker, self._announced)
 
     def report(self) -> pb.CutoffReport | None:
         """Returns what the policy has chosen lately, if it chooses."""
@@ -150,6 +133,8 @@ class CutoffRelay(JobPart):
         if not self._failure_logged:
             self._failure_logged = True
             self._log(text)
+            if self._is_planned:
+                self.announce(Plan(self._rounds.num_workers, None, "full sync"))
         if 0 in self._streams:
             self._failure_told = True
             self._streams.tell(0, pb.ToWorker(notice=pb.Notice(text=text)))
