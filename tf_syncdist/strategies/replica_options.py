@@ -122,11 +122,10 @@ class ReplicaOptions:
     def _default_propagation(self, role: ClusterRole) -> Propagation:
         if not self.uses_network or self._sends_at_once or self.bucket_bytes is not None:
             return FifoPropagation()
-        # A deferred update would distort the step times that a cutoff or the shares depend on.
-        measures_steps = not waits_for_all(self.cutoff) or self.worker_shares.is_auto
-        # Host-local sums save more time than priorities, and need slices in a fixed order.
+        # Host-local sums save more time than priorities, and need slices in a fixed order. A job
+        # with a cutoff has no such sums.
         shares_host = any(len(standby.workers) > 1 for standby in role.standbys)
-        return NetworkPropagation(defers=not (measures_steps or shares_host))
+        return NetworkPropagation(defers=not (shares_host and waits_for_all(self.cutoff)))
 
     def parts_of_batch(self, num_workers: int) -> int:
         return self.pieces or self.cutoff.replicas_to_aggregate(num_workers)
