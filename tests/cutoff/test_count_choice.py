@@ -60,7 +60,10 @@ def test_the_learned_cutoff_forgets_a_long_past_when_the_cluster_changes(
     noise = 1 + random.exponential(0.01, (250, 4)) + 0.1 * (random.random((250, 4)) < 0.03)
     is_slow = ((rounds < 150) == is_slow_first) & (WORKER == rounds // 20 % 4)
     simulated = simulate(noise * (1 + 2 * is_slow), LearnedCutoff(), late_workers_stay_busy=True)
-    assert set(simulated.contributions[162:]) == {count}
+    contributions = simulated.contributions[162:]
+    assert contributions.max() == count
+    # When the load moves, the time limit drops the next slow worker before the last one is back.
+    assert set(contributions[rounds[162:, 0] % 20 > 4]) == {count}
 
 
 @pytest.mark.parametrize(("gap", "min_gain", "count"), [(0, 0.1, 3), (3, 0.1, 4), (3, None, 3)])

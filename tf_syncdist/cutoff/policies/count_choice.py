@@ -23,20 +23,20 @@ class CountChoice:
     Args:
         min_gain: The required gain over waiting for all workers. `None` selects the rule of Teng
             and Wood, which is `best_count`.
-        patience: The count is the median of this many rounds' best counts.
     """
 
-    def __init__(self, min_gain: float | None, patience: int = 1) -> None:
+    def __init__(self, min_gain: float | None) -> None:
         self._min_gain = min_gain
         self._gaps: collections.deque[float] = collections.deque(maxlen=_KEPT_GAPS)
-        self._earlier: collections.deque[int] = collections.deque(maxlen=patience - 1)
-        self._latest: int | None = None
+
+    @property
+    def gap_seconds(self) -> float:
+        """The typical time between two rounds."""
+        return statistics.median_low(self._gaps or [0.0])
 
     def observe(self, times: RoundTimes) -> RoundTimes:
         """Records a round, and returns it as the predictors are to see it."""
         self._gaps.append(times.gap_seconds)
-        if self._latest is not None:
-            self._earlier.append(self._latest)
         return times if self._min_gain is None else times.with_late_workers()
 
     def choose(
@@ -45,9 +45,8 @@ class CountChoice:
         """Returns the count. If `measured` arrival times are given, they must show the gain."""
         if self._min_gain is None:
             return best_count(expected_seconds, least)
-        gap = statistics.median_low(self._gaps or [0.0])
+        gap = self.gap_seconds
         count, workers = best_count(expected_seconds + gap, least), len(expected_seconds)
         seconds = gap + (expected_seconds if measured is None else measured)
         is_clear = count * seconds[-1] > (1 + self._min_gain) * workers * seconds[count - 1]
-        self._latest = count if is_clear else workers
-        return min(workers, statistics.median_high([*self._earlier, self._latest]))
+        return count if is_clear else workers

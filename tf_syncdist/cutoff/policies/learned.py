@@ -7,9 +7,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from tf_syncdist.cutoff.planning import (
+    Decision,
     Plan,
     PlannedPolicy,
     RoundTimes,
+    SliceView,
     check,
     check_integer,
     check_min_fraction,
@@ -17,20 +19,17 @@ from tf_syncdist.cutoff.planning import (
     least_count,
 )
 from tf_syncdist.cutoff.policies.count_choice import CountChoice
+from tf_syncdist.cutoff.policies.time_limit import best_limit, decide_by_limit
 from tf_syncdist.cutoff.policies.training import LEAST_ROUNDS, trained, untrained
 from tf_syncdist.cutoff.predictors import models
 from tf_syncdist.cutoff.predictors.models import RunTimeModel
-from tf_syncdist.cutoff.predictors.predictor import Experts, expected_order
+from tf_syncdist.cutoff.predictors.predictor import Experts
 from tf_syncdist.cutoff.traces import Recorder, Trace
 
 # How many of the past are shown to a new model.
 _PAST_ROUNDS = 50
 
 _MOST_ROUNDS = 4000
-
-# After a pause, or while the load moves to another worker, predictions are off for a round or two.
-# In a small job, following them costs more than reacting late to a real change.
-_PATIENCE, _SMALL_JOB = 5, 8
 
 # A model is trained anew when there are four times as many rounds, or so many more.
 _MOST_BETWEEN = 20_000
@@ -41,7 +40,9 @@ class LearnedCutoff(PlannedPolicy):
     """Predicts the workers' step times and picks the cutoff with the highest throughput.
 
     The policy samples all workers' next step times jointly to estimate the time of each arrival. A
-    round closes at the c-th arrival, where c maximizes `c / E[time]`.
+    round closes at the c-th arrival, where c maximizes `c / E[time]`. The same samples give a time
+    limit, after which further waiting is expected to lower the throughput. It hides delays that
+    were not predicted, and later rounds do not wait for that worker until it responds again.
 
     It uses whichever of four predictors has recently been most accurate: a deep Markov model,
     hidden Markov chains, a smoother, or the times of recent rounds. The first two are trained on
@@ -60,7 +61,7 @@ class LearnedCutoff(PlannedPolicy):
         seed: Non-negative seed for training and sampling. Default: 0.
         min_gain: Gradients are dropped only if that is expected to raise the throughput by this
             fraction, counting the time between rounds. `None` selects the paper's rule, which
-            drops for any gain within the round. Default: 0.1.
+            drops for any gain within the round and has no time limit. Default: 0.1.
 
     Raises:
         ValueError: If an argument has the wrong type or is out of range.
@@ -71,8 +72,9 @@ class LearnedCutoff(PlannedPolicy):
     >>> from tf_syncdist.cutoff import LearnedCutoff, RoundTimes
     >>> planner = LearnedCutoff().planner(num_workers=3)
     >>> planner.observe(RoundTimes(0, np.array([1.0, 1.1, 5.0]), 5.0, np.ones(3, bool)))
-    >>> planner.plan()
-    Plan(count=2, expected_seconds=1.1, reason='predicted by the last rounds')
+    >>> plan = planner.plan()
+    >>> plan.count, plan.expected_seconds, plan.reason
+    (2, 1.1, 'predicted by the last rounds')
 
     References:
         Teng, Wood: High Throughput Synchronous Distributed SGD, arXiv 1803.04209; sections 3 and 4.
@@ -108,6 +110,16 @@ class LearnedCutoff(PlannedPolicy):
         models.load(path)
         return cls(os.path.abspath(path), **arguments)
 
+    def decide(self, view: SliceView) -> Decision:
+        """Closes a slice at the planned count, or with fewer contributions at the time limit."""
+        decision, plan = super().decide(view), view.plan
+        if decision.close or plan is None or plan.limit_seconds is None:
+            return decision
+        least = least_count(self.min_fraction, view.num_workers)
+        if view.contributions < least:
+            return decision._replace(ask_at=least)
+        return decide_by_limit(view, plan.count, plan.limit_seconds, self.min_gain or 0.0)
+
     def planner(self, num_workers: int) -> "LearnedPlanner":
         """Returns a new planner, with the pretrained model if there is one.
 
@@ -139,7 +151,7 @@ class LearnedPlanner:
         self._policy = policy
         self._num_workers = num_workers
         self._least = least_count(policy.min_fraction, num_workers)
-        self._choice = CountChoice(policy.min_gain, _PATIENCE if num_workers < _SMALL_JOB else 1)
+        self._choice = CountChoice(policy.min_gain)
         self._recorder = Recorder(num_workers, max(_MOST_ROUNDS, policy.warmup_rounds))
         self._experts = Experts(untrained(num_workers, policy.seed, policy.min_gain is not None))
         self._present = np.ones(num_workers, bool)
@@ -163,7 +175,8 @@ class LearnedPlanner:
     def plan(self) -> Plan:
         if not self._rounds:
             return Plan(self._num_workers, None, f"no round has completed yet{self._note}")
-        order = expected_order(self._experts.samples(self._present))
+        arrivals = np.sort(self._experts.samples(self._present), axis=1)
+        order = arrivals.mean(axis=0, dtype=np.float64)
         if not np.isfinite(order).all():
             raise FloatingPointError(
                 "The step time model predicted a non-finite value: "
@@ -171,7 +184,17 @@ class LearnedPlanner:
             )
         count = self._choice.choose(order, self._least)
         reason = f"predicted by {self._experts.followed}{self._note}"
-        return Plan(count, float(order[count - 1]), reason)
+        min_gain = self._policy.min_gain
+        if min_gain is None:
+            return Plan(count, float(order[count - 1]), reason)
+        settings = self._least, self._choice.gap_seconds, min_gain
+        limit = best_limit(arrivals[:, :count], *settings)
+        if count < len(order):
+            # A lower count drops gradients in every round, and a limit only after a delay.
+            for_all = best_limit(arrivals, *settings)
+            if limit.throughput <= (1 + min_gain) * for_all.throughput:
+                count, limit = len(order), for_all
+        return Plan(count, limit.expected_seconds, reason, limit.seconds)
 
     def lesson(self) -> Lesson | None:
         """Returns what a model is to be trained on now, each once; `None` most of the time."""

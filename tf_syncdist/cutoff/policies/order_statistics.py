@@ -49,7 +49,7 @@ class OrderStatistics(PlannedPolicy):
     >>> times = RoundTimes(0, np.array([1.0, 1.1, 1.2, 9.0]), 9.0, np.ones(4, bool))
     >>> planner.observe(times)
     >>> planner.plan()
-    Plan(count=3, expected_seconds=1.2, reason='best of the last 1 round(s)')
+    Plan(count=3, expected_seconds=1.2, reason='best of the last 1 round(s)', limit_seconds=None)
 
     References:
         Teng, Wood: High Throughput Synchronous Distributed SGD, arXiv 1803.04209, whose criterion
