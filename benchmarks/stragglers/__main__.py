@@ -2,6 +2,7 @@
 
     python -m benchmarks.stragglers --json_out=stragglers.json
     python -m benchmarks.stragglers --scenarios=slow_link --json_out=low_rank.json
+    python -m benchmarks.stragglers --scenarios=pauses,healthy --json_out=cutoffs.json
 
 A CNN trains on Fashion-MNIST and validates every 20 steps. For a seed, all systems have the same
 initial weights, data order and learning rate. The time runs from the call of `fit`, includes all
@@ -13,6 +14,9 @@ scenarios have more workers than a small machine has cores. Their workers comput
 also sleep in proportion to their examples, a third as long in validation. `heavy_tail` and
 `changing` are compared with the simulator, and so do not sleep in validation. Their twelve workers
 always share one host.
+
+In `pauses` and `healthy`, four hosts with a limited link train an MLP instead, whose layers sleep
+in both passes. `healthy` has no delays, and compares step times.
 
 `throttled_host` and `pausing_hosts` suspend whole hosts, and measure throughput instead.
 benchmarks/README.md has the methods.
@@ -79,8 +83,9 @@ def _measure_hosts(names: list[str], wanted: set[str], results: Results) -> None
 
 
 def _measure_workers(names: list[str], wanted: set[str], results: Results) -> None:
-    if _ONE_HOST.value and "slow_link" in names:
-        raise app.UsageError("The scenario `slow_link` needs two hosts. Remove --one_host.")
+    for name in names:
+        if _ONE_HOST.value and SCENARIOS[name].gbps:
+            raise app.UsageError(f"The scenario `{name}` needs several hosts. Remove --one_host.")
     needs_hosts = not all(SCENARIOS[name].is_on_one_host for name in names)
     if needs_hosts and not _ONE_HOST.value and (reason := namespaces.why_not()):
         sys.exit(f"Hosts need network namespaces, but {reason}. For stragglers, pass --one_host.")

@@ -26,7 +26,7 @@ _LOG_TAIL_CHARACTERS = 4000
 
 
 def run(job: worker.Job) -> Row:
-    """Returns the job's learning curve, and the machine's load after the first step."""
+    """Returns the job's learning curve, step ends and report, and the load after the first step."""
     scenario = SCENARIOS[job.scenario]
     count = 1 if job.system == "one_worker" else scenario.workers
     context = multiprocessing.get_context("forkserver")
@@ -46,12 +46,14 @@ def run(job: worker.Job) -> Row:
             stack.callback(_kill, process)
             workers.append(process)
         samples = _wait(job, cluster, workers)
-        curves = [json.loads(cluster.result(index).read_text()) for index in range(count)]
+        results = [json.loads(cluster.result(index).read_text()) for index in range(count)]
     # The job has a result as soon as its first worker has.
+    curves, ends = ([result[key] for result in results] for key in ("curve", "step_ends"))
     (_, began, _), *points = (min(each) for each in zip(*curves, strict=False))
     curve = [(step, ended - began, accuracy) for step, ended, accuracy in points]
+    step_ends = [round(min(each) - began, 4) for each in zip(*ends, strict=False)]
     first, last = _nearest(samples, points[0][1]), _nearest(samples, points[-1][1])
-    return {"curve": curve, **cpu_usage.between(first, last)}
+    return {**results[0], "curve": curve, "step_ends": step_ends, **cpu_usage.between(first, last)}
 
 
 def _nearest(samples: Sequence[cpu_usage.Sample], at: float) -> cpu_usage.Sample:

@@ -1,4 +1,4 @@
-"""Trains one scenario's CNN with `fit`, until it reaches the target accuracy."""
+"""Trains one scenario's network with `fit`, until it reaches the target accuracy."""
 
 import time
 from collections.abc import Callable
@@ -8,10 +8,10 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from benchmarks.stragglers.scenarios import STEPS_PER_EPOCH, Curve, Scenario
+from benchmarks.stragglers import paced_mlp
+from benchmarks.stragglers.scenarios import PASS_FRACTIONS, STEPS_PER_EPOCH, Scenario
 from benchmarks.time_to_accuracy import keras_models, tasks
-
-_FORWARD_FRACTION = 1 / 3
+from benchmarks.time_to_accuracy.results import Row
 
 
 class Pacer:
@@ -33,7 +33,7 @@ class Pacer:
         if scenario.is_predicted and not training:
             return
         parts = examples * scenario.workers / scenario.batch_size
-        parts *= 1 if training else _FORWARD_FRACTION
+        parts *= 1 if training else PASS_FRACTIONS[paced_mlp.FORWARD]
         time.sleep(parts * scenario.step_seconds * self._slowdowns[index % len(self._slowdowns)])
 
 
@@ -51,21 +51,28 @@ class _Paced(keras.layers.Layer):
         return tf.ensure_shape(paced, images.shape)
 
 
+def _build(scenario: Scenario, pacer: Pacer | paced_mlp.LayerPacer | None) -> keras.Model:
+    if isinstance(pacer, paced_mlp.LayerPacer):
+        return paced_mlp.build(scenario, pacer)
+    model = keras_models.build(scenario.task)
+    if pacer is None:
+        return model
+    images = keras.Input((28, 28), dtype="uint8")
+    return keras.Model(images, model(_Paced(pacer)(images)))
+
+
 def train(
     strategy: Any,
     scenario: Scenario,
     data: tasks.Data,
     seed: int,
-    pacer: Pacer | None,
+    pacer: Pacer | paced_mlp.LayerPacer | None,
     barrier: Callable[[], object],
-) -> Curve:
-    """Returns a point for the call of `fit`, for the first step, and for each epoch."""
+) -> Row:
+    """Returns `step_ends`, and a `curve` of the call of `fit`, the first step and each epoch."""
     keras.utils.set_random_seed(seed)
     with strategy.scope():
-        model = keras_models.build(scenario.task)
-        if pacer is not None:
-            images = keras.Input((28, 28), dtype="uint8")
-            model = keras.Model(images, model(_Paced(pacer)(images)))
+        model = _build(scenario, pacer)
         loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
         model.compile(keras.optimizers.Adam(scenario.learning_rate), loss, metrics=["accuracy"])
     examples, validation = (
@@ -73,17 +80,19 @@ def train(
         for part in (data.train, data.validation)
     )
     barrier()
-    curve = [(0, time.time(), 0.0)]
+    curve, step_ends = [(0, time.time(), 0.0)], []
 
     def end_step(batch: int, logs: dict) -> None:
         if pacer is not None:
             pacer.end_step()
+        step_ends.append(time.time())
         if len(curve) == 1:
-            curve.append((1, time.time(), 0.0))
+            curve.append((1, step_ends[0], 0.0))
 
     def end_epoch(epoch: int, logs: dict) -> None:
         curve.append(((epoch + 1) * STEPS_PER_EPOCH, time.time(), logs["val_accuracy"]))
-        model.stop_training = logs["val_accuracy"] >= scenario.target
+        has_reached_target = any(accuracy >= scenario.target for _, _, accuracy in curve)
+        model.stop_training = has_reached_target and epoch + 1 >= scenario.min_epochs
 
     clock = keras.callbacks.LambdaCallback(on_train_batch_end=end_step, on_epoch_end=end_epoch)
     model.fit(
@@ -95,4 +104,4 @@ def train(
         callbacks=[clock],
         verbose=0,
     )
-    return curve
+    return {"curve": curve, "step_ends": step_ends}

@@ -16,6 +16,7 @@ import numpy as np
 from benchmarks.hosts import entering
 from benchmarks.stragglers import scenarios
 from benchmarks.time_to_accuracy import tasks
+from benchmarks.time_to_accuracy.results import Row
 
 JOB_SECONDS = 900
 _SPIN = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(10**5))"
@@ -61,22 +62,26 @@ def _data(directory: str, scenario: scenarios.Scenario, seed: int) -> tasks.Data
     return data._replace(train=data.train.take(order), validation=validation)
 
 
-def _train(job: Job, cluster: Cluster, index: int, barrier: Barrier) -> scenarios.Curve:
+def _train(job: Job, cluster: Cluster, index: int, barrier: Barrier) -> Row:
     # The benchmark's main process imports this module too, and needs no TensorFlow.
     import tensorflow as tf
 
     import tf_syncdist
-    from benchmarks.stragglers import keras_job
+    from benchmarks.stragglers import keras_job, paced_mlp
 
     scenario, pacer = scenarios.SCENARIOS[job.scenario], None
     data = _data(job.data_dir, scenario, job.seed)
-    if scenario.step_seconds:
+    if scenario.is_paced_by_layer:
+        pauses = scenarios.pause_seconds(job.scenario, job.seed)[:, index]
+        pacer = paced_mlp.LayerPacer(scenario, pauses)
+    elif scenario.step_seconds:
         slowdowns = scenarios.slowdowns(job.scenario, job.seed, job.trace)[:, index]
         pacer = keras_job.Pacer(scenario, slowdowns)
     if job.system == "ddp":
         from benchmarks.stragglers import torch_job
 
-        return torch_job.train(cluster.addresses[0], index, scenario, data, job.seed, pacer)
+        curve = torch_job.train(cluster.addresses[0], index, scenario, data, job.seed, pacer)
+        return {"curve": curve, "step_ends": []}
     wait = functools.partial(barrier.wait, JOB_SECONDS)
     if job.system == "one_worker":
         return keras_job.train(tf.distribute.get_strategy(), scenario, data, job.seed, None, wait)
@@ -86,11 +91,17 @@ def _train(job: Job, cluster: Cluster, index: int, barrier: Barrier) -> scenario
         options["min_workers"] = scenario.workers
     strategy = tf_syncdist.SyncReplicasStrategy(**options, connect_timeout_seconds=240)
     with contextlib.closing(strategy):
-        return keras_job.train(strategy, scenario, data, job.seed, pacer, wait)
+        result = keras_job.train(strategy, scenario, data, job.seed, pacer, wait)
+        # The report must include a straggler's last steps.
+        wait()
+        if index == 0:
+            result["workers"] = [worker._asdict() for worker in strategy.report().workers]
+        wait()
+        return result
 
 
 def run(job: Job, cluster: Cluster, index: int, barrier: Barrier) -> None:
-    """Moves this new process to its host and core, trains, and writes the learning curve."""
+    """Moves this new process to its host and core, trains, and writes its measurements."""
     os.setsid()
     with cluster.log(index).open("ab") as log:
         for stream in (sys.stdout, sys.stderr):
