@@ -170,6 +170,9 @@ def _prepare_worker(request: dict[str, Any], streams: list[int]) -> None:
 def _run_program(arguments: list[str]) -> None:
     """Does what `python ARGUMENTS` would."""
     sys.orig_argv = [sys.executable, *arguments]
+    # Through this variable, the workers of `tf_syncdist.run` find the caller's modules.
+    python_path = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    sys.path += [entry for entry in python_path if entry and entry not in sys.path]
     if arguments[0] == "-m":
         sys.argv = arguments[1:]
         sys.path[0] = os.getcwd()
