@@ -2,6 +2,7 @@
 
     python examples/train_mnist.py
     python -m tf_syncdist.launch --num_workers=3 examples/train_mnist.py --backup_workers=1
+    python -m tf_syncdist.launch --num_workers=3 examples/train_mnist.py --cutoff=learned
 
 Everything that makes it distributed is the strategy and its scope; the rest is ordinary Keras.
 """
@@ -9,6 +10,7 @@ Everything that makes it distributed is the strategy and its scope; the rest is 
 import json
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,8 +21,25 @@ from absl import app, flags, logging
 from mnist_data import NUM_CLASSES, Dataset, load_digits, load_mnist
 
 import tf_syncdist
+from tf_syncdist import cutoff, propagation
 
 FLAGS = flags.FLAGS
+
+# The values of --cutoff, spelled as for `python -m tf_syncdist.simulate`.
+CUTOFFS: dict[str, Callable[..., Any]] = {
+    "full": cutoff.FullSync,
+    "backup:B": lambda count: cutoff.BackupWorkers(int(count)),
+    "deadline:SECONDS": lambda seconds: cutoff.Deadline(float(seconds)),
+    "elfving": cutoff.Elfving,
+    "order_statistics": cutoff.OrderStatistics,
+    "learned": cutoff.LearnedCutoff,
+    "learned:FILE": cutoff.LearnedCutoff.load,
+}
+PROPAGATIONS = {
+    "fifo": propagation.FifoPropagation(),
+    "priority": propagation.PriorityPropagation(),
+    "auto": "auto",
+}
 
 flags.DEFINE_enum(
     "dataset",
@@ -44,6 +63,15 @@ flags.DEFINE_integer(
 )
 flags.DEFINE_integer(
     "backup_workers", 0, "Number of slowest workers that a step does not wait for.", lower_bound=0
+)
+flags.DEFINE_string(
+    "cutoff", None, f"When a step stops waiting for slow workers: {', '.join(CUTOFFS)}."
+)
+flags.DEFINE_enum(
+    "propagation",
+    None,
+    list(PROPAGATIONS),
+    "Order in which gradients are sent. Default: fifo on one host, and the faster one on several.",
 )
 flags.DEFINE_integer(
     "min_workers",
@@ -143,6 +171,39 @@ def parse_learners(text: str) -> int | str:
     return int(text)
 
 
+def parse_cutoff(text: str | None) -> Any:
+    """Returns the straggler policy that --cutoff names, or None without the flag."""
+    if text is None:
+        return None
+    name, colon, value = text.partition(":")
+    for form, make_policy in CUTOFFS.items():
+        if form.partition(":")[:2] == (name, colon):
+            try:
+                return make_policy(value) if colon else make_policy()
+            except (ValueError, tf_syncdist.errors.RunTimeModelError) as error:
+                raise app.UsageError(
+                    f"--cutoff: expected {form}. Received: {text!r}. {error}"
+                ) from error
+    raise app.UsageError(f"--cutoff: expected one of {', '.join(CUTOFFS)}. Received: {text!r}.")
+
+
+def reject_conflicts() -> None:
+    """Raises a usage error if another flag rules out --cutoff or --propagation."""
+    has_other_strategy = FLAGS.strategy != "sync_replicas"
+    no_gradients = "only sync_replicas aggregates gradients"
+    for flag, other, conflicts, reason in (
+        ("cutoff", "backup_workers", FLAGS.backup_workers, "that is short for --cutoff=backup:B"),
+        ("cutoff", "min_workers", FLAGS.min_workers, "an elastic job uses the whole batch"),
+        ("cutoff", "strategy", has_other_strategy, no_gradients),
+        ("propagation", "strategy", has_other_strategy, no_gradients),
+    ):
+        if FLAGS[flag].value is not None and conflicts:
+            raise app.UsageError(
+                f"--{flag}: cannot be combined with --{other}={FLAGS[other].value}, because "
+                f"{reason}. Received: {FLAGS[flag].value!r}. Remove one of the two flags."
+            )
+
+
 class Sleeper:
     """Sleeps now and then, each worker in its own pattern."""
 
@@ -181,9 +242,12 @@ class Delay(keras.layers.Layer):
 
 def make_strategy() -> Any:
     """Makes the strategy that --strategy names."""
+    reject_conflicts()
     if FLAGS.strategy == "sync_replicas":
         return tf_syncdist.SyncReplicasStrategy(
-            backup_workers=FLAGS.backup_workers,
+            backup_workers=FLAGS.backup_workers or None,
+            cutoff=parse_cutoff(FLAGS.cutoff),
+            propagation=PROPAGATIONS.get(FLAGS.propagation),
             elastic=FLAGS.min_workers > 0,
             min_workers=FLAGS.min_workers or 1,
             max_workers=FLAGS.max_workers,

@@ -70,7 +70,8 @@ def test_a_custom_loop_trains_on_two_workers(tmp_path: Path) -> None:
 
 
 def test_one_worker_writes_the_same_summary(tmp_path: Path) -> None:
-    found = _run(tmp_path, 1, "train_mnist.py", "--epochs=2", "--steps_per_epoch=10")
+    flags = ("--epochs=2", "--steps_per_epoch=10", "--cutoff=learned", "--propagation=priority")
+    found = _run(tmp_path, 1, "train_mnist.py", *flags)
     _check_in_step(found)
     assert found[0]["rounds"] == found[0]["contributed"] == 20
     assert found[0]["wall_seconds"] > 0

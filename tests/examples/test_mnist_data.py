@@ -10,6 +10,11 @@ from types import ModuleType
 
 import numpy as np
 import pytest
+from absl import app, flags
+from absl.testing import flagsaver
+
+from tf_syncdist import cutoff, propagation
+from tf_syncdist.simulation import console
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -126,6 +131,60 @@ def test_slow_worker_flag(
 def test_bad_slow_worker_flag(train_mnist: ModuleType, text: str) -> None:
     with pytest.raises(ValueError, match=r"expected INDEX:SECONDS\[:PROBABILITY\].*Received: "):
         train_mnist.parse_slowness("slow_worker", text)
+
+
+def strategy_options(train_mnist: ModuleType, monkeypatch: pytest.MonkeyPatch, text: str) -> dict:
+    """Returns the arguments that the strategy gets for a command line."""
+    monkeypatch.setattr(train_mnist.tf_syncdist, "SyncReplicasStrategy", dict)
+    with flagsaver.flagsaver():
+        flags.FLAGS(["train_mnist.py", *text.split()])
+        return train_mnist.make_strategy()
+
+
+@pytest.mark.parametrize(
+    "text", ["full", "backup:2", "deadline:0.5", "elfving", "order_statistics", "learned"]
+)
+def test_a_cutoff_is_spelled_as_in_the_simulator(train_mnist: ModuleType, text: str) -> None:
+    assert train_mnist.parse_cutoff(text) == console.cutoff(text, num_workers=4)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("", (None, None, None)),
+        ("--backup_workers=1 --propagation=auto", (1, None, "auto")),
+        (
+            "--cutoff=learned --propagation=priority",
+            (None, cutoff.LearnedCutoff(), propagation.PriorityPropagation()),
+        ),
+    ],
+)
+def test_flags_reach_the_strategy(
+    train_mnist: ModuleType, monkeypatch: pytest.MonkeyPatch, text: str, expected: tuple
+) -> None:
+    options = strategy_options(train_mnist, monkeypatch, text)
+    assert (options["backup_workers"], options["cutoff"], options["propagation"]) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("--cutoff=learned --backup_workers=1", "combined with --backup_workers=1"),
+        ("--cutoff=learned --min_workers=2", "combined with --min_workers=2"),
+        ("--cutoff=learned --strategy=gossip", "combined with --strategy=gossip"),
+        ("--propagation=fifo --strategy=async", "combined with --strategy=async"),
+        ("--cutoff=oracle", "expected one of full, backup:B"),
+        ("--cutoff=backup", "expected one of full, backup:B"),
+        ("--cutoff=backup:x", "expected backup:B"),
+        ("--cutoff=deadline:-1", "expected deadline:SECONDS"),
+        ("--cutoff=learned:missing.npz", "expected learned:FILE"),
+    ],
+)
+def test_bad_cutoff_and_propagation_flags(
+    train_mnist: ModuleType, monkeypatch: pytest.MonkeyPatch, text: str, message: str
+) -> None:
+    with pytest.raises(app.UsageError, match=f"{message}.*Received: "):
+        strategy_options(train_mnist, monkeypatch, text)
 
 
 def count_sleeps(
