@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from .. import hosts  # noqa: F401 - makes `benchmarks` importable
@@ -120,6 +121,39 @@ def test_utilization_counts_only_the_hosts_that_are_present():
     ]
     # Hosts are absent for 60 + 60 + 20 s, so 4 * 320 - 140 host seconds allow 285 steps, not 250.
     assert long_job_table.table(rows).endswith("| 1.50 | 20 | 80.0 (80.0–80.0) | 0.88 (0.94) |")
+
+
+def test_pauses_are_rare_last_ten_steps_and_fall_into_both_passes():
+    pauses = scenarios.pause_seconds("pauses", 0)
+    by_step = pauses.sum(axis=(2, 3)) / scenarios.SCENARIOS["pauses"].step_seconds
+    assert by_step[by_step > 0] == pytest.approx(10)
+    assert np.mean(by_step > 0) == pytest.approx(0.01, abs=0.003)
+    assert pauses.any(axis=(0, 1)).all()
+    assert np.array_equal(pauses, scenarios.pause_seconds("pauses", 0))
+    assert not scenarios.pause_seconds("healthy", 0).any()
+
+
+def _paced_job(scenario: str, system: str, step_seconds: float, late: int = 0) -> dict:
+    """Returns a job of 200 steps, which reaches 82.5 % in step 150, after a first step of 9 s."""
+    ends = [9 + step_seconds * step for step in range(200)]
+    curve = [(step, ends[step - 1], 0.75 + step / 2000) for step in range(20, 201, 20)]
+    workers = [{"contributed": 200 - late, "partly_used": late // 4}] * 4
+    key = {"benchmark": "stragglers", "scenario": scenario, "system": system, "seed": 0}
+    return {**key, "curve": [(1, 9, 0.0), *curve], "step_ends": ends, "workers": workers}
+
+
+def test_cutoffs_are_compared_after_the_first_step_and_after_equal_steps():
+    rows = [_paced_job("pauses", "default", 0.4), _paced_job("pauses", "learned", 0.2, late=20)]
+    assert straggler_table.tables(rows)["random_delays"].endswith(
+        "| 29.8 (29.8–29.8) | 2.00 (2.00–2.00) |  | 150 (150–150) | 83.0 (83.0–83.0) | 10.0 | 2.5 |"
+    )
+
+
+def test_healthy_hosts_are_compared_by_their_median_step():
+    rows = [_paced_job("healthy", "default", 0.2), _paced_job("healthy", "learned", 0.21)]
+    rows[1]["step_ends"][-1] += 5
+    table = straggler_table.tables(rows)["cutoff_cost"]
+    assert table.endswith("| 210 (210–210) | 1.050 (1.050–1.050) |")
 
 
 def test_the_prediction_uses_the_delays_of_the_real_job():
