@@ -14,6 +14,7 @@ ADDED = {
     "kubectl ": "",
     "openssl ": "",
     "python -c ": "",
+    "python examples/compare_mechanisms.py": "--steps=3",
     "python examples/ray/": "",
     "python script.py": "",
     "python train.py": "",
