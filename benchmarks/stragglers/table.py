@@ -22,7 +22,7 @@ _HEAD = ["scenario", "system", "s to target (range)", "speed-up (range)", "steps
 _RANDOM_DELAYS_HEAD = [
     *("scenario", "system", "s to target after the first step (range)", "speed-up (range)"),
     *("simulated (range)", "steps (range)", "accuracy after equal steps, % (range)"),
-    *("gradients not fully used, %", "partly used, %"),
+    *("late or replayed, %", "partly used, %"),
 ]
 _CUTOFF_COST_HEAD = ["scenario", "system", "median step, ms (range)", "times the default's (range)"]
 # The first epoch includes tracing and the choice of the communication schedule.
