@@ -1,6 +1,5 @@
 """The report names the cause of waiting, and its advice gives the gain that it predicts."""
 
-import json
 import re
 
 import numpy as np
@@ -47,6 +46,15 @@ def test_pauses_are_random_only_if_they_hit_several_workers(workers, expected):
     assert cause.startswith(expected)
 
 
+@pytest.mark.parametrize("is_allowed", [True, False])
+def test_random_pauses_lead_to_the_learned_cutoff(is_allowed):
+    compute = EVEN.copy()
+    compute[[3, 11, 20, 31], [0, 2, 1, 3]] = 8
+    remedies = Remedies(allows_backup_workers=is_allowed)
+    (_, _, remedy), helps = describe(MeasuredUpdates(compute, 0 * EVEN, 0.0), remedies)
+    assert helps == is_allowed == ("LearnedCutoff() would make steps about 1.6" in remedy)
+
+
 def test_equal_workers_get_no_advice():
     compute = np.random.default_rng(0).normal(1, 0.05, EVEN.shape)
     assert describe(MeasuredUpdates(compute, 0 * EVEN, 0.0), Remedies()) == ([], False)
@@ -70,7 +78,7 @@ def test_a_worker_that_only_replays_is_described_by_its_step_time():
     ("cause", "text", "option"),
     [
         ("slow", "one machine is slow: worker 1", "worker_shares"),
-        ("random", "the delays are random", "backup_workers"),
+        ("random", "the delays are random", "cutoff"),
     ],
 )
 def test_following_the_advice_gives_the_predicted_gain(cause, text, option, tmp_path):
@@ -81,10 +89,9 @@ def test_following_the_advice_gives_the_predicted_gain(cause, text, option, tmp_
         return min(job.each("end")) - min(job.each("start")), job.logs["worker 0"]
 
     before, log = run()
-    advice = re.search(rf"^{option}=(\[.*\]|\d).* about ([\d.]+) times as fast", log, re.M)
+    advice = re.search(rf"^({option}=(?:\[.*\]|\S+)).* about ([\d.]+) times as fast", log, re.M)
     assert advice and text in log, log
     if cause == "slow":
         assert log.count("tf_syncdist: waiting for the slowest worker takes") == 1, log
-    chosen = {option: json.loads(advice[1])}
-    after, _ = run(options=chosen) if cause == "slow" else run(**chosen)
+    after, _ = run(option=advice[1])
     assert before / after == pytest.approx(float(advice[2]), rel=0.2)

@@ -1,14 +1,16 @@
-"""Simulates a job's measured updates with backup workers. No I/O or clocks."""
+"""Simulates a job's measured updates with backup workers or the learned cutoff. No I/O or clocks."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tf_syncdist.cutoff import BackupWorkers
+from tf_syncdist.cutoff import BackupWorkers, LearnedCutoff
 from tf_syncdist.observability.diagnosis import MeasuredUpdates
 from tf_syncdist.simulation.jobs import simulate
 
 # The smallest speed-up for which an option is recommended.
 MIN_GAIN = 1.1
+# Planning an update takes about a millisecond, for which the final report waits.
+_MAX_PLANNED_UPDATES = 300
 
 
 class Alternative(NamedTuple):
@@ -23,6 +25,15 @@ def with_backup_workers(updates: MeasuredUpdates, count: int, factor: float = 1.
     """Simulates `count` backup workers, with each worker's batch multiplied by `factor`."""
     job = simulate(updates.seconds(factor), BackupWorkers(count), late_workers_stay_busy=True)
     return Alternative(count, 1 / float(job.round_seconds.mean()), factor * job.throughput)
+
+
+def learned_cutoff_gain(updates: MeasuredUpdates) -> float | None:
+    """Returns how much faster `LearnedCutoff` makes steps, unless its throughput gains little."""
+    seconds = updates.seconds()[-_MAX_PLANNED_UPDATES:]
+    job = simulate(seconds, LearnedCutoff(), late_workers_stay_busy=True)
+    gain = float(seconds.max(axis=1).sum() / job.round_seconds.sum())
+    used = job.contributions.mean() / seconds.shape[1]
+    return gain if gain * used >= MIN_GAIN else None
 
 
 def best_backup_workers(alternatives: Sequence[Alternative]) -> tuple[int, float] | None:

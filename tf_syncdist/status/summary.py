@@ -119,6 +119,8 @@ def _of_training(
         best, factor = gain
         cost.append("Every round waits for the slowest worker.")
         cost.append(f"With backup_workers={best} the job would be {factor:.1f} times as fast.")
+        if not slow:
+            cost.append("For such delays, cutoff=LearnedCutoff() needs no tuning.")
     elif waits and slow:
         cost.append("Backup workers would not make this job faster.")
     elif not waits and alternatives:

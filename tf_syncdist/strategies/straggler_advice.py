@@ -47,7 +47,8 @@ def describe(updates: MeasuredUpdates, remedies: Remedies) -> tuple[list[str], b
     if slow and slow[0] in found.input_bound:
         remedy = f"worker {slow[0]} loses that time in its input pipeline or callbacks; check those"
     else:
-        remedy = (slow and _about_shares(updates, remedies)) or _about_backups(updates, remedies)
+        first_choice = _about_shares if slow else _about_learned_cutoff
+        remedy = first_choice(updates, remedies) or _about_backups(updates, remedies)
     no_remedy = "no option is expected to gain 10 % in this job; see docs/cutoffs.md"
     return [loss, _cause(found, updates.busy_seconds), remedy or no_remedy], bool(remedy)
 
@@ -74,6 +75,16 @@ def _about_shares(updates: MeasuredUpdates, remedies: Remedies) -> str:
     return (
         f'worker_shares={list(best)} or "auto" would make steps about {gain:.1f} times as fast, '
         "with all data, if their time is proportional to the examples"
+    )
+
+
+def _about_learned_cutoff(updates: MeasuredUpdates, remedies: Remedies) -> str:
+    gain = remedies.allows_backup_workers and straggler_remedies.learned_cutoff_gain(updates)
+    if not gain:
+        return ""
+    return (
+        f"cutoff=tf_syncdist.cutoff.LearnedCutoff() would make steps about {gain:.1f} times as "
+        "fast, by dropping the gradients of delayed workers; see docs/cutoffs.md"
     )
 
 

@@ -87,11 +87,12 @@ class SyncReplicasStrategy(KerasStrategy):
 
     Args:
         backup_workers: Number of stragglers that a step does not wait for. Each update uses the
-            first `num_workers - backup_workers` gradients to arrive and drops the rest. Set it to 1
-            or 2 if the report shows that different workers are slow at different times. Default: 0.
+            first `num_workers - backup_workers` gradients to arrive and drops the rest. The other
+            workers get larger parts of the batch, so it pays with machines to spare, or with many
+            workers. Default: 0.
         cutoff: A straggler policy from `tf_syncdist.cutoff`, which decides how long each step
-            waits. Use it instead of `backup_workers` if the number of stragglers changes during
-            training. See docs/cutoffs.md. Default: `FullSync()`.
+            waits. For random delays, pass `LearnedCutoff()`, which needs no tuning. See
+            docs/cutoffs.md. Default: `FullSync()`.
         worker_shares: The relative sizes of the workers' parts of each global batch in `fit`, for
             machines of unequal speed or memory. `[2, 1]` gives worker 0 two thirds. "auto" follows
             the speeds that it measures in each epoch, and logs its list. No example is dropped, and

@@ -7,10 +7,13 @@ import numpy as np
 import task
 import tensorflow as tf
 
+import tf_syncdist
 from tf_syncdist.strategies import straggler_advice
 
 straggler_advice._FIRST_CHECK_SECONDS = 5.0
-strategy = task.sync_replicas(**task.ARGUMENTS.get("options", {}))
+# The test passes the advised option as the report has printed it.
+options = eval(f"dict({task.ARGUMENTS.get('option', '')})", {"tf_syncdist": tf_syncdist})
+strategy = tf_syncdist.SyncReplicasStrategy(**task.patience(0), **options)
 index, ends = strategy.worker_index, []
 
 

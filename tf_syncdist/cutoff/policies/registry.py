@@ -22,8 +22,9 @@ class Deadline(CutoffPolicy):
     """Uses the gradients that arrive within a fixed time after the first worker's.
 
     Args:
-        seconds: How long a step waits after the first gradients arrive; must be positive. Set it to
-            the usual spread between workers, and raise it if healthy workers are reported as late.
+        seconds: How long each slice of the gradients waits after its first arrival; must be
+            positive. Set it to the usual spread between workers, plus the transfer time on a slow
+            link. Raise it if healthy workers are reported as late.
         min_fraction: Minimum fraction of workers to wait for, even after the deadline, in (0, 1].
             Lower it if more than half of the workers can be slow at once. Default: 0.5.
 
