@@ -80,6 +80,16 @@ def test_a_slice_is_a_mean_by_the_weights_of_its_contributors(serve, weights, ex
         assert (result == expected).all()
 
 
+def test_the_aggregator_multiplies_float16_values_by_their_weights(serve: Serve) -> None:
+    sessions, cut = serve(2).sessions(), plan([TensorSpec("float16", (24,))], 48, 1)
+    for value, (session, weight) in enumerate(zip(sessions, (1e5, 3e5), strict=True), 1):
+        session.send(0, 0, cut, [np.full(24, value, "f2")], weight=weight)
+    for session in sessions:
+        result = np.empty(24, "f2")
+        session.receive(0, 0, cut, [result])
+        assert (result == 2 * 7 / 4).all()
+
+
 def test_tensors_that_are_not_contiguous_can_be_sent(serve: Serve) -> None:
     (session,) = serve(1).sessions()
     mine = values_of(SPECS, 0)

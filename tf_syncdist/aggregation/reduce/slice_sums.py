@@ -60,6 +60,14 @@ class SliceSum:
         """When the result leaves, if results leave by urgency."""
         return Urgency(self.closed.key.run, self.closed.key.exchange, self._message.priority)
 
+    def _widened(self, worker: int, values: np.ndarray) -> np.ndarray:
+        """Returns a worker's values as they are summed, which includes their weight."""
+        values = sums.widen(values, self._message.dtype)
+        if self._message.dtype == pb.FLOAT16 and worker in self.weights:
+            with np.errstate(over="ignore", invalid="ignore"):
+                values *= np.float32(self.weights[worker])
+        return values
+
     def _scale(self, total: np.ndarray, replicas_to_aggregate: int) -> None:
         """Makes up for the parts of the batch that the sum lacks."""
         contributors, shares = self.closed.contributors, self.worker_shares
@@ -112,7 +120,7 @@ class DenseSlice(SliceSum):
         """
         if isinstance(values, Rows):
             values = rows.dense(values, self._message.elements // values.values.shape[1])
-        values = sums.widen(values.reshape(-1), self._message.dtype)
+        values = self._widened(worker, values.reshape(-1))
         with self._lock:
             self._parts[worker] = values
             if in_turn or not self._in_order:
@@ -180,7 +188,7 @@ class SparseSlice(SliceSum):
         del in_turn
         if not isinstance(values, Rows):
             values = Rows(np.arange(self._num_rows), values.reshape(self._num_rows, -1))
-        values = values._replace(values=sums.widen(values.values, self._message.dtype))
+        values = values._replace(values=self._widened(worker, values.values))
         with self._lock:
             self._parts[worker] = values
 
