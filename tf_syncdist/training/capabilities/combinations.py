@@ -60,15 +60,17 @@ class Feature(NamedTuple):
     oversubscribed: Effect = Effect.SAME
 
 
-def _communicating(
-    description: str, otherwise: Effect, compiled: Effect = Effect.SLOWER
-) -> Feature:
+def _communicating(description: str, otherwise: Effect) -> Feature:
     """Returns a feature that all-reduces in the forward pass."""
-    return Feature(description, lambda step: step.all_reduces_in_loss, otherwise, compiled=compiled)
+    return Feature(
+        description, lambda step: step.all_reduces_in_loss, otherwise, compiled=Effect.SLOWER
+    )
 
 
 FEATURES = {
-    "masked_loss": _communicating("a masked mean", Effect.WARNS, compiled=Effect.SAME),
+    "masked_loss": Feature(
+        "a masked mean", lambda step: step.all_reduces_in_loss or step.weights_gradients
+    ),
     "nonlinear_loss": _communicating("a nonlinear loss, such as RMSE or Dice", Effect.WARNS),
     "contrastive_loss": _communicating("a `compile` loss that compares examples", Effect.WARNS),
     "gather_batch": _communicating("`gather_batch`", Effect.RAISES),

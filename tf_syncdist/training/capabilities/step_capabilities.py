@@ -64,6 +64,7 @@ class StepCapabilities:
         shares_batch: Whether the replicas compute parts of one batch, for one common update.
         waits_for_all: Whether every round includes all workers.
         all_reduces_in_loss: Whether the forward pass may all-reduce values.
+        weights_gradients: Whether a worker's gradients may have a weight of their own in a round.
         reduces_gradients_early: Whether gradients may be all-reduced before the optimizer's call.
         updates_at_once: Whether the weights are up to date when a step returns.
         must_defer: Whether the user requested deferred updates, so the job logs why it cannot.
@@ -81,6 +82,7 @@ class StepCapabilities:
     shares_batch: Capability
     waits_for_all: Capability
     all_reduces_in_loss: Capability
+    weights_gradients: Capability
     reduces_gradients_early: Capability
     updates_at_once: Capability
     must_defer: bool
@@ -148,6 +150,7 @@ def capabilities_of(options: StepOptions) -> StepCapabilities:
         shares_batch=_unless((options.has_learners, _LEARNERS)),
         waits_for_all=_unless(cutoff),
         all_reduces_in_loss=_unless(cutoff, partial),
+        weights_gradients=_unless((options.has_learners, _LEARNERS), elastic, partial),
         reduces_gradients_early=_unless(partial),
         updates_at_once=_unless(prioritized, (options.defers_by_default, _DEFERS)),
         must_defer=options.prioritized,

@@ -35,6 +35,11 @@ class LowRankTracer(StepTracer):
         self._compressor = power_sgd.PowerSgd(rank, host.registry)
         self._assignments: dict[int, AssignmentHistory] = {}
 
+    @property
+    def can_weight_gradients(self) -> bool:
+        """False, because the error of earlier steps would be divided by this step's weights."""
+        return False
+
     def on_variable(self, variable: tf.Variable) -> None:
         super().on_variable(variable)
         variable.on_write = self._on_assignment

@@ -135,7 +135,8 @@ def compiled(
         def backward(data: Any, totals: tf.Tensor) -> Any:
             if weighting is not None:
                 weighting.counts = CountsAhead(data, totals)
-            return _backward(model, train_step, updates, data)
+            outputs = _backward(model, train_step, updates, data)
+            return *outputs, None if weighting is None else weighting.denominators.own
 
         function = tf.function(backward, autograph=False, jit_compile=True)
         traced = function.get_concrete_function(data, tf.TensorSpec([None], tf.float64))
@@ -146,9 +147,12 @@ def compiled(
         if overlaps and dense_bytes > MAX_UNDIVIDED_BYTES:
             tensors = filter(tf.is_tensor, tf.nest.flatten(arguments))
             on_gpu = are_gpus(model.distribute_strategy.extended.worker_devices)
-            logs, gradients = call_in_segments(traced, list(tensors), pairs, on_gpu)
+            logs, gradients, weight = call_in_segments(traced, list(tensors), pairs, on_gpu)
         else:
-            logs, gradients = traced(*arguments)
+            logs, gradients, weight = traced(*arguments)
+        if weighting is not None:
+            # The all-reduce cannot read a tensor inside the compiled function.
+            weighting.denominators.own = weight
         updates[-1].emit(gradients)
         return logs
 

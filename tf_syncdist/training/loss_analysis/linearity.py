@@ -24,8 +24,20 @@ _TERMS: dict[str, slice] = {
     ),
     "ConcatV2": slice(0, -1),
 }
-_PRODUCTS = "BatchMatMul BatchMatMulV2 BatchMatMulV3 Einsum MatMul Mul MulNoNan".split()
-_QUOTIENTS = ("DivNoNan", "RealDiv")
+PRODUCTS = "BatchMatMul BatchMatMulV2 BatchMatMulV3 Einsum MatMul Mul MulNoNan".split()
+QUOTIENTS = ("DivNoNan", "RealDiv")
+
+
+def linear_inputs(op: tf.Operation) -> list[int]:
+    """Returns the inputs in which an operation is linear: a product in each, others in all."""
+    everything = range(len(op.inputs))
+    if op.type in PRODUCTS:
+        return list(everything)
+    if op.type in QUOTIENTS:
+        return [0]
+    if op.type == "Cast":
+        return [0] if _keeps_fractions(op) else []
+    return list(everything[_TERMS.get(op.type, slice(0))])
 
 
 def prepare(operands: Operands) -> ScaleFactor:
@@ -37,24 +49,17 @@ def prepare(operands: Operands) -> ScaleFactor:
     another one has rows.
     """
     op, everything = operands.op, range(len(operands.values))
-    if op.type in _PRODUCTS:
-        linear = list(everything)
-    elif op.type in _QUOTIENTS:
-        linear = [0]
-    elif op.type == "Cast":
-        linear = [0] if _keeps_fractions(op) else []
-    else:
-        linear = list(everything[_TERMS.get(op.type, slice(0))])
+    linear = linear_inputs(op)
     partial = [index for index in operands.indices(Form.PARTIAL) if index in linear]
     if _needs_global_values(operands, partial):
         partial = []
-    elif op.type in _PRODUCTS:
+    elif op.type in PRODUCTS:
         # A gradient stays partial if it can, since it is the larger factor.
         partial = sorted(partial, key=lambda i: not operands.values[i].history.gradients)[:1]
     for index in operands.indices(Form.PARTIAL):
         if index not in partial:
             operands.replicate(index)
-    if op.type in _PRODUCTS or op.type in _QUOTIENTS:
+    if op.type in PRODUCTS or op.type in QUOTIENTS:
         return _of_product(operands)
     if op.type == "Sign":
         # All factors are positive.
@@ -81,7 +86,7 @@ def _needs_global_values(operands: Operands, partial: list[int]) -> bool:
 
 def _of_product(operands: Operands) -> ScaleFactor:
     factor = operands.values[0].factor
-    exponent = -1 if operands.op.type in _QUOTIENTS else 1
+    exponent = -1 if operands.op.type in QUOTIENTS else 1
     for value in operands.values[1:]:
         factor = factor.times(value.factor.power(exponent))
     return factor

@@ -29,6 +29,8 @@ class AnalysisState:
         may_all_reduce: Whether the step can communicate within what it differentiates.
         knows_positions: See `StepTrace`.
         states_in_loss: The `id`s of the non-trainable variables that a loss depends on.
+        divisions: The `id`s of the operations that keep the replica's own denominator; see
+            `masked_mean.py`.
         outer_tensors: In a function or a branch, the `id`s of the tensors that the step has
             computed outside of it, where they can be all-reduced. Otherwise `None`.
         missed_all_reduces: How often an all-reduce was needed where it is not possible.
@@ -41,6 +43,7 @@ class AnalysisState:
     may_all_reduce: bool
     knows_positions: bool = False
     states_in_loss: frozenset[int] = frozenset()
+    divisions: frozenset[int] = frozenset()
     outer_tensors: set[int] | None = None
     missed_all_reduces: int = 0
     needed_gradients: set[StepPosition] = dataclasses.field(default_factory=set)
@@ -105,6 +108,11 @@ class Operands:
         value = self.values[index]
         if value.form is not Form.PARTIAL:
             self.rescale(index)
+        elif id(self.op) in self.state.divisions and index == 1 and self._position is not None:
+            # The denominator defines the replica's share, and so keeps its factor as a size does.
+            edit = InputEdit(self._position, index, Treatment.WEIGHT)
+            weighted = value.inheriting(History(edits=frozenset({edit})))
+            self.values[index] = weighted.but(form=Form.REPLICATED)
         elif value.history.gradients:
             # The analysis is repeated with gradients that are reduced where the tape returns them.
             self.state.needed_gradients |= value.history.gradients

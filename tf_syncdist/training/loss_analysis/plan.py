@@ -54,6 +54,13 @@ class Treatment(enum.Enum):
     GLOBAL_MEAN = enum.auto()
     # It is noise for a gradient: draw the same numbers on all replicas.
     REDRAW = enum.auto()
+    # It is the denominator of a masked mean: keep the replica's own, and weight gradients by it.
+    WEIGHT = enum.auto()
+
+    @property
+    def communicates(self) -> bool:
+        """Whether the operation has to wait for the other replicas."""
+        return self not in (Treatment.RESCALE, Treatment.WEIGHT)
 
 
 class InputEdit(NamedTuple):
@@ -88,6 +95,7 @@ class LossPlan:
         reduced_updates: Calls of `optimizer.apply` that receive identical gradients on all
             replicas, and so need no all-reduce.
         gradient_all_reduces: The step's own all-reduces that are given gradients.
+        weighted_logs: The logged values that are masked means with a replica's own denominator.
         counts: For each `tape.gradient` and `optimizer.apply`, how many operations of each edited
             signature precede it. The real step verifies them.
         gathers: Whether the losses of `compile` are given the global batch.
@@ -106,6 +114,7 @@ class LossPlan:
     reduced_gradients: frozenset[StepPosition] = frozenset()
     reduced_updates: frozenset[StepPosition] = frozenset()
     gradient_all_reduces: frozenset[StepPosition] = frozenset()
+    weighted_logs: frozenset[StepPosition] = frozenset()
     counts: Mapping[StepPosition, Mapping[tuple, int]] = dataclasses.field(default_factory=dict)
     gathers: bool = False
     all_reduces_in_step: bool = False
@@ -125,6 +134,12 @@ class LossPlan:
         edits = (edit for group in self.edits.values() for edit in group)
         has_factors = bool(self.factors or self.update_factors)
         return has_factors or any(edit.treatment is Treatment.RESCALE for edit in edits)
+
+    @property
+    def has_denominator(self) -> bool:
+        """Whether the denominator of a masked mean replaces the share as the gradients' weight."""
+        edits = (edit for group in self.edits.values() for edit in group)
+        return any(edit.treatment is Treatment.WEIGHT for edit in edits)
 
     @property
     def redraws(self) -> bool:

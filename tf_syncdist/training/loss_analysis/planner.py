@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import tensorflow as tf
 
-from tf_syncdist.training.loss_analysis import declared, ragged
+from tf_syncdist.training.loss_analysis import declared, masked_mean, ragged
 from tf_syncdist.training.loss_analysis.assumptions import LayerAssumptions
 from tf_syncdist.training.loss_analysis.operands import AnalysisState
 from tf_syncdist.training.loss_analysis.plan import (
@@ -45,6 +45,7 @@ class StepConditions:
             the trainable ones.
         needs_occurrences: Whether the optimizer must get one gradient row for each lookup in an
             embedding table, which only an all-reduce at `tape.gradient` preserves.
+        may_weight: Whether the aggregator can weight each worker's gradients by its denominator.
     """
 
     may_all_reduce: bool
@@ -52,6 +53,7 @@ class StepConditions:
     is_eager: bool
     common_variables: Collection[int] = ()
     needs_occurrences: bool = False
+    may_weight: bool = False
 
 
 class PlannedStep(NamedTuple):
@@ -84,17 +86,55 @@ def plan_step(
     trace: StepTrace, constants: VaryingConstants, conditions: StepConditions
 ) -> PlannedStep:
     """Derives from a traced step the corrections that make it match single-process training."""
+    planned, values = _plan(trace, constants, conditions)
+    if planned.loss_doubt is None or not conditions.may_weight:
+        return planned
+    divisions = masked_mean.find_divisions(trace, values.value_of)
+    # A custom gradient need not be linear, and would see another scale than in one process.
+    if not divisions or planned.plan.has_custom_gradient:
+        return planned
+    weighted, values = _plan(trace, constants, conditions, frozenset(map(id, divisions)))
+    means = masked_mean.MaskedMeans(trace, values.value_of, divisions)
+    if not _is_exact_if_weighted(trace, weighted, values, means):
+        return planned
+    logs = {at: means.is_mean(log) for at, log in trace.logged.items() if means.is_divided(log)}
+    plan = dataclasses.replace(weighted.plan, weighted_logs=frozenset(filter(logs.get, logs)))
+    log_doubt = weighted.log_doubt if all(logs.values()) else planned.log_doubt
+    return weighted._replace(plan=plan, log_doubt=log_doubt)
+
+
+def _is_exact_if_weighted(
+    trace: StepTrace, planned: PlannedStep, values: ValuePropagation, means: masked_mean.MaskedMeans
+) -> bool:
+    """Returns whether a step's updates depend on the examples only through a masked mean."""
+    ((loss, _),) = trace.targets.values()
+    gradients = [g for given in trace.updates.values() for g in given if g is not None]
+    return (
+        means.is_mean(loss)
+        and not (planned.loss_doubt or planned.gradient_doubt or planned.plan.update_factors)
+        and not any(state.history.edits for state in values.loss_states)
+        and not means.reads_examples(gradients)
+    )
+
+
+def _plan(
+    trace: StepTrace,
+    constants: VaryingConstants,
+    conditions: StepConditions,
+    divisions: frozenset[int] = frozenset(),
+) -> tuple[PlannedStep, ValuePropagation]:
+    """Repeats the analysis until it has found all gradients and states that need an all-reduce."""
     captured = _captured_histories(trace.graph, conditions.common_variables)
     reduced = frozenset(trace.targets if conditions.needs_occurrences else ())
     states: frozenset[int] = frozenset()
     while True:
-        state = AnalysisState(conditions.may_all_reduce, trace.knows_positions, states)
+        state = AnalysisState(conditions.may_all_reduce, trace.knows_positions, states, divisions)
         values = ValuePropagation(trace, constants, captured, state, reduced, conditions.is_eager)
         needed = _needed_gradients(trace, values, state) if conditions.may_reduce_gradients else ()
         losses = [values.value_of(target) for target, _ in trace.targets.values()]
         read = merged(value.history for value in (*losses, *values.loss_states)).states
         if reduced.issuperset(needed) and (read <= states or not values.assigned):
-            return _collect(trace, values, state, reduced, conditions.may_reduce_gradients)
+            return _collect(trace, values, state, reduced, conditions.may_reduce_gradients), values
         reduced, states = reduced.union(needed), states | read
 
 
@@ -268,7 +308,7 @@ def _by_position(edits: Collection[InputEdit]) -> Mapping[StepPosition, tuple[In
 
 def _can_all_reduce_ahead(trace: StepTrace, edits: Collection[InputEdit]) -> bool:
     """Returns whether the loss all-reduces only counts that can be computed before the step."""
-    all_reduces = [edit for edit in edits if edit.treatment is not Treatment.RESCALE]
+    all_reduces = [edit for edit in edits if edit.treatment.communicates]
     if not all_reduces:
         return True
     edited = _operations_of(trace)

@@ -119,6 +119,7 @@ class StepTrace:
             are those of a replica.
         counts_replicas: Whether it uses the number of replicas.
         has_custom_optimizer: Whether an update may read other tensors than its gradients.
+        accumulates: Whether an optimizer accumulates the gradients of several steps.
     """
 
     graph: tf.Graph
@@ -137,6 +138,7 @@ class StepTrace:
     knows_positions: bool = False
     counts_replicas: bool = False
     has_custom_optimizer: bool = False
+    accumulates: bool = False
 
     def declare(self, tensor: tf.Tensor, declaration: Declaration) -> None:
         self.declarations.setdefault(id(tensor), []).append(declaration)

@@ -43,6 +43,9 @@ class ReplicaGroup(Protocol):
     def common_seed(self) -> tf.Tensor:
         """Returns a new seed that is the same on all replicas."""
 
+    def weight_by(self, denominator: tf.Tensor) -> tf.Tensor:
+        """Makes a denominator the weight of the replica's gradients; returns what to divide by."""
+
 
 class InputEditor:
     """Applies edits. A tensor that several operations need is all-reduced or redrawn only once.
@@ -68,6 +71,8 @@ class InputEditor:
                 tensor = self._replacements[id(tensor)][1]
             elif edit.treatment is Treatment.REDRAW:
                 tensor = self._redrawn(tensor, edit.distribution)
+            elif edit.treatment is Treatment.WEIGHT:
+                tensor = self._group.weight_by(tensor)
             else:
                 tensor = self._without_factor(tensor, edit.factor)
             if edit.treatment is Treatment.GATHER_RESULTS:

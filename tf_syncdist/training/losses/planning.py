@@ -336,6 +336,7 @@ class _Planner:
             self.is_eager,
             {id(copy) for group in copies for copy in group},
             self._needs_occurrences,
+            may_weight=not self._may_all_reduce and self.tracer.can_weight_gradients,
         )
         planned = plan_step(trace, constants, conditions)
         if planned.plan.edits and self._skips_models and self._has_skipped_models:

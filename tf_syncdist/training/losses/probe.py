@@ -190,6 +190,7 @@ class StepProbe:
         self.updates.append((optimizer, list(trainable_variables or ())))
         inner = getattr(optimizer, "inner_optimizer", optimizer)
         self.trace.has_custom_optimizer |= not stock_optimizers.is_stock(inner)
+        self.trace.accumulates |= bool(getattr(inner, "gradient_accumulation_steps", None))
         position = self._checked_position(positions.UPDATE)
         self.trace.updates[position] = [
             g.values if isinstance(g, tf.IndexedSlices) else g for g in grads

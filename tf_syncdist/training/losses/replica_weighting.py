@@ -1,7 +1,8 @@
 """Applies a `LossPlan` to the step of one replica, and weights replicas by their examples.
 
 The gradient of an update is the mean of the replicas' gradients, weighted by their shares of the
-global batch. The plan makes that mean equal the gradient of one process.
+global batch. The plan makes that mean equal the gradient of one process. Under a cutoff, the
+denominators of a masked mean replace the shares.
 """
 
 import contextlib
@@ -15,6 +16,7 @@ from tf_syncdist.training.loss_analysis.plan import UNSCALED, ScaleFactor, StepP
 from tf_syncdist.training.losses import derivatives, loss_warnings, positions
 from tf_syncdist.training.losses.all_gather import gather_rows
 from tf_syncdist.training.losses.counts_ahead import CountsAhead
+from tf_syncdist.training.losses.denominators import Denominators
 from tf_syncdist.training.losses.input_edits import InputEditor
 from tf_syncdist.training.losses.planning import StepPlan
 from tf_syncdist.training.losses.probe import is_float_scalar, is_sum
@@ -58,6 +60,7 @@ class ReplicaWeighting:
             The gradients then need no pass of their own to be weighted.
         graph: The graph of the replica's step, once the step has begun.
         counts: If XLA compiles the step, the counts that are exchanged ahead of it.
+        denominators: The weights of this worker's devices, if the plan has a denominator.
         examples: A tensor with one row for each of the replica's examples.
         static_batch_size: The global batch size of an elastic step, if its trace knows it.
         default_weight: The sample weight of a logged value for which none is given.
@@ -81,6 +84,7 @@ class ReplicaWeighting:
         self.is_narrow, self.may_weight_loss = is_narrow, may_weight_loss
         self.graph: tf.Graph | None = None
         self.counts: CountsAhead | None = None
+        self.denominators = Denominators()
         self.examples: tf.Tensor | None = None
         self.static_batch_size: int | None = None
         self.default_weight: tf.Tensor | int | None = None
@@ -94,6 +98,7 @@ class ReplicaWeighting:
         self._counter = positions.PositionCounter(self._is_current)
         self._editor = InputEditor(self)
         self._reached: set[StepPosition] = set()
+        self._last_log: StepPosition | None = None
         self._follows_plan = True
         self._seed: tf.Tensor | None = None
 
@@ -110,6 +115,7 @@ class ReplicaWeighting:
         )
         scale.graph = tf.compat.v1.get_default_graph()
         scale.counts, scale._parent = self.counts, self
+        scale.denominators = self.denominators
         scale.static_batch_size = self.static_batch_size
         return scale
 
@@ -158,6 +164,23 @@ class ReplicaWeighting:
             return values
         return times(values, self.share if share is None else share)
 
+    def gradient_parts(self, gradients: Any) -> Any:
+        """Scales gradients for an all-reduce in the context `summing_gradients`."""
+        # A replay ignores its gradients, and cannot read a tensor of the computed step.
+        is_weighted = self._plan.has_denominator and not current_tracer().is_replaying()
+        weight = self.denominators.own if is_weighted else None
+        return self.parts(gradients, None if weight is None else weight / int(self.replicas))
+
+    def summing_gradients(self) -> contextlib.AbstractContextManager:
+        """Returns the context for an all-reduce of `gradient_parts`, which sends their weight."""
+        if not self._plan.has_denominator:
+            return contextlib.nullcontext()
+        return current_tracer().weighted_by(self.denominators)
+
+    def weight_by(self, denominator: tf.Tensor) -> tf.Tensor:
+        """Makes a denominator the weight of the replica's gradients; returns what to divide by."""
+        return self.denominators.record(denominator, self.share)
+
     def part_of_static_size(self) -> tf.Tensor | int | None:
         """Returns the replica's number of examples, if one process would trace with their total."""
         with self.suspended():
@@ -174,6 +197,8 @@ class ReplicaWeighting:
 
     def weight(self, values: Any, given: Any) -> Any:
         """Returns the `sample_weight` for a `Mean` metric, adjusted for uneven replica batches."""
+        if self._last_log in self._plan.weighted_logs and self.denominators.own is not None:
+            return self.denominators.own
         given = self.default_weight if given is None else given
         if not self.shares:
             return given
@@ -229,7 +254,8 @@ class ReplicaWeighting:
 
     def logged(self, value: Any) -> Any:
         """Rescales a value that the step logs, so that it matches single-process training."""
-        factor = self._plan.factors.get(self._position(positions.LOG), UNSCALED)
+        self._last_log = position = self._position(positions.LOG)
+        factor = self._plan.factors.get(position, UNSCALED)
         if factor == UNSCALED or not is_float_scalar(value):
             return value
         with self.suspended():
@@ -331,7 +357,7 @@ class ReplicaWeighting:
             times(tf.ones_like(tensor) if start is None else start, self.correction(factor))
             for tensor, start, factor in zip(targets, starts, factors, strict=True)
         ]
-        return self.parts(corrected) if self.weights_loss else corrected
+        return self.gradient_parts(corrected) if self.weights_loss else corrected
 
     @property
     def _narrowing(self) -> ScaleFactor:
@@ -362,9 +388,10 @@ class ReplicaWeighting:
                 if is_sparse and tracer.capabilities.all_reduces_in_loss:
                     flat[index] = self._all_slices(flat[index])
                     indices.remove(index)
-            sent = [self.parts(flat[index]) for index in indices]
+            sent = [self.gradient_parts(flat[index]) for index in indices]
             needs_seed = self._plan.redraws and self._seed is None
-            totals = _all_reduce([*sent, _random_number()] if needs_seed else sent)
+            with self.summing_gradients():
+                totals = _all_reduce([*sent, _random_number()] if needs_seed else sent)
         if needs_seed:
             self._seed = tf.bitcast(totals.pop(), tf.int32)[0]
         for index, total in zip(indices, totals, strict=True):

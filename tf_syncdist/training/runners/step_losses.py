@@ -65,6 +65,8 @@ class StepLosses:
             planned = self._plan(request, call, replicas)
             is_narrow = _has_narrow_gradients(call.model)
             may_weight_loss = not is_narrow and _all_reduces_directly(request, call, planned)
+            # A backward pass that starts from a number of tokens could overflow float16.
+            may_weight_loss &= not (planned.plan.has_denominator and _uses_float16(call.model))
             # A custom gradient that clips must see each example's gradient at its usual scale.
             is_narrow |= planned.plan.has_custom_gradient and not may_weight_loss
         return ReplicaWeighting(
@@ -160,6 +162,10 @@ def _all_reduces_directly(request: StepRequest, call: KerasCall, planned: StepPl
         and not planned.plan.reduced_gradients
         and sums_gradients_first(call.model.optimizer)
     )
+
+
+def _uses_float16(model: keras.Model) -> bool:
+    return any(layer.compute_dtype == "float16" for layer in adapter.all_layers(model))
 
 
 def _has_narrow_gradients(model: keras.Model) -> bool:

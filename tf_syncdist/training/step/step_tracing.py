@@ -18,8 +18,10 @@ import tensorflow as tf
 from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.training.capabilities.step_capabilities import StepCapabilities
 from tf_syncdist.training.graph_analysis import graph_effects
+from tf_syncdist.training.losses.denominators import Denominators
 from tf_syncdist.training.losses.replica_count import ReplicaCount
 from tf_syncdist.training.losses.replica_weighting import ReplicaWeighting
+from tf_syncdist.training.losses.weighting import times
 from tf_syncdist.training.runtime.controller import RunController
 from tf_syncdist.training.step import table_rows
 from tf_syncdist.training.step.batch_statistics import BatchStatistics
@@ -114,6 +116,11 @@ class StepTracer:
     def all_reduces_gradients(self) -> bool:
         """Whether an update combines the gradients of several workers."""
         return isinstance(self.controller, RunController) and bool(self.capabilities.shares_batch)
+
+    @property
+    def can_weight_gradients(self) -> bool:
+        """Whether the aggregator can weight each worker's gradients by a loss's denominator."""
+        return bool(self.capabilities.weights_gradients)
 
     @property
     def replicas_in_update(self) -> ReplicaCount:
@@ -242,12 +249,25 @@ class StepTracer:
 
     # Reductions over all workers.
 
+    @contextlib.contextmanager
+    def weighted_by(self, denominators: Denominators) -> Iterator[None]:
+        """Returns a context whose all-reduce sums values that are multiplied by `denominators`."""
+        # With several devices, another thread emits the all-reduce, so this is not thread-local.
+        # A trial compilation has no step.
+        site = self.site or TracedStep()
+        site.denominators = denominators
+        try:
+            yield
+        finally:
+            site.denominators = None
+
     def all_reduce(self, reduce_op: tf.distribute.ReduceOp, values: list) -> list:
         """Reduces values over all workers; they are already summed over this one's devices."""
         site = self._site
         if site.is_probe:
             raise TrainingFound
-        wire = [self._as_sent(value) for value in self.updates.restore_sparsity(values)]
+        wire = self._with_weight(site, self.updates.restore_sparsity(values))
+        wire = [self._as_sent(value) for value in wire]
         wire = [v if v.shape.is_fully_defined() else tf.convert_to_tensor(v) for v in wire]
         if site.schedule is not None and not site.replaying:
             wire = self.transfers.to_host(wire)
@@ -384,6 +404,22 @@ class StepTracer:
             raise number_variables.outside_of_run("an update by an optimizer of legacy Keras")
 
     # The operations of an all-reduce.
+
+    def _with_weight(self, site: TracedStep, values: list) -> list:
+        """Passes an all-reduce's weight, if any, to the controller; returns the values to send."""
+        if site.denominators is None:
+            return values
+        # A worker without examples replays the step, and contributes zeros.
+        weight = tf.zeros(()) if site.replaying else site.denominators.of_worker()
+        if weight is None:
+            return values
+        controller = self._active_controller
+        self._emit(site, lambda arrays: controller.set_weight(float(arrays[0])), [weight], ())
+        if self.compression != tf.float16:
+            return values
+        # The product with the weight could overflow float16, so the aggregator multiplies instead.
+        inverse = tf.math.reciprocal_no_nan(weight)
+        return [v if v.dtype == tf.float64 else times(v, inverse) for v in values]
 
     def _as_sent(self, value: tf.Tensor) -> tf.Tensor:
         if value.dtype not in graph_effects.SUM_DTYPES:

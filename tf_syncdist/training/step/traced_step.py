@@ -9,6 +9,7 @@ import tensorflow as tf
 from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.training.graph_analysis import graph_effects
 from tf_syncdist.training.graph_analysis.update_rules import UpdateRule
+from tf_syncdist.training.losses.denominators import Denominators
 from tf_syncdist.training.step import table_rows
 from tf_syncdist.training.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.training.step.traced_updates import TracedUpdate
@@ -77,6 +78,7 @@ class TracedStep:
         deferral: Its update, if that is made in the next run.
         schedule: While it is traced, an int32 that is 1 if the step is layered, and 0 otherwise. It
             is available only when the previous step's update has been applied.
+        denominators: While an all-reduce of weighted gradients is emitted, their weights.
         replay: Emits what a run does that does not compute, if that is no update by optimizers.
         warm_up: Emits what a worker does that comes to a job, before anybody waits for it.
         graph: If a step that is called eagerly has one: what it was traced for, and the function.
@@ -150,5 +152,6 @@ class TracedStep:
         self.root = tf.compat.v1.get_default_graph()
         self.schedule: tf.Tensor | None = None
         self.last_exchange: graph_effects.Emitted | None = None
+        self.denominators: Denominators | None = None
         self.num_updates = 0
         self.replaying = replaying

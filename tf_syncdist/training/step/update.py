@@ -233,9 +233,12 @@ class UpdateSequence:
             return values
         if not are_gradients:
             return reduce(values) if scale is None else scale.all_reduced(reduce_op, values, reduce)
-        if scale is not None and not scale.weights_loss:
-            values = scale.parts(values, 1 / scale.replicas if progress.is_weighed else None)
-        with progress.changed(reduces_gradients=True):
+        if scale is not None and progress.is_weighed:
+            values = scale.parts(values, 1 / scale.replicas)
+        elif scale is not None and not scale.weights_loss:
+            values = scale.gradient_parts(values)
+        summing = contextlib.nullcontext() if scale is None else scale.summing_gradients()
+        with progress.changed(reduces_gradients=True), summing:
             sums = reduce(values)
         progress.were_sparse, progress.target = (), (None, ())
         return sums
@@ -318,7 +321,9 @@ class UpdateSequence:
         # Each device has evaluated a schedule for itself.
         rate = tf.convert_to_tensor(adapter.select_replica(0, learning_rate))
         if traced_step.deferral is not None and traced_step.replaying:
-            return traced_step.deferral.emit_replay(rate)
+            previous = traced_step.last_exchange
+            with tf.control_dependencies([] if previous is None else previous.awaited()):
+                return traced_step.deferral.emit_replay(rate)
         # The n-th update of a replay calls the function that was traced for the computed step.
         key = (traced_step.num_updates, id(optimizer), *map(id, variables))
         traced_step.num_updates += 1
