@@ -216,6 +216,8 @@ class StepProbe:
             is_in_builtin = self._is_in_builtin and not adapter.in_symbolic_scope()
             output = stand_ins.for_layer(layer, inputs) if is_in_builtin else None
             return original(layer, *args, **kwargs) if output is None else output
+        # A mask that passes through the layer is older than the inputs that would classify it.
+        given = {id(tensor): tensor for tensor, _ in _with_attachments((args, kwargs))}
         is_builtin = builtin_layers.is_builtin(layer)
         if self._only_builds and isinstance(layer, keras.Function | keras.Sequential):
             is_builtin |= all(each.built for each in adapter.all_layers(layer))
@@ -230,7 +232,6 @@ class StepProbe:
             outputs = original(layer, *args, **kwargs)
         if layer is self._model:
             self.trace.outputs += [tensor for tensor, _ in _tensors_in(outputs)]
-        given = set(map(id, inputs))
         reads_ragged = any(is_ragged for _, is_ragged in _tensors_in((args, kwargs)))
         for tensor, is_ragged in _with_attachments(outputs):
             if id(tensor) not in given:
