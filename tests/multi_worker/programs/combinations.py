@@ -250,6 +250,45 @@ ON_DEVICES = {
 }
 
 
+def masked(x=IDS, **options):
+    table = functools.partial(layers.Embedding, 4, 2, mask_zero=True, embeddings_regularizer="l2")
+    return train(table, x=x, y=X[..., None], **options)
+
+
+class MaskedStep(keras.Sequential):
+    """Divides by the number of tokens, which is NaN without any, and clips its gradients."""
+
+    def train_step(self, data):
+        ids, labels = data
+        with tf.GradientTape() as tape:
+            mask = tf.cast(ids > 0, tf.float32)[..., None]
+            loss = tf.reduce_sum(mask * (self(ids) - labels) ** 2) / tf.reduce_sum(mask)
+        gradients = list(map(tf.convert_to_tensor, tape.gradient(loss, self.trainable_variables)))
+        self.optimizer.apply(tf.clip_by_global_norm(gradients, 0.1)[0], self.trainable_variables)
+        return {"loss": loss}
+
+
+def weighted_mean():
+    """Trains on batches of 7, 7, 1 and 1. The weights exceed float16, but the last one is zero."""
+    model = compiled(
+        lambda: layers.Dense(2, kernel_regularizer="l2"),
+        loss=keras.losses.MeanSquaredError("mean_with_sample_weight"),
+    )
+    weights = 1e6 * np.arange(15, -1, -1, dtype="float32")
+    data = tf.data.Dataset.from_tensor_slices((X, Y, weights))
+    return fit(model, data.take(15).batch(7).concatenate(data.skip(15).batch(7)), epochs=1)
+
+
+# Worker 0's part of the second step with a straggler has no tokens.
+WITH_GAP = np.where(np.arange(16)[:, None] // 4 == 1, 0, IDS)
+UNDER_CUTOFFS = {
+    "masked_eagerly": lambda: masked(run_eagerly=True),
+    "masked_scaling": lambda: masked(optimizer=lambda: keras.optimizers.LossScaleOptimizer(sgd())),
+    "masked_own_step": lambda: masked(WITH_GAP, kind=MaskedStep),
+    "weighted_mean": weighted_mean,
+}
+
+
 def catching(case):
     try:
         return case()
@@ -257,6 +296,5 @@ def catching(case):
         return {"error": str(error)}
 
 
-beside_plain.main(
-    {name: functools.partial(catching, case) for name, case in (FEATURES | ON_DEVICES).items()}
-)
+CASES = FEATURES | ON_DEVICES | UNDER_CUTOFFS
+beside_plain.main({name: functools.partial(catching, case) for name, case in CASES.items()})

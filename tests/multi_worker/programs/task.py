@@ -42,7 +42,9 @@ def patience(backup_workers: int = 0) -> dict[str, Any]:
 def sync_replicas(**options: Any) -> tf_syncdist.SyncReplicasStrategy:
     """Returns a strategy with as many backup workers as the arguments say."""
     backup_workers = ARGUMENTS.get("backup_workers", 0)
-    return tf_syncdist.SyncReplicasStrategy(backup_workers, **(patience(backup_workers) | options))
+    if "cutoff" not in options:
+        options["backup_workers"] = backup_workers
+    return tf_syncdist.SyncReplicasStrategy(**(patience(backup_workers) | options))
 
 
 def with_plain_iterator(strategy):

@@ -16,7 +16,13 @@ from ...multi_worker import comparison
 from . import cells
 
 EMPTY_CELLS = {
-    "backup_workers": ["changed_gradients", "loss_scaling", "accumulation", "other_write"],
+    "backup_workers": [
+        "masked_loss",
+        "changed_gradients",
+        "loss_scaling",
+        "accumulation",
+        "other_write",
+    ],
     # This follows "float8", whose state an eager step of another model must not all-reduce.
     "partial": ["run_eagerly"],
     "elastic": ["train_on_batch"],
@@ -30,6 +36,20 @@ CELLS = {
 # An explicit `jit_compile=True` must fall back as the default for GPUs does.
 CELLS["jit_compile"] = ["two_optimizers"]
 JOBS = cells.jobs_for(CELLS)
+
+# Further masked means, whose gradients the aggregator weights under a cutoff.
+WITH_STRAGGLER = ["masked_eagerly", "masked_scaling", "masked_own_step"]
+for job in (JOBS["backup_workers"], JOBS["plain-backup_workers"]):
+    job["arguments"]["cases"] = [*job["arguments"]["cases"], *WITH_STRAGGLER]
+# This deadline never expires. Two workers leave one of them without examples in the last batches.
+UNDER_DEADLINE = {
+    "deferred_float16": {"prioritized": True, "options": {"compression": "float16"}},
+    "compiled_on_devices": {"gpu_host": True, "jit_compile": "auto"},
+}
+JOBS["plain"]["arguments"]["cases"].append("weighted_mean")
+for name, arguments in UNDER_DEADLINE.items():
+    arguments = arguments | {"cases": ["weighted_mean"], "deadline": 100}
+    JOBS[name] = {"workers": 2, "arguments": arguments}
 
 # By the number of workers, each with two devices.
 ON_GPU_HOSTS = {
@@ -51,6 +71,22 @@ def test_a_combination_has_the_effect_that_the_table_shows(jobs, option, name):
         job, is_slower = jobs[option], cells.effect(option, name) is Effect.SLOWER
         cells.assert_logged(job, name, cells.NOT_DEFERRED, is_slower and option == "propagation")
         cells.assert_logged(job, name, cells.NOT_COMPILED, is_slower and option == "jit_compile")
+
+
+@pytest.mark.parametrize("name", WITH_STRAGGLER)
+def test_a_masked_mean_is_exact_for_the_accepted_examples(jobs, name):
+    job = jobs["backup_workers"]
+    comparison.assert_same_state(job, name, jobs["plain-backup_workers"].results[0][name])
+    cells.assert_logged(job, name, "may differ", False)
+
+
+@pytest.mark.parametrize("name", UNDER_DEADLINE)
+def test_a_weighted_mean_is_exact_for_unequal_empty_and_weightless_parts(jobs, name):
+    expected = jobs["plain"].results[0]["weighted_mean"]
+    # Compression rounds the gradients to 11 significant bits.
+    tolerance = 2e-4 if name == "deferred_float16" else 2e-5
+    comparison.assert_same_state(jobs[name], "weighted_mean", expected, tolerance)
+    assert not comparison.warnings_of(jobs[name], "weighted_mean")
 
 
 @pytest.mark.parametrize(("workers", "name"), comparison.pairs(ON_GPU_HOSTS))

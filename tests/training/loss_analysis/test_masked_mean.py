@@ -22,7 +22,7 @@ def strategy():
 
 @pytest.fixture
 def analyze(strategy, monkeypatch):
-    """Returns a function that plans a step under a cutoff, and returns the plan and the warnings."""
+    """Returns a function that plans a step under a cutoff, and also returns the warnings."""
     tracer = strategy.extended.tracer
     monkeypatch.setattr(tracer, "capabilities", capabilities_of(StepOptions(has_cutoff=True)))
     monkeypatch.setattr(planning._Planner, "_may_all_reduce", False)
@@ -71,12 +71,22 @@ def two_heads(features):
     return [layers.Dense(1)(features), layers.Dense(1)(features)]
 
 
+class Gate(layers.Layer):
+    def __init__(self):
+        super().__init__()
+        self.supports_masking = True
+
+    def call(self, x):
+        return ops.silu(x)
+
+
 def with_activity(features):
     return layers.Dense(1, activity_regularizer="l2")(features)
 
 
 EXACT = {
     "keras": {},
+    "custom_layer": {"head": lambda features: layers.Dense(1)(Gate()(features))},
     "sample_weights": {"batch": (IDS, LABELS, WEIGHTS)},
     "mean_with_sample_weight": {
         "loss": keras.losses.MeanSquaredError("mean_with_sample_weight"),
@@ -84,9 +94,7 @@ EXACT = {
     },
     "two_outputs": {"head": two_heads, "loss": ["mse", "mae"], "batch": (IDS, (LABELS, LABELS))},
     "own": own_step(lambda e, m, penalty: 0.5 * mean(e, m, penalty)),
-    "where": own_step(
-        lambda e, m, _: ops.sum(ops.where(ops.cast(m, "bool"), e, 0.0)) / ops.sum(m)
-    ),
+    "where": own_step(lambda e, m, _: ops.sum(ops.where(ops.cast(m, "bool"), e, 0.0)) / ops.sum(m)),
     "clipped": own_step(mean, lambda gradients, _: tf.clip_by_global_norm(gradients, 1.0)[0]),
 }
 INEXACT = {

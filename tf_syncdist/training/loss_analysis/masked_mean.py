@@ -15,6 +15,7 @@ from tf_syncdist.training.loss_analysis import linearity, size_rules
 from tf_syncdist.training.loss_analysis.plan import SUMMED, Treatment
 from tf_syncdist.training.loss_analysis.step_trace import StepTrace
 from tf_syncdist.training.loss_analysis.values import Form, TensorValue
+from tf_syncdist.training.tf_internals import subgraphs
 
 ValueOf = Callable[[tf.Tensor], TensorValue]
 
@@ -37,7 +38,7 @@ def find_divisions(trace: StepTrace, value_of: ValueOf) -> list[tf.Operation]:
     The result is empty if the loss has several denominators, or if the rest of the step rules out
     weighting its gradients.
     """
-    if not _has_plain_updates(trace):
+    if not _has_plain_updates(trace) or _has_unknown_gradient(trace):
         return []
     ((loss, _),) = trace.targets.values()
     divisions = [
@@ -48,7 +49,8 @@ def find_divisions(trace: StepTrace, value_of: ValueOf) -> list[tf.Operation]:
     masks = {id(mask): mask for mask in (_summands(op.inputs[1])[-1] for op in divisions)}
     if len(masks) != 1 or any(id(op) not in trace.positions for op in divisions):
         return []
-    return [] if _may_have_gradient(*masks.values(), trace) else divisions
+    (mask,) = masks.values()
+    return [] if _may_have_gradient(mask, trace) else divisions
 
 
 class MaskedMeans:
@@ -144,6 +146,17 @@ def _has_plain_updates(trace: StepTrace) -> bool:
     is_narrow = any(gradient.dtype == tf.float16 for gradient in gradients)
     is_plain = not (is_conditional or communicates or is_narrow or trace.accumulates)
     return is_plain and output_gradient is None
+
+
+def _has_unknown_gradient(trace: StepTrace) -> bool:
+    """Returns whether a custom gradient may be nonlinear, and so need the global denominator."""
+
+    def is_of_silu(op: tf.Operation) -> bool:
+        frames = op.traceback or ()
+        return any(f.name == "swish" and f.filename.endswith("nn_impl.py") for f in frames)
+
+    analyzed = (op for op in subgraphs.operations_in(trace.graph) if id(op) in trace.positions)
+    return any(op.type == "IdentityN" and not is_of_silu(op) for op in analyzed)
 
 
 def _is_count(tensor: tf.Tensor, value_of: ValueOf) -> bool:

@@ -90,8 +90,7 @@ def plan_step(
     if planned.loss_doubt is None or not conditions.may_weight:
         return planned
     divisions = masked_mean.find_divisions(trace, values.value_of)
-    # A custom gradient need not be linear, and would see another scale than in one process.
-    if not divisions or planned.plan.has_custom_gradient:
+    if not divisions:
         return planned
     weighted, values = _plan(trace, constants, conditions, frozenset(map(id, divisions)))
     means = masked_mean.MaskedMeans(trace, values.value_of, divisions)
