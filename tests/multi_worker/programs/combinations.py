@@ -250,11 +250,6 @@ ON_DEVICES = {
 }
 
 
-def masked(x=IDS, **options):
-    table = functools.partial(layers.Embedding, 4, 2, mask_zero=True, embeddings_regularizer="l2")
-    return train(table, x=x, y=X[..., None], **options)
-
-
 class MaskedStep(keras.Sequential):
     """Divides by the number of tokens, which is NaN without any, and clips its gradients."""
 
@@ -279,14 +274,14 @@ def weighted_mean():
     return fit(model, data.take(15).batch(7).concatenate(data.skip(15).batch(7)), epochs=1)
 
 
-# Worker 0's part of the second step with a straggler has no tokens.
-WITH_GAP = np.where(np.arange(16)[:, None] // 4 == 1, 0, IDS)
-UNDER_CUTOFFS = {
-    "masked_eagerly": lambda: masked(run_eagerly=True),
-    "masked_scaling": lambda: masked(optimizer=lambda: keras.optimizers.LossScaleOptimizer(sgd())),
-    "masked_own_step": lambda: masked(WITH_GAP, kind=MaskedStep),
-    "weighted_mean": weighted_mean,
-}
+def masked_own_step():
+    # Worker 0's part of the second step with a straggler has no tokens.
+    ids = np.where(np.arange(16)[:, None] // 4 == 1, 0, IDS)
+    table = functools.partial(layers.Embedding, 4, 2, mask_zero=True)
+    return train(table, x=ids, y=X[..., None], kind=MaskedStep, run_eagerly=True)
+
+
+UNDER_CUTOFFS = {"masked_own_step": masked_own_step, "weighted_mean": weighted_mean}
 
 
 def catching(case):

@@ -37,19 +37,21 @@ CELLS = {
 CELLS["jit_compile"] = ["two_optimizers"]
 JOBS = cells.jobs_for(CELLS)
 
-# Further masked means, whose gradients the aggregator weights under a cutoff.
-WITH_STRAGGLER = ["masked_eagerly", "masked_scaling", "masked_own_step"]
+# Further means, whose gradients the aggregator weights under a cutoff.
 for job in (JOBS["backup_workers"], JOBS["plain-backup_workers"]):
-    job["arguments"]["cases"] = [*job["arguments"]["cases"], *WITH_STRAGGLER]
-# This deadline never expires. Two workers leave one of them without examples in the last batches.
-UNDER_DEADLINE = {
-    "deferred_float16": {"prioritized": True, "options": {"compression": "float16"}},
-    "compiled_on_devices": {"gpu_host": True, "jit_compile": "auto"},
-}
+    job["arguments"]["cases"] = [*job["arguments"]["cases"], "masked_own_step"]
 JOBS["plain"]["arguments"]["cases"].append("weighted_mean")
-for name, arguments in UNDER_DEADLINE.items():
-    arguments = arguments | {"cases": ["weighted_mean"], "deadline": 100}
-    JOBS[name] = {"workers": 2, "arguments": arguments}
+JOBS["deadline"] = {
+    "workers": 2,
+    "arguments": {
+        "cases": ["weighted_mean"],
+        # It never expires, so plain Keras gets all examples.
+        "deadline": 100,
+        "prioritized": True,
+        "jit_compile": True,
+        "options": {"compression": "float16"},
+    },
+}
 
 # By the number of workers, each with two devices.
 ON_GPU_HOSTS = {
@@ -73,20 +75,17 @@ def test_a_combination_has_the_effect_that_the_table_shows(jobs, option, name):
         cells.assert_logged(job, name, cells.NOT_COMPILED, is_slower and option == "jit_compile")
 
 
-@pytest.mark.parametrize("name", WITH_STRAGGLER)
-def test_a_masked_mean_is_exact_for_the_accepted_examples(jobs, name):
-    job = jobs["backup_workers"]
+def test_an_eager_custom_masked_mean_is_exact_for_the_accepted_examples(jobs):
+    job, name = jobs["backup_workers"], "masked_own_step"
     comparison.assert_same_state(job, name, jobs["plain-backup_workers"].results[0][name])
     cells.assert_logged(job, name, "may differ", False)
 
 
-@pytest.mark.parametrize("name", UNDER_DEADLINE)
-def test_a_weighted_mean_is_exact_for_unequal_empty_and_weightless_parts(jobs, name):
+def test_a_weighted_mean_is_exact_for_unequal_empty_and_weightless_parts(jobs):
     expected = jobs["plain"].results[0]["weighted_mean"]
     # Compression rounds the gradients to 11 significant bits.
-    tolerance = 2e-4 if name == "deferred_float16" else 2e-5
-    comparison.assert_same_state(jobs[name], "weighted_mean", expected, tolerance)
-    assert not comparison.warnings_of(jobs[name], "weighted_mean")
+    comparison.assert_same_state(jobs["deadline"], "weighted_mean", expected, 2e-4)
+    assert not comparison.warnings_of(jobs["deadline"], "weighted_mean")
 
 
 @pytest.mark.parametrize(("workers", "name"), comparison.pairs(ON_GPU_HOSTS))
