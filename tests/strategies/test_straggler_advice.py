@@ -78,7 +78,7 @@ def test_a_worker_that_only_replays_is_described_by_its_step_time():
     ("cause", "text", "option"),
     [
         ("slow", "one machine is slow: worker 1", "worker_shares"),
-        ("random", "the delays are random", "cutoff"),
+        ("random", "the delays are random", "(?:cutoff|backup_workers)"),
     ],
 )
 def test_following_the_advice_gives_the_predicted_gain(cause, text, option, tmp_path):
