@@ -328,12 +328,14 @@ class StepTracer:
         tables = []
         for variable in variables:
             own = tf.reduce_max([c.read_value() for c in adapter.components(variable)], 0)
-            tables.append(mine[:, None] * tf.reshape(tf.cast(own, tf.float64), [1, -1]))
-        # With backup workers, some rows are missing and the sum is scaled to make up for them.
-        factors, *tables = self.all_reduce(_SUM, [mine, *tables])
+            own = tf.reshape(tf.cast(own, tf.float64), [1, -1])
+            # Under a cutoff, each slice lacks its own rows, and is scaled to make up for them. So
+            # every value is sent next to a 1, which shows both.
+            tables.append(mine[:, None, None] * tf.stack([own, tf.ones_like(own)], axis=-1))
         maxima = []
-        for variable, table in zip(variables, tables, strict=True):
-            rows = tf.where(factors[:, None] > 0, table / factors[:, None], -np.inf)
+        for variable, table in zip(variables, self.all_reduce(_SUM, tables), strict=True):
+            values, factors = tf.unstack(table, num=2, axis=-1)
+            rows = tf.where(factors > 0, values / factors, -np.inf)
             largest = tf.reshape(tf.reduce_max(rows, 0), variable.shape)
             maxima.append(tf.cast(largest, variable.dtype))
         return maxima
