@@ -1,4 +1,4 @@
-"""Simulates a job's measured updates with backup workers or the learned cutoff. No I/O or clocks."""
+"""Simulates a job's measured updates with a cutoff. No I/O or clocks."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
