@@ -138,11 +138,14 @@ class Leadership(JobPart):
         lifecycle, is_new = self.lifecycle, not self._hello.HasField("snapshot")
         return HostedJob(lifecycle.job_state, lifecycle.has_served, bool(self._streams), is_new)
 
-    def advertised_term(self, job_seed: int) -> tuple[int, bool] | None:
+    def advertised_term(self, job_seed: int | None) -> tuple[int, bool] | None:
         """Returns `(term, is_serving)` for a worker's leader-discovery probe.
 
         `is_serving` is false while this aggregator is still waiting for workers. Returns `None` if
         the worker should not connect to this aggregator. Acquires the lock.
+
+        Args:
+            job_seed: The probing worker's job; 0 if it has joined none, `None` if no worker asks.
         """
         with self._lock:
             lifecycle = self.lifecycle
@@ -150,9 +153,20 @@ class Leadership(JobPart):
                 return None
             if lifecycle.has_served and self.membership.has_quorum:
                 return lifecycle.term, True
+            if job_seed == 0 and self._has_majority_of_workers:
+                # Without a quorum, the job needs this new incarnation, which may be waiting in a
+                # higher term for a job that will never form there.
+                return lifecycle.term, True
             # Workers must find each other before the start, and members their new incarnations.
             is_gathering = self.shard.config.is_coordinator or not lifecycle.has_served
             return (lifecycle.term, False) if is_gathering and self._streams else None
+
+    @property
+    def _has_majority_of_workers(self) -> bool:
+        """Whether this coordinator has a job, and a majority or all but one of its workers."""
+        has_job = self.shard.config.is_coordinator and self.lifecycle.has_served
+        workers = self._hello.num_workers
+        return has_job and len(self._streams) >= min(workers - 1, workers // 2 + 1)
 
     # Admission.
 

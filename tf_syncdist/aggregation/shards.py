@@ -139,7 +139,7 @@ class Shards:
         is_alive = time.monotonic() < known.alive_until
         return f"{slot_taken(worker)} {known.introduction}" if is_alive else ""
 
-    def terms(self, job_seed: int = 0) -> Iterator[tuple[int, int, bool]]:
+    def terms(self, job_seed: int | None = None) -> Iterator[tuple[int, int, bool]]:
         """Yields each hosted shard with workers, its leadership term, and whether it serves."""
         for shard, job in list(self._jobs.items()):
             advertised = job.leadership.advertised_term(job_seed)
