@@ -18,7 +18,8 @@ RANDOM_DELAYS, CUTOFF_COST = "random_delays", "cutoff_cost"
 # The parts of a step's computation that the forward and the backward pass take.
 PASS_FRACTIONS = (1 / 3, 2 / 3)
 _STEPS = 2000
-_PAUSE_STEPS, _PAUSE_PROBABILITY = 10, 0.01
+# Ten steps of a healthy job, which take 0.25 s with their communication.
+_PAUSE_SECONDS, _PAUSE_PROBABILITY = 2.5, 0.01
 _CUTOFF_SYSTEMS = ("default", "backup", "learned")
 
 OPTIONS: dict[str, dict[str, Any]] = {
@@ -177,5 +178,5 @@ def pause_seconds(name: str, seed: int) -> np.ndarray:
     shape = (_STEPS, scenario.workers)
     has_pause = generator.random(shape) < (_PAUSE_PROBABILITY if name == "pauses" else 0)
     position = generator.multinomial(1, np.repeat(PASS_FRACTIONS, layers) / layers, shape)
-    seconds = _PAUSE_STEPS * scenario.step_seconds * has_pause[..., None] * position
+    seconds = _PAUSE_SECONDS * has_pause[..., None] * position
     return seconds.reshape(*shape, len(PASS_FRACTIONS), layers)

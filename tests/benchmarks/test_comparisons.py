@@ -125,8 +125,8 @@ def test_utilization_counts_only_the_hosts_that_are_present():
 
 def test_pauses_are_rare_last_ten_steps_and_fall_into_both_passes():
     pauses = scenarios.pause_seconds("pauses", 0)
-    by_step = pauses.sum(axis=(2, 3)) / scenarios.SCENARIOS["pauses"].step_seconds
-    assert by_step[by_step > 0] == pytest.approx(10)
+    by_step = pauses.sum(axis=(2, 3))
+    assert by_step[by_step > 0] == pytest.approx(10 * 0.25)
     assert np.mean(by_step > 0) == pytest.approx(0.01, abs=0.003)
     assert pauses.any(axis=(0, 1)).all()
     assert np.array_equal(pauses, scenarios.pause_seconds("pauses", 0))
