@@ -154,7 +154,8 @@ class AllReduce(JobPart):
             delivery.check_shares(key, message.worker_shares, worker)
             if not local_sums.admits(worker, key, spec, message.others):
                 return
-            closed = self.cutoffs.adopt(worker, message) if message.HasField("plan") else ()
+            if message.HasField("plan") and (closed := self.cutoffs.adopt(worker, message)):
+                self._after(closed)
             is_first = not local_sums.has_offered(worker, key)
             now, elapsed = self._clock(), message.elapsed_seconds
             receipt = rounds.contribute(
@@ -163,7 +164,7 @@ class AllReduce(JobPart):
             slot = None
             if receipt.verdict is Verdict.ADD:
                 slot = delivery.claim(worker, key, message)
-            self._after(closed + receipt.closed)
+            self._after(receipt.closed)
         if slot is not None and values is not None:
             slot.add(worker, values, in_turn=not in_memory)
             with self._lock:
