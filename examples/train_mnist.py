@@ -190,11 +190,13 @@ def parse_cutoff(text: str | None) -> Any:
 def reject_conflicts() -> None:
     """Raises a usage error if another flag rules out --cutoff or --propagation."""
     has_other_strategy = FLAGS.strategy != "sync_replicas"
+    defers_elastic = FLAGS.min_workers and FLAGS.propagation != "fifo"
     no_gradients = "only sync_replicas aggregates gradients"
     for flag, other, conflicts, reason in (
         ("cutoff", "backup_workers", FLAGS.backup_workers, "that is short for --cutoff=backup:B"),
         ("cutoff", "min_workers", FLAGS.min_workers, "an elastic job uses the whole batch"),
         ("cutoff", "strategy", has_other_strategy, no_gradients),
+        ("propagation", "min_workers", defers_elastic, "an elastic job cannot defer updates"),
         ("propagation", "strategy", has_other_strategy, no_gradients),
     ):
         if FLAGS[flag].value is not None and conflicts:

@@ -173,6 +173,7 @@ def test_flags_reach_the_strategy(
         ("--cutoff=learned --min_workers=2", "combined with --min_workers=2"),
         ("--cutoff=learned --strategy=gossip", "combined with --strategy=gossip"),
         ("--propagation=fifo --strategy=async", "combined with --strategy=async"),
+        ("--propagation=priority --min_workers=1", "combined with --min_workers=1"),
         ("--cutoff=oracle", "expected one of full, backup:B"),
         ("--cutoff=backup", "expected one of full, backup:B"),
         ("--cutoff=backup:x", "expected backup:B"),
