@@ -104,6 +104,7 @@ INEXACT = {
     "two_masks": own_step(lambda e, m, _: mean(e, m) + mean(e, 1 - m)),
     "learned_mask": own_step(lambda e, m, _: mean(e, tf.sigmoid(e))),
     "unmasked_numerator": own_step(lambda e, m, _: tf.reduce_sum(e) / tf.reduce_sum(m)),
+    "epsilon": own_step(lambda e, m, _: tf.reduce_sum(e * m) / (tf.reduce_sum(m) + 1e-7)),
     "batch_size": own_step(lambda e, m, _: tf.reduce_mean(e * m) / tf.reduce_sum(m)),
     "divided_twice": own_step(lambda e, m, _: mean(e, m) / tf.reduce_sum(m)),
     "divided_penalty": own_step(lambda e, m, penalty: mean(e, m) + penalty / tf.reduce_sum(m)),
@@ -128,6 +129,12 @@ def test_any_other_loss_keeps_its_warning(analyze, name):
     plan, warnings = analyze(**INEXACT[name])
     assert not plan.has_denominator
     assert any("needs an all-reduce over the global batch" in text for text in warnings)
+
+
+def test_the_warning_names_what_a_masked_mean_must_not_have(analyze):
+    for name in ("epsilon", "custom_gradient"):
+        _, warnings = analyze(**INEXACT[name])
+        assert any(name in text and '"Masking"' in text for text in warnings), warnings
 
 
 def test_a_nonlinear_log_of_a_masked_mean_warns_only_of_the_log(analyze):

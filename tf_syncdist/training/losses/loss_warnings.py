@@ -7,6 +7,7 @@ import keras
 import tensorflow as tf
 
 import tf_syncdist
+from tf_syncdist.training.loss_analysis.linearity import QUOTIENTS
 from tf_syncdist.training.loss_analysis.values import Doubt, Obstacle
 
 _SEE = 'See "Losses" in docs/keras.md'
@@ -27,6 +28,11 @@ _NOT_RESCALED = (
 _CONSTANT_SIZE = (
     "If the new shape contains the global batch size as a constant, use `keras.ops.shape(x)[0]` "
     "instead: each worker has only a part of the global batch"
+)
+_MASKED_MEAN = (
+    "Under a cutoff, a masked mean is exact only with a single denominator without an epsilon, and "
+    "without other per-example terms, gradient accumulation, low-rank compression or "
+    '`tf.custom_gradient`. A summed loss is exact; see "Masking" in docs/keras.md'
 )
 OWN_SHAPES = (
     "with `whole_batches=True`, each worker pads its own batches, so their labels cannot be "
@@ -89,6 +95,9 @@ def inexact_loss(doubt: Doubt, why_not_gathered: str, may_all_reduce: bool) -> s
         why_not_gathered = _NOT_RESCALED
     may_be_constant = doubt.op.type == "Reshape" and doubt.obstacle is Obstacle.MIXES_EXAMPLES
     advice = f"{_CONSTANT_SIZE}. {_SEE}" if may_be_constant else _SEE
+    may_be_masked = doubt.op.type in QUOTIENTS and doubt.obstacle is Obstacle.NEEDS_ALL_REDUCE
+    if may_be_masked and not may_all_reduce:
+        advice = f"{_MASKED_MEAN}. {_SEE}"
     return (
         f"the loss may differ from that of one process: {describe(doubt)}. Each worker computes "
         f"that operation on its own examples, because {why_not_gathered}. {advice}"
