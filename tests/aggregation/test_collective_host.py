@@ -9,7 +9,7 @@ import pytest
 from tf_syncdist.aggregation.coordination.collective_host import CollectiveHost
 from tf_syncdist.aggregation.coordination.combined_parts import CombinedParts
 from tf_syncdist.aggregation.rounds.rounds import RoundError, Rounds
-from tf_syncdist.cutoff import BackupWorkers, FullSync
+from tf_syncdist.cutoff import BackupWorkers, FullSync, LearnedCutoff, Plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.collectives import result_store
 from tf_syncdist.transport.collectives.description import Collective, Yields
@@ -32,7 +32,7 @@ class Job:
         self.settled = self.counted = frozenset(self.needed)
         rounds = Rounds(num_workers, policy or FullSync())
         rounds.begun, rounds.roster = lambda worker: self.steps[worker], self
-        shard = shard_with(rounds)
+        self.rounds, shard = rounds, shard_with(rounds)
         self._streams, self.host, self.quorum = shard.streams, CollectiveHost(shard), rounds.quorum
 
     def send(self, worker, collective, has_data=True, size=3, layout=5, sent_bytes=None):
@@ -68,6 +68,14 @@ def test_the_cutoff_excludes_a_late_worker_which_still_gets_the_result(order):
     assert job.arrive(order[0], METRICS) == []
     assert job.arrive(order[1], METRICS) == [set(order[:2])]
     assert job.send(order[2], METRICS) and job.close() == []
+
+
+@pytest.mark.parametrize(("stalled", "closed"), [(set(), []), ({1}, [{0, 2}])])
+def test_the_learned_cutoff_does_not_wait_for_a_stalled_worker(stalled, closed):
+    job = Job(3, LearnedCutoff())
+    job.rounds.plan, job.rounds.stalled = Plan(3, 1.0, "", limit_seconds=1.5), stalled
+    assert job.arrive(0, METRICS) == []
+    assert job.arrive(2, METRICS) == closed
 
 
 def test_workers_without_data_wait_for_one_that_may_have_some():

@@ -137,11 +137,12 @@ class CollectiveHost(JobPart):
             if not break_deadlock([self._open[k].arrivals for k in by_index], job, in_first_step):
                 return
 
-    def _cutoff(self, opened_at: float, arrived: int, possible: int) -> Decision:
+    def _cutoff(self, opened_at: float, arrived: int, awaited: set[int]) -> Decision:
         rounds = self._rounds
         now, plan = self._clock(), rounds.last_plan
-        view = SliceView(now, opened_at, arrived, possible, rounds.num_workers, plan)
-        return rounds.cutoff.decide(view)
+        view = SliceView(now, opened_at, arrived, arrived + len(awaited), rounds.num_workers, plan)
+        # A round's time limit says nothing about callbacks, but a stalled worker has exceeded it.
+        return rounds.cutoff.decide(view._replace(stalled=len(awaited & rounds.stalled)))
 
     def _has_later(self, key: Key) -> bool:
         name, index = key

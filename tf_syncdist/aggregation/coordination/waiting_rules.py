@@ -17,7 +17,7 @@ class JobProgress(NamedTuple):
         needed: Those of them that are not catching up.
         steps_begun: Returns how many steps a worker has begun.
         cutoff: Applies the straggler policy to the time of the first data, the number of workers
-            that have arrived, and the number that can arrive in all.
+            that have arrived, and the workers that are still awaited.
         is_paused: Whether training waits until `min_workers` workers are live again.
     """
 
@@ -25,7 +25,7 @@ class JobProgress(NamedTuple):
     live: frozenset[int]
     needed: frozenset[int]
     steps_begun: Callable[[int], int]
-    cutoff: Callable[[float, int, int], Decision]
+    cutoff: Callable[[float, int, set[int]], Decision]
     is_paused: bool = False
 
 
@@ -76,8 +76,7 @@ class Arrivals:
         if wait_for == pb.WAIT_FOR_CUTOFF or (
             wait_for == pb.WAIT_FOR_CUTOFF_AND_WORKER_0 and 0 not in awaited
         ):
-            arrived = len(self.arrived)
-            return job.cutoff(self.first_data_at, arrived, arrived + len(awaited))
+            return job.cutoff(self.first_data_at, len(self.arrived), awaited)
         return Decision(False, None, "a required worker is missing")
 
     def _absent(self, job: JobProgress) -> set[int]:

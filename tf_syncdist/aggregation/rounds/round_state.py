@@ -127,6 +127,7 @@ class RoundState:
         runs_over: How many runs have been done by some worker; runs end in order.
         runs_announced: How many of them workers have been told to be over.
         last_contributors: The workers that were in all slices of the last completed step.
+        stalled: The workers that were late for the last round, and have sent nothing since.
         kept_from: The first run whose results are kept.
         kept_bytes: Size of all results that are kept, runs in progress included.
         exchanges: How many exchanges each run had that is over and kept.
@@ -168,8 +169,7 @@ class RoundState:
         self._elastic = elastic
         # The last run that was over when a worker wanted one more exchange in it.
         self._too_short: int | None = None
-        # The workers that were late for the last round, and have sent nothing since it ended.
-        self._stalled: set[int] = set()
+        self.stalled: set[int] = set()
         self._runs: dict[int, Run] = {}
         self.runs_over = 0
         self.runs_announced = 0
