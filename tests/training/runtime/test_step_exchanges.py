@@ -2,7 +2,6 @@
 
 import types
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 import pytest
@@ -24,7 +23,7 @@ class Session:
     def exchanges_of(self, run: int) -> None:
         """No run is over."""
 
-    def send(self, run: int, exchange: int, way: Any, arrays: Any, buckets: Any) -> None:
+    def send(self, run, exchange, way, arrays, buckets, weight) -> None:
         tensors = [tensor for bucket in buckets for tensor in bucket.tensors]
         self.sent += [(exchange, tensor) for tensor in tensors if tensor in arrays]
 
@@ -63,7 +62,7 @@ def test_by_default_values_are_sent_unseen() -> None:
     session = Session()
     exchanges = begun(session, "pass")
     exchange(exchanges, [np.nan])
-    assert session.sent == [(0, 0)] and not exchanges.late
+    assert session.sent == [(0, 0)] and exchanges.ended.used_fraction == 1
     assert not exchanges.looks and not exchanges.nonfinite_rounds
 
 
@@ -76,7 +75,8 @@ def test_rounds_that_are_not_finite_are_counted_once_and_kept_back() -> None:
         for value in values:
             exchange(exchanges, [value])
         assert session.sent == [(n, 0) for n, value in enumerate(values) if value == 1]
-        assert exchanges.nonfinite is exchanges.late is (run != 1)
+        assert exchanges.nonfinite is (run != 1)
+        assert exchanges.ended.used_fraction == (run == 1)
     assert exchanges.nonfinite_rounds == 2
 
 
