@@ -65,10 +65,13 @@ def train_ahead(
     assert len({w.bytes for w in (*quick, *slow)}) == 1
 
 
-def wait_for_plan(service: object, first: int = 0) -> None:
+def wait_for_plan(service: object, worker: object, first: int = 0) -> None:
     """Waits until there is a plan for the run in progress, if it is not before a given one."""
     rounds = service.servers[0].job._rounds  # noqa: SLF001
     service.until(lambda: rounds.runs_over < first or rounds.plan is not None)
+    if len(service.servers) > 1 and worker.controller.run >= first:
+        # The other shards get the plan from the workers.
+        service.until(lambda: worker.session.exchanges._cutoff_plan is not None)
 
 
 def in_time(service: object, shard: int, runs: int) -> list[int]:
@@ -113,7 +116,7 @@ def test_all_shards_close_as_the_first_one_plans(
     began = time.monotonic()
     # The first round is waited for, as nothing is planned for it.
     train_ahead(
-        service, workers[:2], workers[2:], 15, lambda _: wait_for_plan(service, first=1), first=1
+        service, workers[:2], workers[2:], 15, lambda w: wait_for_plan(service, w, 1), first=1
     )
     took = time.monotonic() - began
     for shard in range(shards):
