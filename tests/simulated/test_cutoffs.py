@@ -100,6 +100,7 @@ def test_the_report_counts_a_worker_by_its_used_slices(by_layers):
 # acknowledged a step whose results it lacked, and so let the chief save a step that was recomputed.
 # In 673, a recovering shard reported the results of a step as lost, although it had no slice in it.
 # In 396, a restarted worker never found the coordinator, which had no quorum without it.
-@pytest.mark.parametrize("seed", [*range(6), 179, 396, 397, 521, 673])
+# In 7131, a lagging worker mixed the results of a lost coordinator with its successor's.
+@pytest.mark.parametrize("seed", [*range(6), 179, 396, 397, 521, 673, 7131])
 def test_jobs_survive_partitions_and_failovers(seed):
     assert not run_with_cutoff(seed).wrong
