@@ -1,6 +1,6 @@
 """Derives a round's time limit from predicted step times, and applies it. No I/O or clocks.
 
-A count cannot hide a delay that nobody has predicted. So a slice also closes with fewer
+A planned count hides only the delays that the planner predicted. So a slice also closes with fewer
 contributions, once the round has lasted longer than both of these times:
 
 * The *limit*, which maximizes the expected throughput over the predicted rounds.

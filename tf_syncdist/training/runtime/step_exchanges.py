@@ -114,7 +114,7 @@ class RunExchanges:
 
     @property
     def ended(self) -> StepEnd:
-        """What became of this worker's values, as far as their results have been received."""
+        """Summarizes the step. Its used fraction covers only the results received so far."""
         is_replay = self.count > 0 and not self.gives
         if is_replay or self._has_withheld:
             used_fraction = 0.0

@@ -6,7 +6,7 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 
 class StepEnd(NamedTuple):
-    """What became of a worker's values in one step.
+    """Summarizes how the all-reduces of one step used a worker's values.
 
     Attributes:
         all_reduces: The number of the step's all-reduces.
