@@ -1,7 +1,7 @@
 """Runs the tests with other versions of TensorFlow and Keras than those that are installed.
 
     python -m tests.matrix
-    python -m tests.matrix --pairs=2.23.0:3.17.0 -- -x tests/training/step
+    python -m tests.matrix --pairs=2.23.0:3.17.0 -- -x tests/step
 
 Each pair of versions gets a fresh virtual environment of the running Python, with a copy of this
 checkout installed as a user would do it. By default the pairs are the oldest and the newest

@@ -12,13 +12,25 @@ ROOT = Path(__file__).parents[1]
 PACKAGE = Path(tf_syncdist.__file__).parent
 WRITTEN = [path for path in PACKAGE.rglob("*.py") if path.parent.name != "proto"]
 
+# The subpackages that run in a worker, from the top to the bottom.
+WORKER_PACKAGES = (
+    "strategies",
+    "keras_hooks",
+    "checkpoints",
+    "worker",
+    "step",
+    "loss_weighting",
+    "data",
+    "tf_internals",
+)
+
 # From the top to the bottom; a room uses only those that stand further down.
 FLOORS = [
     {"cli", "docs", "launch", "verify", "simulate", "aggregator", "train_cutoff", "callbacks"},
     {"verification"},
-    {"status", "functions"},
-    {"strategies"},
-    {"simulation", "training"},
+    {"status"},
+    *({name} for name in WORKER_PACKAGES[:-1]),
+    {"simulation", WORKER_PACKAGES[-1]},
     {"aggregation"},
     {"transport"},
     {"control"},
@@ -79,7 +91,7 @@ def test_the_list_of_files_without_checked_types_only_shrinks() -> None:
 
 def test_no_modules_of_a_worker_import_each_other_in_a_circle() -> None:
     """Imports that only the type checker makes count as well."""
-    modules = [path for path in WRITTEN if room(path) in ("strategies", "training")]
+    modules = [path for path in WRITTEN if room(path) in WORKER_PACKAGES]
     graphlib.TopologicalSorter({path: imported(path) for path in modules}).prepare()
 
 
@@ -97,7 +109,7 @@ def test_only_the_strategies_use_their_private_attributes() -> None:
 
 
 def test_the_runtime_does_not_import_tensorflow() -> None:
-    reached, left = set(), set((PACKAGE / "training" / "runtime").glob("*.py"))
+    reached, left = set(), set((PACKAGE / "step" / "runtime").glob("*.py"))
     while left:
         reached |= left
         left = {used for path in left for used in imported(path)} - reached
@@ -111,7 +123,7 @@ def test_verification_uses_none_of_the_code_that_it_checks() -> None:
     while left:
         reached |= left
         left = {used for path in left for used in imported(path)} - reached
-    checked = {path.name for path in reached if room(path) in ("training", "strategies")}
+    checked = {path.name for path in reached if room(path) in WORKER_PACKAGES}
     assert checked == {"early_adapter.py"}
 
 

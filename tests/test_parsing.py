@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from tf_syncdist import parsing
+from tf_syncdist.checkpoints import state_tree
+from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.cutoff import files
 from tf_syncdist.simulation import microbatches
-from tf_syncdist.training.checkpoints import state_tree
-from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 
 
 @contextlib.contextmanager

@@ -84,4 +84,4 @@ def test_nothing_but_run_unpickles() -> None:
     # `run` exchanges functions and results with the user's own workers, through files and ssh.
     assert found == [("serialization.py", "cloudpickle")]
     users = [p for p in code.rglob("*.py") if re.search(r"import .*serialization", p.read_text())]
-    assert {path.parent.name for path in users} == {"functions"}
+    assert {path.parent.name for path in users} == {"run_function"}

@@ -12,6 +12,7 @@ import pytest
 
 from . import selection
 from .multi_worker import worker_slots
+from .test_layout import WORKER_PACKAGES
 
 ROOT = Path(__file__).parents[1]
 TESTS = ROOT / "tests"
@@ -20,22 +21,22 @@ TESTS = ROOT / "tests"
 @pytest.mark.parametrize(
     "changed, selected, not_selected",
     [
-        ("tf_syncdist/training/step/update.py", "training/step/test_models.py", "cutoff"),
-        ("tf_syncdist/training/data/order/shuffles.py", "training/data/test_inputs.py", "cluster"),
+        ("tf_syncdist/step/update.py", "step/test_models.py", "cutoff"),
+        ("tf_syncdist/data/order/shuffles.py", "data/test_inputs.py", "cluster"),
         ("tf_syncdist/launch.py", "cluster/test_restarted_fit.py", "cutoff"),
-        ("tests/multi_worker/programs/models.py", "training/step/test_models.py", "cluster"),
-        ("tests/training/data/dividing.py", "training/data/test_sharding.py", "training/step"),
+        ("tests/multi_worker/programs/models.py", "step/test_models.py", "cluster"),
+        ("tests/data/dividing.py", "data/test_sharding.py", "step"),
         ("tf_syncdist/launch.py", "cluster/test_launcher.py", "cutoff"),
         ("protos/tf_syncdist.proto", "transport/test_service_fuzz.py", "examples"),
         ("tf_syncdist/proto/tf_syncdist_pb2.py", "transport/test_service_fuzz.py", "examples"),
-        ("tests/certificates/p384.pem", "transport/test_credentials.py", "training"),
-        ("benchmarks/startup/jobs.py", "commands/test_commands.py", "training"),
-        ("examples/kubernetes/job.yaml", "platforms/test_kubernetes.py", "training"),
-        ("examples/train_mnist.py", "platforms/test_slurm.py", "training"),
-        ("docs/tutorial.md", "cluster/test_tutorial.py", "training"),
-        ("docs/search.md", "examples/test_search.py", "training"),
-        ("docs/input.md", "commands/test_commands.py", "training"),
-        ("examples/train_mnist.py", "examples/test_examples.py", "training"),
+        ("tests/certificates/p384.pem", "transport/test_credentials.py", "step"),
+        ("benchmarks/startup/jobs.py", "commands/test_commands.py", "step"),
+        ("examples/kubernetes/job.yaml", "platforms/test_kubernetes.py", "step"),
+        ("examples/train_mnist.py", "platforms/test_slurm.py", "step"),
+        ("docs/tutorial.md", "cluster/test_tutorial.py", "step"),
+        ("docs/search.md", "examples/test_search.py", "step"),
+        ("docs/input.md", "commands/test_commands.py", "step"),
+        ("examples/train_mnist.py", "examples/test_examples.py", "step"),
     ],
 )
 def test_a_path_selects_its_tests_only(changed, selected, not_selected):
@@ -48,11 +49,11 @@ def test_a_new_package_without_tests_selects_none():
     assert not selection.tests_for(ROOT, ["tf_syncdist/untested/module.py"])
 
 
-def test_every_subpackage_of_training_has_a_folder_of_tests():
-    packages = [path.parent for path in (ROOT / "tf_syncdist/training").glob("*/__init__.py")]
-    assert [
-        p.name for p in packages if not list((TESTS / "training" / p.name).glob("test_*"))
-    ] == []
+@pytest.mark.parametrize("name", WORKER_PACKAGES)
+def test_a_change_in_any_folder_of_a_worker_selects_tests(name):
+    for path in (ROOT / "tf_syncdist" / name).rglob("__init__.py"):
+        selected = selection.tests_for(ROOT, [str(path.relative_to(ROOT))])
+        assert any(test.is_relative_to(TESTS / name) for test in selected), path
 
 
 def test_the_summary_lists_changed_paths_that_select_no_tests(tmp_path, git):

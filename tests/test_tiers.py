@@ -17,13 +17,13 @@ ROOT = Path(__file__).parents[1]
     ("group", "cpu_seconds", "tier"),
     [
         ("tests/test_new.py", None, "launch"),
-        ("tests/training/new/test_new.py", None, "steps"),
-        ("tests/training/data/new/test_new.py", None, "data"),
+        ("tests/step/new/test_new.py", None, "steps"),
+        ("tests/data/new/test_new.py", None, "data"),
         ("tests/gpu/test_new.py", 100, "strategies"),
         ("tests/gpu/test_new.py", 1, "gate"),
         ("tests/gpu/test_new.py slow", 1, "strategies"),
         ("tests/faults/test_workers.py", 100, "gate"),
-        ("tests/training/checkpoints/test_s3.py", 1, "data"),
+        ("tests/checkpoints/test_s3.py", 1, "data"),
     ],
 )
 def test_the_tier_of_a_group(group, cpu_seconds, tier):
@@ -42,7 +42,7 @@ def test_each_listed_folder_exists_and_is_in_one_part():
     ("paths", "part"),
     [
         (["tf_syncdist/cli.py", "tf_syncdist/transport/a.py", "tests/gpu/a.py"], "strategies"),
-        (["tests/training/data/a.py", "tests/training/step/a.py"], "steps"),
+        (["tests/data/a.py", "tests/step/a.py"], "steps"),
         (["benchmarks/gpu/a.py"], "launch"),
         (["README.md", "tests/durations.json", "tests/multi_worker/programs/a.py"], None),
     ],
@@ -53,7 +53,7 @@ def test_the_most_touched_part(paths, part):
 
 @pytest.mark.parametrize(("depth", "part"), [(3, "steps"), (2, "data"), (1, None)])
 def test_a_shallow_detached_clone_uses_the_history_that_it_has(tmp_path, git, depth, part):
-    for folder, count in (("cluster", 3), ("training/step", 2), ("training/data", 1)):
+    for folder, count in (("cluster", 3), ("step", 2), ("data", 1)):
         (tmp_path / "tests" / folder).mkdir(parents=True)
         for number in range(count):
             (tmp_path / "tests" / folder / f"{number}.py").touch()

@@ -15,7 +15,17 @@ GATE = "gate"
 # The folders of tests/ in each part. A file belongs to the innermost folder that is listed.
 PARTS = {
     "launch": (".",),
-    "steps": ("training",),
+    "steps": (
+        "capabilities",
+        "keras_hooks",
+        "loss_weighting",
+        "step",
+        "strategies/inference",
+        "strategies/runners",
+        "tf_internals",
+        "worker/evaluation",
+        "worker/metrics",
+    ),
     "strategies": (
         "aggregation",
         "control",
@@ -26,23 +36,12 @@ PARTS = {
         "propagation",
         "simulated",
         "simulation",
+        "step/compression",
+        "step/elastic",
         "strategies",
-        "training/compression",
-        "training/elastic",
-        "training/model_mixing",
         "transport",
     ),
-    "data": (
-        "training/balancing",
-        "training/checkpoints",
-        "training/data",
-        "training/fingerprints",
-        "training/job",
-        "training/results",
-        "training/runtime",
-        "training/saving",
-        "training/tf_internals/datasets",
-    ),
+    "data": ("checkpoints", "data", "step/runtime", "tf_internals/datasets", "worker"),
 }
 _PART_OF_FOLDER = {folder: part for part, folders in PARTS.items() for folder in folders}
 # A push usually has several commits, and CI does not know how many.
@@ -57,30 +56,30 @@ _IN_GATE = (
     "tests/simulated/test_regressions.py",
     # Compatibility with released versions.
     "tests/test_released_api.py",
-    "tests/training/checkpoints/test_released_checkpoints.py",
+    "tests/checkpoints/test_released_checkpoints.py",
     "tests/cutoff/test_models.py",
     "tests/cutoff/test_traces.py",
     # A real job for each of the main features: one process's result, fault tolerance, stragglers,
     # elastic training, preemption, and launching over ssh and from a notebook.
-    "tests/training/losses/test_losses.py",
-    "tests/training/step/test_drawn_programs.py",
-    "tests/training/job/test_failures.py",
+    "tests/loss_weighting/test_losses.py",
+    "tests/step/test_drawn_programs.py",
+    "tests/worker/test_failures.py",
     "tests/cluster/test_restarted_fit.py",
     "tests/faults/test_workers.py",
     "tests/strategies/test_stragglers.py",
-    "tests/training/elastic/test_elastic.py",
-    "tests/training/checkpoints/test_preemption.py",
+    "tests/step/elastic/test_elastic.py",
+    "tests/checkpoints/test_preemption.py",
     "tests/cluster/test_fault_table.py",
-    "tests/functions/test_notebook.py",
+    "tests/cluster/run_function/test_notebook.py",
     # All strategies with the defaults for GPUs.
     "tests/gpu/test_every_strategy.py",
 )
 # These stay out of the gate, because .ci/run installs optional libraries only for their parts.
 _NEED_EXTRAS = (
     "tests/examples/test_ray.py",
-    "tests/training/checkpoints/test_s3.py",
-    "tests/training/data/test_whole_batches.py",
-    "tests/training/keras_hooks/test_legacy_keras.py",
+    "tests/checkpoints/test_s3.py",
+    "tests/data/test_whole_batches.py",
+    "tests/keras_hooks/test_legacy_keras.py",
 )
 
 

@@ -15,16 +15,16 @@ from tf_syncdist.observability.lines import configure_logger as _configure_logge
 
 if TYPE_CHECKING:
     from tf_syncdist import callbacks, cutoff, errors, propagation
-    from tf_syncdist.functions.caller import run
+    from tf_syncdist.cluster.run_function.caller import run
+    from tf_syncdist.loss_weighting.whole_batch import gather_batch
+    from tf_syncdist.step.compression.settings import LowRankCompression
     from tf_syncdist.strategies.async_parameter_server import AsyncStrategy
     from tf_syncdist.strategies.elastic_averaging import ElasticAveragingStrategy
     from tf_syncdist.strategies.gossip import GossipStrategy
     from tf_syncdist.strategies.model_averaging import ModelAveragingStrategy
     from tf_syncdist.strategies.resumable_loop import ResumableLoop
     from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
-    from tf_syncdist.training.compression.settings import LowRankCompression
-    from tf_syncdist.training.losses.whole_batch import gather_batch
-    from tf_syncdist.training.tf_internals.variables import variables_sha256
+    from tf_syncdist.tf_internals.variables import variables_sha256
 
 __version__ = "0.4.0"
 
@@ -49,13 +49,13 @@ _HOMES = {
     "AsyncStrategy": "tf_syncdist.strategies.async_parameter_server",
     "ElasticAveragingStrategy": "tf_syncdist.strategies.elastic_averaging",
     "GossipStrategy": "tf_syncdist.strategies.gossip",
-    "LowRankCompression": "tf_syncdist.training.compression.settings",
+    "LowRankCompression": "tf_syncdist.step.compression.settings",
     "ModelAveragingStrategy": "tf_syncdist.strategies.model_averaging",
     "ResumableLoop": "tf_syncdist.strategies.resumable_loop",
     "SyncReplicasStrategy": "tf_syncdist.strategies.sync_replicas",
-    "gather_batch": "tf_syncdist.training.losses.whole_batch",
-    "run": "tf_syncdist.functions.caller",
-    "variables_sha256": "tf_syncdist.training.tf_internals.variables",
+    "gather_batch": "tf_syncdist.loss_weighting.whole_batch",
+    "run": "tf_syncdist.cluster.run_function.caller",
+    "variables_sha256": "tf_syncdist.tf_internals.variables",
 }
 
 
@@ -72,7 +72,7 @@ def __dir__() -> list[str]:
 
 
 def _eager_generator() -> _common_seed.PythonGenerator:
-    from tf_syncdist.training.tf_internals.datasets.eager_seeds import EagerGenerator
+    from tf_syncdist.tf_internals.datasets.eager_seeds import EagerGenerator
 
     return EagerGenerator()
 

@@ -5,13 +5,13 @@ import time
 
 import keras
 
+from tf_syncdist.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
+from tf_syncdist.checkpoints.storage.locations import storage_at
+from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.errors import SyncDistError
+from tf_syncdist.keras_hooks.fit_hooks import hooks_of
+from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
 from tf_syncdist.observability.reports import Report, epoch_numbers
-from tf_syncdist.training.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
-from tf_syncdist.training.checkpoints.storage.locations import storage_at
-from tf_syncdist.training.checkpoints.trainee import Setting
-from tf_syncdist.training.keras_hooks.fit_hooks import hooks_of
-from tf_syncdist.training.keras_hooks.resumable_fit import BackupCallback, ResumableFit
 
 __all__ = ["BackupAndRestore", "JobReport"]
 

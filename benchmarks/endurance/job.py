@@ -17,7 +17,7 @@ from tf_syncdist import cutoff
 from tf_syncdist.cluster import service_process
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
-from tf_syncdist.training.runtime.controller import RunController
+from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.transport.wire.credentials import Credentials
 

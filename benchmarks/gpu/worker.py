@@ -17,8 +17,8 @@ from absl import app, flags
 import tf_syncdist
 from benchmarks.common import fit_models
 from benchmarks.gpu import copies as gpu_copies
-from tf_syncdist.training.keras_hooks import compiled_steps
-from tf_syncdist.training.tf_internals import adapter, devices
+from tf_syncdist.keras_hooks import compiled_steps
+from tf_syncdist.tf_internals import adapter, devices
 
 _LOGICAL_DEVICES = flags.DEFINE_integer("logical_devices", 0, "CPU devices that stand for GPUs.")
 _MODEL = flags.DEFINE_string("model", "ResNet50", "The timed model.")

@@ -67,7 +67,7 @@ def _use_fused_updates() -> None:
     import keras
     import tensorflow as tf
 
-    from tf_syncdist.training.step import fused_updates
+    from tf_syncdist.step import fused_updates
 
     keras_update = keras.optimizers.Optimizer._distributed_tf_update_step
 

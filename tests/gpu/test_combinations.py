@@ -2,8 +2,8 @@
 
 import pytest
 
+from ..capabilities import cells
 from ..multi_worker.harness import Jobs
-from ..training.capabilities import cells
 from .gpu_jobs import on_gpus
 
 JOBS = {

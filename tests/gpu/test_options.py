@@ -2,11 +2,10 @@
 
 import pytest
 
-from tf_syncdist.training.capabilities.combinations import FEATURES, Effect
-
+from ..capabilities import cells
+from ..capabilities.combinations import FEATURES, Effect
 from ..multi_worker import comparison
 from ..multi_worker.harness import Jobs
-from ..training.capabilities import cells
 from .gpu_jobs import on_gpus
 
 pytestmark = pytest.mark.slow

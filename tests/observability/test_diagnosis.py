@@ -9,7 +9,7 @@ import pytest
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_workers
 from tf_syncdist.observability.reports import Report, WorkerReport, notable_input_share
 from tf_syncdist.simulation.straggler_remedies import best_backup_workers, with_backup_workers
-from tf_syncdist.training.runtime.input_passes import InputTimes
+from tf_syncdist.step.runtime.input_passes import InputTimes
 
 
 def stalled(stalls, speeds=1.0, seconds=5.0):

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tf_syncdist.training.job.membership import say
+from tf_syncdist.worker.membership import say
 
 _LINE = "tf_syncdist: 5 %s late\n"
 _SCRIPT = """
@@ -17,7 +17,7 @@ logger = logging.getLogger("tf_syncdist")
 {before}
 import tf_syncdist
 {after}
-from tf_syncdist.training.job.membership import say
+from tf_syncdist.worker.membership import say
 logger.info("detail")
 say("5 %s late")
 """

@@ -8,7 +8,7 @@ import pytest
 
 from tf_syncdist.propagation.policies import AutoPropagation, cutter, serialize
 from tf_syncdist.propagation.slices import TensorSpec
-from tf_syncdist.training.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import Mode, RunController
 
 from ..transport.conftest import Service, Site, Store
 

@@ -8,13 +8,13 @@ import numpy as np
 
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.job.fit_lifecycle import StartKind
-from tf_syncdist.training.job.interrupted_steps import OwnVariables
-from tf_syncdist.training.job.sync_lifecycle import SyncLifecycle
-from tf_syncdist.training.runtime.controller import Mode
-from tf_syncdist.training.runtime.weight_vote import Ballot
+from tf_syncdist.step.runtime.controller import Mode
+from tf_syncdist.step.runtime.weight_vote import Ballot
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.collectives.reductions import Combination
+from tf_syncdist.worker.fit_lifecycle import StartKind
+from tf_syncdist.worker.interrupted_steps import OwnVariables
+from tf_syncdist.worker.sync_lifecycle import SyncLifecycle
 
 from .hosts import Host
 from .job import Job, Settings

@@ -21,7 +21,7 @@ from tf_syncdist.control.shard_config import MAX_SHARDS
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import Mode, RunController
 from tf_syncdist.transport.connection import scout
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.wire import messages

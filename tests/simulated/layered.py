@@ -8,7 +8,7 @@ import numpy as np
 from tf_syncdist.propagation.queue import IN_ORDER
 from tf_syncdist.propagation.schedule_choice import ScheduleChange
 from tf_syncdist.propagation.slices import TensorSpec, plan, with_priorities
-from tf_syncdist.training.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import Mode, RunController
 
 from .program import Program
 

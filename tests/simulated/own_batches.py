@@ -6,7 +6,7 @@ python -m tests.simulated.own_batches FIRST COUNT
 import random
 import sys
 
-from tf_syncdist.training.data.sources.step_sizes import StepSizes
+from tf_syncdist.data.sources.step_sizes import StepSizes
 
 from .faults import KINDS
 from .job import Job, Settings

@@ -8,18 +8,18 @@ import random
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.checkpoints.backup_roster import SavePlan
-from tf_syncdist.training.checkpoints.backup_schedule import SIGNAL_SKEW_SECONDS, BackupOptions
-from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
-from tf_syncdist.training.checkpoints.checkpoint_team import SAVING
-from tf_syncdist.training.checkpoints.save_effects import (
+from tf_syncdist.checkpoints.backup_roster import SavePlan
+from tf_syncdist.checkpoints.backup_schedule import SIGNAL_SKEW_SECONDS, BackupOptions
+from tf_syncdist.checkpoints.checkpoint import Checkpoint
+from tf_syncdist.checkpoints.checkpoint_team import SAVING
+from tf_syncdist.checkpoints.save_effects import (
     SaveEffects,
     SavePoint,
     SnapshotRequest,
     Taken,
 )
-from tf_syncdist.training.checkpoints.save_machine import SaveMachine, SavePolicy
+from tf_syncdist.checkpoints.save_machine import SaveMachine, SavePolicy
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 from .fits import FitProgram
 from .hosts import Host

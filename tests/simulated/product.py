@@ -11,8 +11,7 @@ from tf_syncdist.aggregation.adaptive_cutoff import planner_thread
 from tf_syncdist.aggregation.reduce import slice_sums
 from tf_syncdist.aggregation.workers import job_lock, outbox, part
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.job import failures
-from tf_syncdist.training.runtime import input_passes, step_exchanges
+from tf_syncdist.step.runtime import input_passes, step_exchanges
 from tf_syncdist.transport.connection import discovery, heartbeat, scout, slot_request
 from tf_syncdist.transport.session import (
     exchanges,
@@ -24,6 +23,7 @@ from tf_syncdist.transport.session import (
     state_transfer,
 )
 from tf_syncdist.transport.session import shares as session_shares
+from tf_syncdist.worker import failures
 
 from .network import Network
 from .world import Pool, World

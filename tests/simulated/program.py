@@ -7,15 +7,15 @@ from typing import Any
 
 import numpy as np
 
+from tf_syncdist.data.batch_chooser import BatchChooser, Choice
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
-from tf_syncdist.training.elastic.elastic_controller import ElasticController
-from tf_syncdist.training.evaluation.shard_exchange import SHARDS, ShardExchange
-from tf_syncdist.training.runtime.batch_chooser import BatchChooser, Choice
-from tf_syncdist.training.runtime.controller import Mode, RunController
+from tf_syncdist.step.elastic.elastic_controller import ElasticController
+from tf_syncdist.step.runtime.controller import Mode, RunController
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.transport.session.session import Session
+from tf_syncdist.worker.evaluation.shard_exchange import SHARDS, ShardExchange
 
 # Each slice begins with a number that tells whose gradients are in a sum, and how often.
 _SLICE_ELEMENTS = 4

@@ -12,10 +12,10 @@ import pytest
 
 from tf_syncdist.errors import CollectiveError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.job.script_collectives import ScriptCollectives, ScriptPhase
 from tf_syncdist.transport.collectives import chunks, result_store
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.collectives.reductions import Combination
+from tf_syncdist.worker.script_collectives import ScriptCollectives, ScriptPhase
 
 from .fits import FitHost, FitJob
 from .job import Settings

@@ -4,9 +4,9 @@ import pytest
 
 from tf_syncdist.errors import RemoteError, ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.job import fatal_errors
-from tf_syncdist.training.job.fatal_errors import FIRST_STEPS, WorkerFailure
 from tf_syncdist.transport.collectives.description import Collective, Yields
+from tf_syncdist.worker import fatal_errors
+from tf_syncdist.worker.fatal_errors import FIRST_STEPS, WorkerFailure
 
 from .fits import STEPS, CallbackError, FitHost, FitJob
 from .job import Settings

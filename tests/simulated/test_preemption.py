@@ -2,7 +2,7 @@
 
 import pytest
 
-from tf_syncdist.training.checkpoints.backup_schedule import BackupSchedule
+from tf_syncdist.checkpoints.backup_schedule import BackupSchedule
 
 from .preemption import EPOCHS, STEPS, PreemptedJob, Saved, Scenario, drawn_scenario
 

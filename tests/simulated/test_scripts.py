@@ -10,11 +10,11 @@ import itertools
 import numpy as np
 import pytest
 
+from tf_syncdist.checkpoints.backup_matching import BackupOwner, CallIdentity, match
+from tf_syncdist.checkpoints.checkpoint_team import RESTORING
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.checkpoints.backup_matching import BackupOwner, CallIdentity, match
-from tf_syncdist.training.checkpoints.checkpoint_team import RESTORING
-from tf_syncdist.training.job.fit_lifecycle import StartKind
-from tf_syncdist.training.job.result_file import BUDGET_VARIABLE
+from tf_syncdist.worker.fit_lifecycle import StartKind
+from tf_syncdist.worker.result_file import BUDGET_VARIABLE
 
 from .fits import FitHost, FitJob, FitProgram
 from .job import Settings

@@ -10,7 +10,7 @@ import pytest
 
 from tf_syncdist import ModelAveragingStrategy
 from tf_syncdist.mixing import averaging as averaging_rules
-from tf_syncdist.training.job import options
+from tf_syncdist.worker import options
 
 from . import averaging
 from .averaging import BATCH, X, Y, check_follows, close, dense, fit, sgd

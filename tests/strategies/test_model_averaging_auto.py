@@ -14,8 +14,8 @@ import tensorflow as tf
 
 from tf_syncdist import ModelAveragingStrategy
 from tf_syncdist.cutoff import BackupWorkers
-from tf_syncdist.training.model_mixing import learner_tuning
-from tf_syncdist.training.tf_internals import devices
+from tf_syncdist.strategies.learners import learner_tuning
+from tf_syncdist.tf_internals import devices
 
 from .averaging import BATCH, X, Y, close, fit
 

@@ -30,9 +30,9 @@ from tf_syncdist.propagation import PriorityPropagation
 from tf_syncdist.status.summary import alternatives, summarize
 from tf_syncdist.strategies import straggler_advice, switched_off
 from tf_syncdist.strategies.replica_input import input_advice, missing_shares, unused_data
+from tf_syncdist.strategies.replica_input.share_option import ShareOption
 from tf_syncdist.strategies.replica_options import ReplicaOptions
-from tf_syncdist.training.balancing.share_option import ShareOption
-from tf_syncdist.training.job import options
+from tf_syncdist.worker import options
 
 from ..status.played import play, view
 

@@ -17,7 +17,7 @@ from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.failure_detector import FailureDetector
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
-from tf_syncdist.training.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import Mode, RunController
 from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials
 

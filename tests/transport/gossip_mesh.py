@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from tf_syncdist.training.model_mixing.exchangers import GossipExchanger
+from tf_syncdist.strategies.learners.exchangers import GossipExchanger
 from tf_syncdist.transport.models.peer_server import PeerServer
 from tf_syncdist.transport.wire.credentials import Credentials
 

@@ -8,7 +8,7 @@ import pytest
 
 from tf_syncdist.errors import ModelMismatchError, WaitTimeoutError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.runtime.controller import Mode
+from tf_syncdist.step.runtime.controller import Mode
 from tf_syncdist.transport.session.session import GivenVariables
 
 Serve = Callable[..., object]

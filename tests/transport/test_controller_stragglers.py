@@ -7,8 +7,8 @@ from collections.abc import Callable
 import numpy as np
 
 from tf_syncdist.propagation.slices import TensorSpec, plan
-from tf_syncdist.training.runtime.controller import Mode
-from tf_syncdist.training.runtime.step_exchanges import RunExchanges
+from tf_syncdist.step.runtime.controller import Mode
+from tf_syncdist.step.runtime.step_exchanges import RunExchanges
 
 Serve = Callable[..., object]
 

@@ -9,7 +9,7 @@ import pytest
 from tf_syncdist.aggregation import shards
 from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.errors import AggregatorUnreachableError, ServiceError
-from tf_syncdist.training.job.membership import Membership
+from tf_syncdist.worker.membership import Membership
 
 from .conftest import hosts
 

@@ -16,7 +16,7 @@ from tf_syncdist.cluster import unnamed_files
 
 _VARIABLE = "TF_SYNCDIST_RESULT_LIST"
 
-CLEANUP_MODULE = "tf_syncdist.training.checkpoints.result_cleanup"
+CLEANUP_MODULE = "tf_syncdist.checkpoints.result_cleanup"
 DELETE, SET_ASIDE, KEEP = "delete", "set_aside", "keep"
 """The arguments of the cleanup task."""
 

@@ -7,8 +7,8 @@ import tensorflow as tf
 
 from tf_syncdist.mixing.center_policies import AsyncCenter, serialize
 from tf_syncdist.strategies.nonblocking_strategy import NonblockingStrategy
-from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.transport.session.session import SessionConfig
+from tf_syncdist.worker.options import ConnectionOptions
 
 
 class AsyncStrategy(NonblockingStrategy):

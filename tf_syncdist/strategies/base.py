@@ -8,36 +8,36 @@ from typing import Any
 import keras
 import tensorflow as tf
 
+from tf_syncdist.checkpoints.fit_results import private_copies
+from tf_syncdist.checkpoints.model_saving.writers import writers
 from tf_syncdist.cluster.roles import ClusterRole, resolver_of
+from tf_syncdist.data import sharding
+from tf_syncdist.data.input_plan import Reading
+from tf_syncdist.data.iterators import WorkerDataset
+from tf_syncdist.data.lone_input import lone_input
+from tf_syncdist.data.order.input_order import InputOrder, Inputs
+from tf_syncdist.data.order.ordered_pipeline import OrderedPipeline
+from tf_syncdist.data.passes import Passes
+from tf_syncdist.keras_hooks import keras_call, method_hooks, patches
+from tf_syncdist.keras_hooks.fit_hooks import FitHooks
+from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.keras_hooks.script_checks import task_type
 from tf_syncdist.observability.reports import LocalReport, Report
 from tf_syncdist.propagation import Propagation
+from tf_syncdist.step.common_variables import CommonState, optimizer_variables
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.step_tracing import StepTracer, TracerHost
+from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.strategies.collective_methods import CollectiveMethods
-from tf_syncdist.training.checks import task_type
-from tf_syncdist.training.data import sharding
-from tf_syncdist.training.data.input_plan import Reading
-from tf_syncdist.training.data.iterators import WorkerDataset
-from tf_syncdist.training.data.lone_input import lone_input
-from tf_syncdist.training.data.order.input_order import InputOrder, Inputs
-from tf_syncdist.training.data.order.ordered_pipeline import OrderedPipeline
-from tf_syncdist.training.data.passes import Passes
-from tf_syncdist.training.inference.calls import Inference
-from tf_syncdist.training.job.membership import Membership, say
-from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.job.worker import Worker
-from tf_syncdist.training.keras_hooks import keras_call, method_hooks, patches
-from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.metrics import combining
-from tf_syncdist.training.results import private_copies
-from tf_syncdist.training.runners.step_compiler import StepCompiler
-from tf_syncdist.training.runtime.controller import RunController
-from tf_syncdist.training.saving.writers import writers
-from tf_syncdist.training.step.common_variables import CommonState, optimizer_variables
-from tf_syncdist.training.step.step_tracing import StepTracer, TracerHost
-from tf_syncdist.training.step.traced_step import TracedStep
-from tf_syncdist.training.tf_internals import adapter, replicas, versions
-from tf_syncdist.training.tf_internals.datasets.lifetime import LocalInput
+from tf_syncdist.strategies.inference.calls import Inference
+from tf_syncdist.strategies.runners.step_compiler import StepCompiler
+from tf_syncdist.tf_internals import adapter, replicas, versions
+from tf_syncdist.tf_internals.datasets.lifetime import LocalInput
 from tf_syncdist.transport.session.session import SessionConfig
+from tf_syncdist.worker.membership import Membership, say
+from tf_syncdist.worker.metrics import combining
+from tf_syncdist.worker.options import ConnectionOptions
+from tf_syncdist.worker.worker import Worker
 
 _LIBRARIES = ("keras", "tensorflow", "tf_keras", "tf_syncdist")
 

@@ -10,8 +10,8 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.errors import CollectiveError
-from tf_syncdist.training.job.script_collectives import ScriptCollectives, copy_of
-from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.worker.script_collectives import ScriptCollectives, copy_of
+from tf_syncdist.worker.worker import Worker
 
 
 class CollectiveMethods:

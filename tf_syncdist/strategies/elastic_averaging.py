@@ -8,8 +8,8 @@ import tensorflow as tf
 from tf_syncdist.mixing import averaging
 from tf_syncdist.mixing.center_policies import ElasticCenter, serialize
 from tf_syncdist.strategies.nonblocking_strategy import NonblockingStrategy
-from tf_syncdist.training.job.options import ConnectionOptions
 from tf_syncdist.transport.session.session import SessionConfig
+from tf_syncdist.worker.options import ConnectionOptions
 
 
 class ElasticAveragingStrategy(NonblockingStrategy):

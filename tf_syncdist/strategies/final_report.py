@@ -3,13 +3,13 @@
 from tf_syncdist.cluster.ports import machine_of
 from tf_syncdist.observability import advice
 from tf_syncdist.observability.option_advice import Problem, Trait, advise
+from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
+from tf_syncdist.step.compression.savings import dense_bytes
+from tf_syncdist.step.step_tracing import StepTracer
+from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.strategies.straggler_advice import StragglerAdvice
-from tf_syncdist.training.compression.low_rank_tracer import LowRankTracer
-from tf_syncdist.training.compression.savings import dense_bytes
-from tf_syncdist.training.job.worker import Worker
-from tf_syncdist.training.step.step_tracing import StepTracer
-from tf_syncdist.training.step.traced_step import TracedStep
-from tf_syncdist.training.tf_internals.devices import are_gpus
+from tf_syncdist.tf_internals.devices import are_gpus
+from tf_syncdist.worker.worker import Worker
 
 
 class FinalReport:

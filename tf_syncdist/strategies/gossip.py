@@ -8,13 +8,13 @@ import tensorflow as tf
 
 from tf_syncdist.cluster.ports import listening_host
 from tf_syncdist.mixing.center_policies import AsyncCenter, serialize
+from tf_syncdist.strategies.learners.exchangers import MODES, GossipExchanger
 from tf_syncdist.strategies.nonblocking_strategy import NonblockingStrategy
-from tf_syncdist.training.job import options
-from tf_syncdist.training.job.membership import say
-from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.model_mixing.exchangers import MODES, GossipExchanger
 from tf_syncdist.transport.models.peer_server import PeerServer
 from tf_syncdist.transport.session.session import SessionConfig
+from tf_syncdist.worker import options
+from tf_syncdist.worker.membership import say
+from tf_syncdist.worker.options import ConnectionOptions
 
 
 class GossipStrategy(NonblockingStrategy):

@@ -6,31 +6,31 @@ from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.cluster import roles
 from tf_syncdist.cutoff import FullSync, serialize
+from tf_syncdist.data import sharding
+from tf_syncdist.data.batches import rows
+from tf_syncdist.data.input_plan import Reading
+from tf_syncdist.data.iterators import WorkerDataset
+from tf_syncdist.data.learner_input import learner_batches
+from tf_syncdist.keras_hooks import keras_call, legacy_keras
+from tf_syncdist.keras_hooks.compiled_inference import compile_if_requested
+from tf_syncdist.keras_hooks.fit_hooks import FitHooks
+from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.propagation import FifoPropagation
 from tf_syncdist.propagation import serialize as serialize_propagation
+from tf_syncdist.step.step_graph import run_in_graph
 from tf_syncdist.strategies.base import KerasStrategy
-from tf_syncdist.training.checkpoints.trainee import Setting
-from tf_syncdist.training.data import sharding
-from tf_syncdist.training.data.batches import rows
-from tf_syncdist.training.data.input_plan import Reading
-from tf_syncdist.training.data.iterators import WorkerDataset
-from tf_syncdist.training.data.learner_input import learner_batches
-from tf_syncdist.training.job import options
-from tf_syncdist.training.job.fit_lifecycle import FitStart, StartKind
-from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.job.worker import Worker
-from tf_syncdist.training.keras_hooks import keras_call, legacy_keras
-from tf_syncdist.training.keras_hooks.compiled_inference import compile_if_requested
-from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.model_mixing.learners import Learners, LearnerStep, LearnerTracer, Mixer
-from tf_syncdist.training.runners.request import StepInput, StepKind, StepRequest
-from tf_syncdist.training.step.step_graph import run_in_graph
-from tf_syncdist.training.tf_internals import adapter
-from tf_syncdist.training.tf_internals.devices import local_devices
+from tf_syncdist.strategies.learners.learners import Learners, LearnerStep, LearnerTracer, Mixer
+from tf_syncdist.strategies.runners.request import StepInput, StepKind, StepRequest
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.devices import local_devices
 from tf_syncdist.transport.session.session import SessionConfig
+from tf_syncdist.worker import options
+from tf_syncdist.worker.fit_lifecycle import FitStart, StartKind
+from tf_syncdist.worker.options import ConnectionOptions
+from tf_syncdist.worker.worker import Worker
 
 
 class MixingFitHooks(FitHooks):

@@ -9,21 +9,21 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.cutoff import CutoffPolicy, serialize, waits_for_all
+from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.mixing import averaging
 from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport
 from tf_syncdist.propagation import FifoPropagation
+from tf_syncdist.step.traced_step import TracedStep
+from tf_syncdist.strategies.learners.central_model import CentralModel, MixingState, OuterRounds
+from tf_syncdist.strategies.learners.learner_tuning import tune
+from tf_syncdist.strategies.learners.learners import LearnerStep
 from tf_syncdist.strategies.mixing_strategy import MixingFitHooks, MixingStrategy
-from tf_syncdist.training.job import options
-from tf_syncdist.training.job.membership import say
-from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.model_mixing.central_model import CentralModel, MixingState, OuterRounds
-from tf_syncdist.training.model_mixing.learner_tuning import tune
-from tf_syncdist.training.model_mixing.learners import LearnerStep
-from tf_syncdist.training.step.traced_step import TracedStep
-from tf_syncdist.training.tf_internals import adapter
-from tf_syncdist.training.tf_internals.devices import local_devices
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.devices import local_devices
 from tf_syncdist.transport.session.session import SessionConfig
+from tf_syncdist.worker import options
+from tf_syncdist.worker.membership import say
+from tf_syncdist.worker.options import ConnectionOptions
 
 # From this period on, an outer optimizer is the default.
 _LONG_PERIOD = 10

@@ -8,19 +8,19 @@ from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport
+from tf_syncdist.step.step_graph import check_not_compiled
+from tf_syncdist.strategies.learners.exchangers import Exchanger
+from tf_syncdist.strategies.learners.learners import LearnerStep, MixedVariables, wire_dtype
+from tf_syncdist.strategies.learners.nonblocking_steps import NonblockingSteps
 from tf_syncdist.strategies.mixing_strategy import MixingFitHooks, MixingStrategy
-from tf_syncdist.training.job import options
-from tf_syncdist.training.job.fit_lifecycle import AsyncLifecycle, FitStart
-from tf_syncdist.training.job.membership import say
-from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.job.script_collectives import ScriptCollectives
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.model_mixing.exchangers import Exchanger
-from tf_syncdist.training.model_mixing.learners import LearnerStep, MixedVariables, wire_dtype
-from tf_syncdist.training.model_mixing.nonblocking_steps import NonblockingSteps
-from tf_syncdist.training.step.step_graph import check_not_compiled
-from tf_syncdist.training.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.worker import options
+from tf_syncdist.worker.fit_lifecycle import AsyncLifecycle, FitStart
+from tf_syncdist.worker.membership import say
+from tf_syncdist.worker.options import ConnectionOptions
+from tf_syncdist.worker.script_collectives import ScriptCollectives
 
 # How long a worker that hosts the service waits for it to learn of a job in progress: longer than
 # the service waits for workers that were there before.

@@ -6,25 +6,25 @@ from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.checkpoints.trainee import Setting
+from tf_syncdist.data import sharding
+from tf_syncdist.data.batches.rows import Part
+from tf_syncdist.keras_hooks.fit_hooks import FitHooks
+from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.keras_hooks.script_checks.layer_means import LayerMeans
+from tf_syncdist.loss_weighting import planning
+from tf_syncdist.loss_weighting.layer_test import example_mixing
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
+from tf_syncdist.step.elastic import elastic_batches
+from tf_syncdist.step.elastic.elastic_batches import Preparer, Unprepared
+from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.input_advice import InputAdvice
-from tf_syncdist.training.balancing.share_option import ShareOption, check_equal_parts
-from tf_syncdist.training.checkpoints.trainee import Setting
-from tf_syncdist.training.checks import example_mixing
-from tf_syncdist.training.checks.layer_means import LayerMeans
-from tf_syncdist.training.compression.low_rank_tracer import LowRankTracer
-from tf_syncdist.training.data import sharding
-from tf_syncdist.training.data.batches.rows import Part
-from tf_syncdist.training.elastic import elastic_batches
-from tf_syncdist.training.elastic.elastic_batches import Preparer, Unprepared
-from tf_syncdist.training.job.worker import Worker
-from tf_syncdist.training.keras_hooks.fit_hooks import FitHooks
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.losses import planning
-from tf_syncdist.training.metrics import device_statistics
-from tf_syncdist.training.step.step_tracing import StepTracer
-from tf_syncdist.training.tf_internals import adapter
+from tf_syncdist.strategies.replica_input.share_option import ShareOption, check_equal_parts
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.worker.metrics import device_statistics
+from tf_syncdist.worker.worker import Worker
 
 
 class ReplicaFitHooks(FitHooks):

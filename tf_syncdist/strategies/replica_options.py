@@ -8,17 +8,17 @@ from tf_syncdist.observability.option_advice import Trait, Traits, present
 from tf_syncdist.propagation import FifoPropagation, PriorityPropagation, Propagation
 from tf_syncdist.propagation import serialize as serialize_propagation
 from tf_syncdist.propagation.policies import NetworkPropagation
-from tf_syncdist.training.balancing.share_option import ShareOption
-from tf_syncdist.training.capabilities.step_capabilities import (
+from tf_syncdist.step.compression.settings import LowRankCompression
+from tf_syncdist.step.runtime.step_exchanges import POLICIES
+from tf_syncdist.step.step_capabilities import (
     StepCapabilities,
     StepOptions,
     capabilities_of,
 )
-from tf_syncdist.training.compression.settings import LowRankCompression
-from tf_syncdist.training.job import options
-from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.runtime.step_exchanges import POLICIES
+from tf_syncdist.strategies.replica_input.share_option import ShareOption
 from tf_syncdist.transport.session.session import SessionConfig
+from tf_syncdist.worker import options
+from tf_syncdist.worker.options import ConnectionOptions
 
 
 def spans_hosts(role: ClusterRole) -> bool:

@@ -8,23 +8,23 @@ from typing import Any
 import keras
 import tensorflow as tf
 
+from tf_syncdist.checkpoints import callback_state, input_settings
+from tf_syncdist.checkpoints.backup_matching import CallIdentity
+from tf_syncdist.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
+from tf_syncdist.checkpoints.checkpointer import Checkpointer
+from tf_syncdist.checkpoints.fingerprints.call_fingerprint import CallInputs
+from tf_syncdist.checkpoints.fit_results import call_identity
+from tf_syncdist.checkpoints.fit_results.training_result import TrainingResult
+from tf_syncdist.checkpoints.result_keeper import CallDescription
+from tf_syncdist.checkpoints.trainee import TrainingInput
+from tf_syncdist.data import sharding
+from tf_syncdist.data.input_plan import InputStart
+from tf_syncdist.data.loader_shield import shielding_loaders
+from tf_syncdist.data.order.input_order import InputOrder, Inputs
+from tf_syncdist.data.order.outline import outline_of
 from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
-from tf_syncdist.training.checkpoints import callback_state, input_settings
-from tf_syncdist.training.checkpoints.backup_matching import CallIdentity
-from tf_syncdist.training.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
-from tf_syncdist.training.checkpoints.checkpointer import Checkpointer
-from tf_syncdist.training.checkpoints.result_keeper import CallDescription
-from tf_syncdist.training.checkpoints.trainee import TrainingInput
-from tf_syncdist.training.data import sharding
-from tf_syncdist.training.data.input_plan import InputStart
-from tf_syncdist.training.data.loader_shield import shielding_loaders
-from tf_syncdist.training.data.order.input_order import InputOrder, Inputs
-from tf_syncdist.training.data.order.outline import outline_of
-from tf_syncdist.training.fingerprints.call_fingerprint import CallInputs
-from tf_syncdist.training.job.fit_lifecycle import Fit
-from tf_syncdist.training.results import call_identity
-from tf_syncdist.training.results.training_result import TrainingResult
-from tf_syncdist.training.tf_internals import adapter, variables
+from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.worker.fit_lifecycle import Fit
 
 _HAS_VARIABLES = (keras.Layer, keras.optimizers.Optimizer, keras.metrics.Metric, keras.Variable)
 _LOOP_BODY = "the values that the body of the loop reads"

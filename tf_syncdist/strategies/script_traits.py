@@ -1,10 +1,10 @@
 """Finds the properties of a script and its model that limit the advice on options."""
 
+from tf_syncdist.data.iterators import WorkerDataset
+from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.observability.option_advice import Trait, Traits, present
-from tf_syncdist.training.data.iterators import WorkerDataset
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.step.traced_step import TracedStep
-from tf_syncdist.training.tf_internals.variables import is_recurrent_state, recurrent_states
+from tf_syncdist.step.traced_step import TracedStep
+from tf_syncdist.tf_internals.variables import is_recurrent_state, recurrent_states
 
 
 def traits_of_step(step: TracedStep, call: KerasCall | None, has_own_data: bool) -> Traits:

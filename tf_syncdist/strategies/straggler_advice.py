@@ -7,15 +7,15 @@ import time
 import numpy as np
 
 from tf_syncdist.cutoff import waits_for_all
+from tf_syncdist.data.shares import shares
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.observability.aggregator_delays import SAMPLE_SECONDS, DelayHistory
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, WorkerDiagnosis, diagnose_workers
 from tf_syncdist.observability.option_advice import Problem, Trait, Traits, advise
 from tf_syncdist.simulation import straggler_remedies
 from tf_syncdist.strategies.replica_options import ReplicaOptions
-from tf_syncdist.training.balancing import shares
-from tf_syncdist.training.job.membership import say
-from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.worker.membership import say
+from tf_syncdist.worker.worker import Worker
 
 # The chief first checks after this long, and then at doubling intervals until it has advice.
 _FIRST_CHECK_SECONDS = 30.0

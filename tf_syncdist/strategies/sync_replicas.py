@@ -8,58 +8,58 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.cutoff import CutoffPolicy, waits_for_all
+from tf_syncdist.data import input_warnings, sharding
+from tf_syncdist.data.batches import rows
+from tf_syncdist.data.input_plan import (
+    InputStart,
+    ReplicaLayout,
+)
+from tf_syncdist.data.iterators import WorkerDataset
+from tf_syncdist.data.lone_input import lone_input
+from tf_syncdist.data.order.input_order import InputOrder
+from tf_syncdist.data.shares.turns import TurnPolicy
+from tf_syncdist.keras_hooks import keras_call, legacy_keras, patches
+from tf_syncdist.keras_hooks.frame_filter import filter_frames
+from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.propagation import AutoPropagation, Propagation
 from tf_syncdist.propagation.policies import NetworkPropagation
+from tf_syncdist.step.batch_statistics import MIN_NORMALIZED_ROWS
+from tf_syncdist.step.common_variables import CommonState
+from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
+from tf_syncdist.step.compression.settings import LowRankCompression
+from tf_syncdist.step.eager_steps import EagerSteps
+from tf_syncdist.step.elastic.elastic_controller import ElasticController
+from tf_syncdist.step.elastic.elastic_steps import ElasticTracer
+from tf_syncdist.step.partial_steps import PartialController, PartialTracer
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.step_tracing import StepTracer
+from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.strategies.base import KerasStrategy
 from tf_syncdist.strategies.final_report import FinalReport
 from tf_syncdist.strategies.replica_fit_hooks import ReplicaFitHooks
 from tf_syncdist.strategies.replica_input.division import InputDivision
 from tf_syncdist.strategies.replica_input.input_advice import InputAdvice
+from tf_syncdist.strategies.replica_input.share_option import ShareOption, check_equal_parts
 from tf_syncdist.strategies.replica_options import ReplicaOptions
+from tf_syncdist.strategies.runners.elastic_runner import ElasticRunner
+from tf_syncdist.strategies.runners.local_runner import LocalRunner
+from tf_syncdist.strategies.runners.loop_batches import LoopBatches
+from tf_syncdist.strategies.runners.loop_losses import LoopChecks
+from tf_syncdist.strategies.runners.replica_runner import ReplicaRunner
+from tf_syncdist.strategies.runners.request import StepInput, StepKind, StepRequest, StepRunner
+from tf_syncdist.strategies.runners.step_executor import StepExecutor
+from tf_syncdist.strategies.runners.step_losses import StepLosses
 from tf_syncdist.strategies.script_traits import traits_of_step
 from tf_syncdist.strategies.straggler_advice import StragglerAdvice
 from tf_syncdist.strategies.switched_off import SwitchedOff
-from tf_syncdist.training.balancing.share_option import ShareOption, check_equal_parts
-from tf_syncdist.training.balancing.turns import TurnPolicy
-from tf_syncdist.training.checks.loop_batches import LoopBatches
-from tf_syncdist.training.checks.loop_losses import LoopChecks
-from tf_syncdist.training.compression.low_rank_tracer import LowRankTracer
-from tf_syncdist.training.compression.settings import LowRankCompression
-from tf_syncdist.training.data import input_warnings, sharding
-from tf_syncdist.training.data.batches import rows
-from tf_syncdist.training.data.input_plan import (
-    InputStart,
-    ReplicaLayout,
-)
-from tf_syncdist.training.data.iterators import WorkerDataset
-from tf_syncdist.training.data.lone_input import lone_input
-from tf_syncdist.training.data.order.input_order import InputOrder
-from tf_syncdist.training.elastic.elastic_controller import ElasticController
-from tf_syncdist.training.elastic.elastic_steps import ElasticTracer
-from tf_syncdist.training.job import joining, options
-from tf_syncdist.training.job.options import ConnectionOptions
-from tf_syncdist.training.keras_hooks import keras_call, legacy_keras, patches
-from tf_syncdist.training.keras_hooks.frame_filter import filter_frames
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.runners.elastic_runner import ElasticRunner
-from tf_syncdist.training.runners.local_runner import LocalRunner
-from tf_syncdist.training.runners.replica_runner import ReplicaRunner
-from tf_syncdist.training.runners.request import StepInput, StepKind, StepRequest, StepRunner
-from tf_syncdist.training.runners.step_executor import StepExecutor
-from tf_syncdist.training.runners.step_losses import StepLosses
-from tf_syncdist.training.runtime.controller import RunController
-from tf_syncdist.training.step.batch_statistics import MIN_NORMALIZED_ROWS
-from tf_syncdist.training.step.common_variables import CommonState
-from tf_syncdist.training.step.eager_steps import EagerSteps
-from tf_syncdist.training.step.partial_steps import PartialController, PartialTracer
-from tf_syncdist.training.step.step_tracing import StepTracer
-from tf_syncdist.training.step.traced_step import TracedStep
-from tf_syncdist.training.tf_internals import adapter
-from tf_syncdist.training.tf_internals.devices import (
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.devices import (
     allow_concurrent_operations,
     are_gpus,
     local_devices,
 )
+from tf_syncdist.worker import joining, options
+from tf_syncdist.worker.options import ConnectionOptions
 
 
 def _normalizes_batches(call: KerasCall) -> bool:

@@ -1,6 +1,6 @@
 """The private parts of TensorFlow and Keras that this subpackage uses, each with its reason.
 
-They are separate from `training/tf_internals/adapter.py`, so that the run in plain Keras loads none
+They are separate from `tf_internals/adapter.py`, so that the run in plain Keras loads none
 of the code that it checks.
 """
 
@@ -13,7 +13,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.training.tf_internals.early_adapter import private
+from tf_syncdist.tf_internals.early_adapter import private
 
 
 @dataclasses.dataclass(frozen=True)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from tf_syncdist.cluster import roles
-from tf_syncdist.functions.launcher_process import run_launcher
+from tf_syncdist.cluster.run_function.launcher_process import run_launcher
 from tf_syncdist.verification.comparison import findings, verdicts
 from tf_syncdist.verification.comparison.findings import Findings, ScriptRun
 from tf_syncdist.verification.comparison.records import ProcessRecord

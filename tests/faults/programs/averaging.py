@@ -5,7 +5,7 @@ import numpy as np
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.training.model_mixing import learner_tuning
+from tf_syncdist.strategies.learners import learner_tuning
 
 BATCH_SIZE = 4
 # On any machine, the job must choose another number of learners than a new process has.

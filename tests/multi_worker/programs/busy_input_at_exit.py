@@ -10,7 +10,7 @@ import task
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.training.tf_internals.datasets.lifetime import LocalInput
+from tf_syncdist.tf_internals.datasets.lifetime import LocalInput
 
 (cpu,) = tf.config.list_physical_devices("CPU")
 devices = [tf.config.LogicalDeviceConfiguration()] * task.ARGUMENTS["devices"]

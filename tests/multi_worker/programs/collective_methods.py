@@ -8,7 +8,7 @@ import task
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.training.tf_internals import variables
+from tf_syncdist.tf_internals import variables
 
 variables._ASSIGNED_BYTES = 1000
 

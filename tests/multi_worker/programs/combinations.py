@@ -1,4 +1,4 @@
-"""Trains one small model for each feature in `capabilities/combinations.py`."""
+"""Trains one small model for each feature in `tests/capabilities/combinations.py`."""
 
 import contextlib
 import functools
@@ -12,7 +12,7 @@ from beside_plain import fit, scope, trained
 from keras import layers, ops
 
 import tf_syncdist
-from tf_syncdist.training.data.batches import rotation
+from tf_syncdist.data.batches import rotation
 
 RANDOM = np.random.default_rng(0)
 X, Y = RANDOM.normal(size=(16, 4)).astype("float32"), RANDOM.normal(size=(16, 1)).astype("float32")

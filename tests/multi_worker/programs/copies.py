@@ -11,8 +11,8 @@ from tensorflow.python.eager import context
 
 import tf_syncdist
 from tf_syncdist.strategies import sync_replicas
-from tf_syncdist.training.tf_internals import adapter
-from tf_syncdist.training.tf_internals import devices as device_types
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import devices as device_types
 
 (cpu,) = tf.config.list_physical_devices("CPU")
 tf.config.set_logical_device_configuration(cpu, [tf.config.LogicalDeviceConfiguration()] * 3)

@@ -9,8 +9,8 @@ import task
 import tensorflow as tf
 
 import tf_syncdist
+from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.propagation import PriorityPropagation
-from tf_syncdist.training.checkpoints.checkpoint import Checkpoint
 
 STEPS, LARGE = 4, 512.0
 

@@ -8,7 +8,7 @@ import task
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.training.runtime.step_exchanges import RunExchanges
+from tf_syncdist.step.runtime.step_exchanges import RunExchanges
 
 BATCH_SIZE = 24
 STEPS = 8

@@ -12,8 +12,8 @@ import tensorflow as tf
 import tf_syncdist
 from tf_syncdist.control.job_state import JobState
 from tf_syncdist.propagation import FifoPropagation
+from tf_syncdist.step.stages.step_cutter import StepCutter
 from tf_syncdist.strategies import replica_options
-from tf_syncdist.training.cutting.step_cutter import StepCutter
 
 if task.ARGUMENTS.get("one_core"):
     cores = sorted(os.sched_getaffinity(0))

@@ -7,7 +7,7 @@ import numpy as np
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.training.step.step_tracing import StepTracer
+from tf_syncdist.step.step_tracing import StepTracer
 
 
 def trained(make: Any, strategy: Any, **options: Any) -> list[np.ndarray]:

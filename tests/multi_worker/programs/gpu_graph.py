@@ -6,7 +6,7 @@ import keras
 import task
 import tensorflow as tf
 
-from tf_syncdist.training.tf_internals import subgraphs
+from tf_syncdist.tf_internals import subgraphs
 
 strategy = task.sync_replicas(bucket_bytes=None, timeout_seconds=800)
 

@@ -2,7 +2,7 @@
 
 import tensorflow as tf
 
-from tf_syncdist.training.tf_internals import devices
+from tf_syncdist.tf_internals import devices
 
 
 def pretend(count=2):

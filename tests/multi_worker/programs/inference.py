@@ -14,7 +14,7 @@ import tensorflow as tf
 
 import tf_syncdist
 from tf_syncdist.cluster import limits
-from tf_syncdist.training.inference import windows
+from tf_syncdist.strategies.inference import windows
 from tf_syncdist.transport.collectives import chunks
 
 # Small inputs then take several windows.

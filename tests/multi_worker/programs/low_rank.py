@@ -13,7 +13,7 @@ import tensorflow as tf
 from keras import layers
 
 import tf_syncdist
-from tf_syncdist.training.tf_internals.variables import is_compression_state
+from tf_syncdist.tf_internals.variables import is_compression_state
 
 task.ARGUMENTS.setdefault("options", {}).setdefault(
     "compression", tf_syncdist.LowRankCompression(4)

@@ -110,7 +110,7 @@ def name_of(owner, attribute):
 
 
 def changes():
-    from tf_syncdist.training.keras_hooks import patches
+    from tf_syncdist.keras_hooks import patches
 
     table = [*patches.PATCHES, *patches.IMPORT_PATCHES]
     patched = {id(vars(patch.owner)[patch.name]) for patch in table}

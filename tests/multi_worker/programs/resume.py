@@ -19,8 +19,8 @@ import task
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.training.checkpoints.background_writer import BackgroundWriter
-from tf_syncdist.training.checkpoints.backup_directory import BackupDirectory
+from tf_syncdist.checkpoints.background_writer import BackgroundWriter
+from tf_syncdist.checkpoints.backup_directory import BackupDirectory
 
 EPOCHS, STEPS, BATCH = 3, 5, 6
 ARGUMENTS = task.ARGUMENTS

@@ -21,10 +21,10 @@ from tf_syncdist.cluster.ports import port_of_page
 from tf_syncdist.cluster.roles import role_in
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
-from tf_syncdist.training.job.membership import Membership
-from tf_syncdist.training.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import Mode, RunController
 from tf_syncdist.transport.session.session import SessionConfig
 from tf_syncdist.transport.wire.credentials import Credentials
+from tf_syncdist.worker.membership import Membership
 
 _SLICES, _ELEMENTS = 12, 2**12  # Of a slice, unless the options say so.
 # A worker is not waited for as long as 300 rounds take. So they take some time.

@@ -31,7 +31,7 @@ model.fit(x, np.ones((8, 3)), batch_size=4, verbose=0)
 assert len(traces) == 2, "Building the model must not cost another trace."
 assert np.std(model.get_weights()[0][:, 0]) > 0, "Initializers need real random numbers."
 assert "TF_CONFIG" in os.environ and not tf.distribute.has_strategy()
-assert not [name for name in sys.modules if name.startswith("tf_syncdist.training.keras_hooks")]
+assert not [name for name in sys.modules if name.startswith("tf_syncdist.keras_hooks")]
 
 for reason, action in {
     "more than 1 times": lambda: model.fit(x, x),

@@ -3,15 +3,15 @@
 import dataclasses
 from collections.abc import Callable, Sequence
 
+from tf_syncdist.data.shares import share_choice
+from tf_syncdist.data.shares.share_choice import Occasion, ShareChoice, WorkerStatus
+from tf_syncdist.data.shares.shares import Shares, in_whole_units
 from tf_syncdist.errors import ServiceError
+from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input.change_limits import Limit
 from tf_syncdist.strategies.replica_input.share_agreement import agree_on_shares
-from tf_syncdist.training.balancing import share_choice
-from tf_syncdist.training.balancing.share_choice import Occasion, ShareChoice, WorkerStatus
-from tf_syncdist.training.balancing.shares import Shares, in_whole_units
-from tf_syncdist.training.job.membership import say
-from tf_syncdist.training.job.worker import Worker
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
+from tf_syncdist.worker.membership import say
+from tf_syncdist.worker.worker import Worker
 
 _MIXED_PASS = (
     "The input continues across epochs, so the new parts may repeat or leave out some examples of "

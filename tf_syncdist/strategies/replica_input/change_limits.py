@@ -4,23 +4,23 @@ from typing import NamedTuple
 
 import tensorflow as tf
 
-from tf_syncdist.training.data import peeking
-from tf_syncdist.training.data.division import rules
-from tf_syncdist.training.data.input_plan import (
+from tf_syncdist.data import peeking
+from tf_syncdist.data.division import rules
+from tf_syncdist.data.input_plan import (
     UNKNOWN_LENGTH,
     Division,
     InputPlan,
     InputStart,
     position_after,
 )
-from tf_syncdist.training.data.seeking.pipeline_facts import can_be_restarted
-from tf_syncdist.training.data.sources import trial_split
-from tf_syncdist.training.data.sources.source_plan import SourcePlan
-from tf_syncdist.training.data.sources.trial_split import TRIAL_STEPS
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.tf_internals import epoch_iterators
-from tf_syncdist.training.tf_internals.datasets import nodes
-from tf_syncdist.training.tf_internals.grain_datasets import is_grain
+from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted
+from tf_syncdist.data.sources import trial_split
+from tf_syncdist.data.sources.source_plan import SourcePlan
+from tf_syncdist.data.sources.trial_split import TRIAL_STEPS
+from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.tf_internals import epoch_iterators
+from tf_syncdist.tf_internals.datasets import nodes
+from tf_syncdist.tf_internals.grain_datasets import is_grain
 
 # A new iterator reads a pass from its start. This limits the rereading for a gain in speed.
 _MAX_REREAD_EPOCHS = 3

@@ -5,29 +5,29 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
+from tf_syncdist.data import sharding
+from tf_syncdist.data.batches.assignment import Assignment
+from tf_syncdist.data.batches.rotation import Rotation
+from tf_syncdist.data.input_plan import Division, InputStart, ReplicaLayout
+from tf_syncdist.data.iterators import WorkerDataset
+from tf_syncdist.data.order.input_marks import InputParts
+from tf_syncdist.data.order.input_order import InputOrder
+from tf_syncdist.data.order.shuffles import SHUFFLES
+from tf_syncdist.data.sources import torch_loaders
+from tf_syncdist.data.sources.source_plan import has_fixed_parts, own_nodes
+from tf_syncdist.data.training_input import ReplicaInput
+from tf_syncdist.keras_hooks import own_batches
+from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.step.elastic import elastic_batches
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares, RefillCost
 from tf_syncdist.strategies.replica_input.change_limits import ChangeLimits
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
+from tf_syncdist.strategies.replica_input.share_option import ShareOption
 from tf_syncdist.strategies.replica_input.unused_data import UnusedData
-from tf_syncdist.training.balancing.share_option import ShareOption
-from tf_syncdist.training.data import sharding
-from tf_syncdist.training.data.batches.assignment import Assignment
-from tf_syncdist.training.data.batches.rotation import Rotation
-from tf_syncdist.training.data.input_plan import Division, InputStart, ReplicaLayout
-from tf_syncdist.training.data.iterators import WorkerDataset
-from tf_syncdist.training.data.order.input_marks import InputParts
-from tf_syncdist.training.data.order.input_order import InputOrder
-from tf_syncdist.training.data.order.shuffles import SHUFFLES
-from tf_syncdist.training.data.sources import torch_loaders
-from tf_syncdist.training.data.sources.source_plan import has_fixed_parts, own_nodes
-from tf_syncdist.training.data.training_input import ReplicaInput
-from tf_syncdist.training.elastic import elastic_batches
-from tf_syncdist.training.job.worker import Worker
-from tf_syncdist.training.keras_hooks import own_batches
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.tf_internals import variables
-from tf_syncdist.training.tf_internals.datasets import nodes, private_caches
+from tf_syncdist.tf_internals import variables
+from tf_syncdist.tf_internals.datasets import nodes, private_caches
+from tf_syncdist.worker.worker import Worker
 
 _OWN_DATA = "each worker reads its own data"
 _FIXED_PARTS = (

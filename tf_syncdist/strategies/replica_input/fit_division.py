@@ -3,19 +3,19 @@
 import dataclasses
 from collections.abc import Callable
 
+from tf_syncdist.data import input_warnings
+from tf_syncdist.data.batches.sections import Section
+from tf_syncdist.data.input_plan import InputStart
+from tf_syncdist.data.iterators import WorkerDataset
+from tf_syncdist.data.order.input_marks import InputParts
+from tf_syncdist.data.shares.share_choice import holders
+from tf_syncdist.data.sources.trial_split import TRIAL_STEPS
+from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares
 from tf_syncdist.strategies.replica_input.change_limits import ChangeLimits, Limit
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
-from tf_syncdist.training.balancing.share_choice import holders
-from tf_syncdist.training.data import input_warnings
-from tf_syncdist.training.data.batches.sections import Section
-from tf_syncdist.training.data.input_plan import InputStart
-from tf_syncdist.training.data.iterators import WorkerDataset
-from tf_syncdist.training.data.order.input_marks import InputParts
-from tf_syncdist.training.data.sources.trial_split import TRIAL_STEPS
-from tf_syncdist.training.job.worker import Worker
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.tf_internals import epoch_iterators
+from tf_syncdist.tf_internals import epoch_iterators
+from tf_syncdist.worker.worker import Worker
 
 # The job warns if it uses some examples this many times as often as others.
 _MAX_IMBALANCE = 1.05

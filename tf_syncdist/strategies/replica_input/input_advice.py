@@ -3,14 +3,14 @@
 import keras
 import tensorflow as tf
 
+from tf_syncdist.data.source_choice import has_divisible_source
+from tf_syncdist.data.sources.torch_loaders import is_loader
+from tf_syncdist.data.training_input import ReplicaInput
+from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.observability.option_advice import Problem, Traits, advise
 from tf_syncdist.observability.reports import notable_input_share
-from tf_syncdist.training.data.source_choice import has_divisible_source
-from tf_syncdist.training.data.sources.torch_loaders import is_loader
-from tf_syncdist.training.data.training_input import ReplicaInput
-from tf_syncdist.training.job.worker import Worker
-from tf_syncdist.training.keras_hooks.keras_call import KerasCall
-from tf_syncdist.training.tf_internals.grain_datasets import is_grain
+from tf_syncdist.tf_internals.grain_datasets import is_grain
+from tf_syncdist.worker.worker import Worker
 
 # Within an epoch, the steps must have taken this long, so that a slow start proves nothing.
 _MIN_SECONDS = 20.0

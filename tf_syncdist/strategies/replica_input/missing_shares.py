@@ -2,11 +2,11 @@
 
 from collections.abc import Callable, Sequence
 
+from tf_syncdist.data.shares.share_choice import holders
 from tf_syncdist.observability.option_advice import Problem, Trait, Traits, advise
 from tf_syncdist.strategies.replica_input.change_limits import Limit
-from tf_syncdist.training.balancing.share_choice import holders
-from tf_syncdist.training.job.membership import say
-from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.worker.membership import say
+from tf_syncdist.worker.worker import Worker
 
 
 class MissingShares:

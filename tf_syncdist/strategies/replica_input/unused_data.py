@@ -2,7 +2,7 @@
 
 from tf_syncdist.observability.option_advice import Problem, Trait, Traits, advise
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.training.job.worker import Worker
+from tf_syncdist.worker.worker import Worker
 
 # The warning needs a worker to have missed most of this many consecutive rounds.
 _ROUNDS = 16

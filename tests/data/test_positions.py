@@ -1,0 +1,110 @@
+"""Resumed and restarted workers find the job's position in the input, or share a new pass."""
+
+import importlib.util
+import json
+
+import pytest
+
+from ..multi_worker import worker_slots
+from ..multi_worker.harness import PROGRAMS, Processes, fork_server
+
+pytestmark = pytest.mark.timeout(900)
+
+COUNT, BATCH = 60, 4
+# The number of batches in a pass.
+PASS = COUNT // BATCH
+
+
+def run(folder, cases, workers=2, **arguments):
+    """Returns the log, and for each case the job's batches and those of one process."""
+    launch = [
+        "-m",
+        "tf_syncdist.launch",
+        f"--num_workers={workers}",
+        f"--max_restarts={len(cases)}",
+    ]
+    flags = json.dumps({"directory": str(folder), "cases": cases, **arguments})
+    with worker_slots.reserved(workers), Processes(folder, warns=["missing"]) as job:
+        program = fork_server().proxy_for(PROGRAMS / "input_positions.py")
+        job.start("job", [*launch, *program, flags], {"TF_SYNCDIST_ACCEPT_BACKUPS": "1"})
+        job.wait(800, {})
+    return job.text("job"), json.loads((folder / "batches.json").read_text())
+
+
+def is_pass(batches):
+    return sorted(sum(batches, [])) == list(range(COUNT))
+
+
+def test_resumed_workers(tmp_path):
+    exact, hurried = ["repeat", "executions", "generator"], ["errors 0", "generator 0"]
+    log, results = run(tmp_path, [*exact, "own_generator", *hurried], interrupts=[34, 42])
+    batches, _ = results["own_generator"]
+    assert all(is_pass(batches[n : n + PASS]) for n in range(0, 6 * PASS, PASS))
+    for case in exact:
+        assert results[case][0] == results[case][1], case
+    batches, expected = results["errors 0"]
+    assert batches[:34] == expected[:34] and is_pass(batches[34 : 34 + PASS])
+    batches, expected = results["generator 0"]
+    assert batches == expected[:34] + expected[:26]
+    for text in ("continues with a new pass", "continues after batch 0", "continues across epochs"):
+        assert log.count(text) == 1, text
+    assert "workers 0 and 1" not in log
+
+
+@pytest.mark.parametrize(
+    ("cases", "options"),
+    [(["finite", "executions"], {}), (["repeat"], {"elastic": True})],
+    ids=["default", "elastic"],
+)
+def test_a_restarted_worker_catches_up_although_input_limits_the_job(tmp_path, cases, options):
+    # The survivor must keep training, or there would be nothing to catch up with.
+    log, results = run(tmp_path, cases, options=options | {"min_workers": 1})
+    assert log.count("continuing with 1 of 2 workers") >= len(cases)
+    for case, (batches, expected) in results.items():
+        assert batches[-30:] == expected[-30:], case
+        assert all(set(own) <= set(all_) for own, all_ in zip(batches, expected, strict=True)), case
+    assert "pass of its own" not in log
+
+
+def test_a_restarted_worker_reads_the_jobs_data_in_its_order_or_is_refused(tmp_path):
+    cases = ["seeded", "threads", "files", *["torch"] * bool(importlib.util.find_spec("torch"))]
+    log, results = run(tmp_path, [*cases, "counter"], options={"min_workers": 1})
+    for case in cases:
+        assert is_pass(results[case][0][-PASS:]), case
+    assert "leaves out the files that were added" in log
+    assert "cannot join the running job, because its input yields other batches" in log
+    assert "not restarting worker 1: it reads other data" in log
+
+
+def test_all_workers_start_a_new_pass_if_a_restarted_one_cannot_skip(tmp_path):
+    log, results = run(tmp_path, ["errors 0", "repeat 0"])
+    for case, (batches, _) in results.items():
+        starts = range(len(batches) - 2 * PASS, len(batches) - PASS)
+        assert any(is_pass(batches[first : first + PASS]) for first in starts), case
+    assert "worker 1 cannot reach its position" in log
+
+
+def test_whole_batches_resume_within_an_epoch(tmp_path):
+    cases, options = ["cached", "py_dataset"], {"whole_batches": True}
+    _, results = run(tmp_path, cases, options=options, interrupts=[37, 44])
+    for case, (batches, _) in results.items():
+        assert len(batches) == 6 * PASS, case
+        assert all(is_pass(batches[n : n + PASS]) for n in range(0, 6 * PASS, PASS)), case
+
+
+def test_a_restarted_worker_finds_its_part_of_the_source_again(tmp_path):
+    cases = ["cached", "executions", "py_dataset"]
+    log, results = run(tmp_path, cases, options={"whole_batches": True})
+    for case, (batches, _) in results.items():
+        end = len(batches) // PASS * PASS
+        assert is_pass(batches[end - PASS : end]), case
+    assert "pass of its own" not in log
+
+
+def test_whole_batches_of_a_py_dataset_last_for_the_epoch_with_a_backup_worker(tmp_path):
+    options = {"whole_batches": True}
+    log, results = run(
+        tmp_path, ["py_dataset"], 3, backup_workers=1, options=options, interrupts=[-1]
+    )
+    assert len(results["py_dataset"][0]) == 6 * PASS
+    assert "further training steps do nothing" not in log

@@ -1,0 +1,54 @@
+"""The status and the summary of a job whose script fails or exits on one worker."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from ..multi_worker import worker_slots
+from ..multi_worker.harness import PROGRAMS, Processes, environment, fork_server
+
+pytestmark = pytest.mark.timeout(300)
+
+
+def launch(directory, status, warns=(), **arguments):
+    """Returns the output of a job of two workers and 20 steps, and the models that it has saved."""
+    program = fork_server().proxy_for(PROGRAMS / "exits.py")
+    flags = ["--num_workers=2", "--log_dir=logs", *program, json.dumps(arguments)]
+    with worker_slots.reserved(2), Processes(directory, warns) as processes:
+        processes.start("launcher", ["-m", "tf_syncdist.launch", *flags], {})
+        processes.wait(240, {"launcher": status})
+    return processes.text("launcher"), [path.name for path in directory.glob("*.keras")]
+
+
+def status_of(directory):
+    code = "import sys, tf_syncdist.cli; sys.exit(tf_syncdist.cli.main())"
+    command = [sys.executable, "-c", code, "status", str(directory / "logs")]
+    return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60)
+
+
+def test_a_late_error_fails_the_job_although_the_chief_saves(tmp_path):
+    _, saved = launch(tmp_path, 7, ["missing"], at=[1, 12], statement="sys.exit(7)")
+    status = status_of(tmp_path)
+    assert saved == ["final.keras"] and status.returncode == 1
+    assert "step 12, which left out about 20 % of all examples. Saved: final.keras" in status.stdout
+
+
+def test_a_failing_exit_before_fit_ends_the_job(tmp_path):
+    log, saved = launch(tmp_path, 1, at=[1, "before fit"], statement="sys.exit('bad labels')")
+    assert not saved and "[launcher] job failed: worker 1" in log, log
+    assert log.splitlines()[-1] == "[worker 1] bad labels"
+
+
+def test_a_clean_exit_ends_the_job_but_a_model_with_nan_is_no_success(tmp_path):
+    statement = "model.weights[1].assign([float('nan')]); model.save('partial.keras'); sys.exit(0)"
+    # The other worker begins a step meanwhile, which it cannot complete alone.
+    options = {"elastic": True, "min_workers": 2}
+    log, saved = launch(
+        tmp_path, 0, ["nan"], at=[0, 5], statement=statement, options=options, scales_loss=True
+    )
+    assert saved == ["partial.keras"] and "has computed NaN" not in log, log
+    assert "[launcher] job finished. Training was ended by `sys.exit` on worker 0" in log, log
+    status = status_of(tmp_path)
+    assert status.returncode == 1 and "state: ended with NaN in the model" in status.stdout

@@ -1,0 +1,39 @@
+"""What happens to the examples of a lost worker, and to the callbacks of one that returns."""
+
+import json
+import signal
+
+import pytest
+
+from ..multi_worker.harness import PROGRAMS, Processes, fork_server, run_job
+
+pytestmark = pytest.mark.timeout(400)
+
+
+@pytest.mark.parametrize("kind", ["arrays", "dataset"])
+def test_each_epoch_misses_other_examples(tmp_path, kind):
+    statuses = {"worker 1": -signal.SIGKILL}
+    job = run_job(
+        "lost_share.py", tmp_path, workers=2, arguments={"input": kind}, statuses=statuses
+    )
+    assert job.common("result")[1:] == [[2, 3, 6, 7], [0, 1, 4, 5]]
+    assert job.logs["worker 0"].count("each epoch leaves out 50 % of the examples") == 1
+
+
+def test_a_job_with_a_cutoff_warns_too(tmp_path):
+    arguments, statuses = {"input": "arrays", "backup_workers": 1}, {"worker 1": -signal.SIGKILL}
+    job = run_job("lost_share.py", tmp_path, workers=2, arguments=arguments, statuses=statuses)
+    assert job.logs["worker 0"].count("each epoch leaves out 50 % of the examples") == 1
+
+
+def test_a_restarted_worker_gets_the_state_of_the_callbacks(tmp_path):
+    arguments = json.dumps({"directory": str(tmp_path), "input": "callbacks"})
+    script = fork_server().proxy_for(PROGRAMS / "lost_share.py")
+    flags = ["--num_workers=2", "--max_restarts=1", *script, arguments]
+    with Processes(tmp_path, warns=["missing"]) as processes:
+        processes.start("launcher", ["-m", "tf_syncdist.launch", *flags], {})
+        processes.wait(360, {})
+    files = (tmp_path / f"worker-{worker}.json" for worker in range(2))
+    chief, restarted = (json.loads(file.read_text())["result"] for file in files)
+    assert restarted["first_epoch"] > 2
+    assert restarted["wait"] == chief["wait"] > restarted["first_epoch"]

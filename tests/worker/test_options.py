@@ -1,0 +1,122 @@
+"""Options that all strategies have in common."""
+
+import http.client
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tf_syncdist.cluster.ports import reserve_ports
+from tf_syncdist.cluster.roles import SINGLE_WORKER, ClusterRole, role_in
+from tf_syncdist.cutoff import BackupWorkers, FullSync
+from tf_syncdist.propagation import FifoPropagation, PriorityPropagation
+from tf_syncdist.worker import options
+from tf_syncdist.worker.joining import _answer_probes, join_or_serve
+from tf_syncdist.worker.options import (
+    CONNECT_TIMEOUT_VARIABLE,
+    ConnectionOptions,
+)
+
+ROLE = ClusterRole("worker", 0, ("127.0.0.1:5000", "127.0.0.1:5001"), ())
+
+
+@pytest.mark.parametrize("path", [None, ""])
+def test_no_path_records_nothing(path: str | None) -> None:
+    """Programs pass on flags that nobody has set."""
+    assert options.timeline(path, ROLE) is None
+    assert options.record_trace(path, ROLE) == ""
+
+
+def test_a_path_is_that_of_the_task(tmp_path: Path) -> None:
+    timeline = options.timeline(str(tmp_path / "trace.json"), ROLE)
+    assert timeline is not None and timeline.path == tmp_path / "trace.worker-0.json"
+    trace = str(tmp_path / "trace.npz")
+    assert options.record_trace(trace, ROLE) == trace
+    assert options.record_trace(trace, ROLE._replace(task_index=1)) == ""
+
+
+def connection(port: int) -> ConnectionOptions:
+    return ConnectionOptions.checked(
+        insecure=False,
+        tls_cert="",
+        tls_key="",
+        tls_ca="",
+        token="",
+        detection_seconds=3.0,
+        connect_timeout_seconds=30.0,
+        timeout_seconds=600.0,
+        print_report=True,
+        status_port=port,
+    )
+
+
+def test_a_single_worker_answers_probes() -> None:
+    """A job that is scaled down keeps its probes, also if it makes a strategy for each fold."""
+    with reserve_ports(1) as (port,):
+        for _ in range(2):
+            join_or_serve(SINGLE_WORKER, connection(port))
+        probe = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
+        probe.request("GET", "/healthz")
+        assert probe.getresponse().status == 200
+        _answer_probes(port, connection(port).credentials).close()
+
+
+def test_a_ps_task_has_nothing_to_do_for_a_single_worker() -> None:
+    role = role_in({"worker": ["127.0.0.1:1"], "ps": ["127.0.0.1:2"]}, "ps", 0)
+    with pytest.raises(SystemExit) as end:
+        join_or_serve(role, connection(0))
+    assert end.value.code == 0
+
+
+def test_the_environment_raises_how_long_to_wait_for_the_service(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv(CONNECT_TIMEOUT_VARIABLE, "600")
+    assert connection(0).connect_timeout_seconds == 600.0
+    monkeypatch.setenv(CONNECT_TIMEOUT_VARIABLE, "7")
+    assert connection(0).connect_timeout_seconds == 30.0
+    for wrong in ("soon", "inf", "nan", "-1"):
+        monkeypatch.setenv(CONNECT_TIMEOUT_VARIABLE, wrong)
+        with pytest.raises(ValueError, match=f"{CONNECT_TIMEOUT_VARIABLE}={wrong}"):
+            connection(0)
+
+
+FOUR = ClusterRole("worker", 0, tuple(f"127.0.0.1:{port}" for port in range(5000, 5004)), ())
+USUAL = {"deterministic": False, "partial": False, "nonfinite": "pass"}
+
+
+def pieces(given: int | None = None, cutoff: Any = None, **others: Any) -> int:
+    role = others.pop("role", FOUR)
+    order = others.pop("propagation", FifoPropagation())
+    return options.pieces(True, given, role, cutoff or FullSync(), order, {**USUAL, **others})
+
+
+def test_an_elastic_job_has_more_pieces_than_workers() -> None:
+    assert pieces() == 8
+    assert pieces(12) == 12
+    assert pieces(role=SINGLE_WORKER) == 0
+    assert options.pieces(False, None, FOUR, BackupWorkers(1), FifoPropagation(), USUAL) == 0
+
+
+@pytest.mark.parametrize(
+    ("given", "reason"),
+    [
+        ({"cutoff": BackupWorkers(1)}, "slow workers get fewer pieces"),
+        ({"partial": True}, "partial=True"),
+        ({"nonfinite": "drop"}, "nonfinite='drop'"),
+        ({"deterministic": True}, "deterministic=True"),
+        ({"propagation": PriorityPropagation()}, "PriorityPropagation"),
+        ({"given": 3}, "pieces=3"),
+        ({"role": FOUR._replace(aggregators=("a:1", "b:1"))}, "at most one `ps` task"),
+    ],
+    ids=str,
+)
+def test_what_does_not_go_with_an_elastic_job_is_refused(given: dict, reason: str) -> None:
+    with pytest.raises(ValueError, match=reason) as error:
+        pieces(**given)
+    assert "\n" not in str(error.value)
+
+
+def test_pieces_without_an_elastic_job_are_refused() -> None:
+    with pytest.raises(ValueError, match="`pieces` requires `elastic=True`"):
+        options.pieces(False, 8, FOUR, FullSync(), FifoPropagation(), USUAL)

@@ -1,0 +1,137 @@
+"""The contents of a checkpoint, and its file formats."""
+
+import dataclasses
+import io
+from collections.abc import Mapping, Sequence
+from typing import IO, Any
+
+import numpy as np
+
+from tf_syncdist import parsing
+from tf_syncdist.checkpoints import state_tree
+from tf_syncdist.propagation.variable_names import unnumbered
+
+_FORMAT_1, *_LATER_FORMATS = (f"tf_syncdist backup {number}" for number in (1, 2, 3, 4))
+
+
+@dataclasses.dataclass
+class Checkpoint:
+    """Everything that is needed to continue training.
+
+    Attributes:
+        epoch: The epoch in which training continues.
+        step: How many steps of that epoch are complete.
+        variables: The path and the value of each variable, as one process would hold it.
+        first_epoch: The epoch in which training originally started; `None` in format 1.
+        settings: The batch size and other numbers on which the meaning of `step` depends.
+        data_sums: Checksums of the training arrays.
+        order: The state that determines the order of the input; see `InputOrder`.
+        python_states: The states of the global random generators between passes over the input.
+        optimizers: For a model's further optimizers, the indices of the variables they train.
+        rates: The learning rates.
+        callbacks: The state of each stateful callback, or of the objects of a custom loop.
+        logs: The logs of the last step.
+        metrics: By key, each metric variable combined over all workers, and whether it is a sum.
+        num_workers: The size of the job.
+        local: By worker and key, the values that differ between workers; see `worker_state.py`.
+        owner: The `BackupOwner` that wrote it. This and the next three are new in format 3.
+        script_steps: How many steps a single worker has taken in the whole script.
+        earlier: The directory and name of each result of the script's earlier `fit` calls.
+        result: The `FitResult`, if training has completed. Callbacks may have changed the variables
+            after the last epoch, but a call with more epochs continues from `variables`.
+        saves: The last save of each `ModelCheckpoint`. This and the fingerprint in `owner` are new
+            in format 4.
+    """
+
+    epoch: int
+    step: int = 0
+    variables: list[tuple[str, Any]] = dataclasses.field(default_factory=list)
+    first_epoch: int | None = None
+    settings: dict[str, int | None] = dataclasses.field(default_factory=dict)
+    data_sums: dict[str, str] = dataclasses.field(default_factory=dict)
+    order: dict[int, list[int]] = dataclasses.field(default_factory=dict)
+    python_states: dict[tuple, list] = dataclasses.field(default_factory=dict)
+    optimizers: dict[str, list[int]] = dataclasses.field(default_factory=dict)
+    rates: list[np.ndarray] = dataclasses.field(default_factory=list)
+    callbacks: dict[str, Any] = dataclasses.field(default_factory=dict)
+    logs: dict[str, Any] = dataclasses.field(default_factory=dict)
+    metrics: dict[str, tuple[np.ndarray, bool]] = dataclasses.field(default_factory=dict)
+    num_workers: int = 1
+    local: dict[int, dict[str, np.ndarray]] = dataclasses.field(default_factory=dict)
+    owner: tuple | None = None
+    script_steps: int = 0
+    earlier: list[tuple[str, Any]] = dataclasses.field(default_factory=list)
+    result: dict[str, Any] | None = None
+    saves: dict[str, tuple | None] = dataclasses.field(default_factory=dict)
+
+    def with_result(self, result: dict[str, Any]) -> "Checkpoint":
+        """Returns a copy with a result, in which unchanged variables take no further space."""
+        variables = [
+            (path, own if np.array_equal(own, final) else final)
+            for (path, final), (_, own) in zip(result["variables"], self.variables, strict=True)
+        ]
+        return dataclasses.replace(self, result=result | {"variables": variables})
+
+    def first_epoch_or(self, default: int) -> int:
+        """Returns `first_epoch`, or `default` if the file's format does not record it."""
+        return default if self.first_epoch is None else self.first_epoch
+
+    def is_past(self, epochs: int) -> bool:
+        """Returns whether training has gone on beyond a number of epochs."""
+        return (self.epoch, self.step) > (epochs, 0)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the variables."""
+        return sum(value.nbytes for _, value in self.variables)
+
+    def write(self, file: IO[bytes]) -> None:
+        state_tree.write(file, {"format": _LATER_FORMATS[-1], **vars(self)})
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> "Checkpoint":
+        """Parses a file in the current or an older format; raises a `ValueError` if it cannot."""
+        try:
+            with np.load(io.BytesIO(data), allow_pickle=False) as archive:
+                return cls._read(archive)
+        except MemoryError:
+            raise
+        except Exception as error:
+            # Damage can lead to almost any exception in zipfile, NumPy or json.
+            raise ValueError(f"{type(error).__name__}: {error}") from error
+
+    @classmethod
+    def _read(cls, archive: Mapping[str, np.ndarray]) -> "Checkpoint":
+        document = state_tree.document_of(archive)
+        if document.get("format") == _FORMAT_1:
+            return _from_format_1(document, archive)
+        fields = state_tree.read(archive) if "dict" in document else {}
+        if fields.pop("format", None) not in _LATER_FORMATS:
+            raise ValueError("it has an unknown format")
+        return cls(**fields)
+
+    def difference_from(self, variables: Sequence[Any]) -> str:
+        """Describes the first Keras variable that does not match the stored one; or returns ""."""
+        for (path, value), variable in zip(self.variables, variables, strict=False):
+            stored = (path, value.dtype.name, value.shape)
+            own = (variable.path, variable.value.dtype.name, tuple(variable.shape))
+            if stored[1:] != own[1:] or not _is_same_path(path, variable.path):
+                return f"this program has the variable {own} where the backup has {stored}"
+        if len(variables) != len(self.variables):
+            return f"this program has {len(variables)} variables, the backup {len(self.variables)}"
+        return ""
+
+
+def _is_same_path(first: str, second: str) -> bool:
+    """Compares variable paths, ignoring the prefix that depends on where an optimizer was built."""
+    shorter, longer = sorted((unnumbered(first), unnumbered(second)), key=len)
+    return longer == shorter or longer.endswith(f"/{shorter}")
+
+
+def _from_format_1(document: Mapping[str, Any], archive: Mapping[str, np.ndarray]) -> Checkpoint:
+    """Parses a checkpoint in format 1: only the epoch and model and optimizer variables."""
+    variables = [
+        (path, parsing.read_array(archive, f"variable_{index}").view(dtype).reshape(shape))
+        for index, (path, dtype, shape) in enumerate(document["variables"])
+    ]
+    return Checkpoint(int(document["epoch"]), variables=variables)

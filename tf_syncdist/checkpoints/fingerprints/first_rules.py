@@ -1,0 +1,27 @@
+"""The first version of the hashing rules, used only to check the backups that it has described."""
+
+import re
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.checkpoints.fingerprints import pipeline_graphs
+from tf_syncdist.checkpoints.fingerprints.python_values import ValueWalk
+
+_IGNORED_TEXT = re.compile(r"/|[_-]\d+$|^(?=.*\d).{13}")
+
+
+class FirstRulesWalk(ValueWalk):
+    """Ignores strings by form instead of by role, and hashes shuffled lists as they are."""
+
+    def _of_text(self, text: str) -> str | None:
+        return repr(text) if self._is_data or not _IGNORED_TEXT.search(text) else None
+
+    def _of_dataset(self, dataset: tf.data.Dataset) -> int:
+        return pipeline_graphs.digest(dataset, self.digest)
+
+    def _output_arguments(self, value: Any) -> set[str]:
+        return set()
+
+    def _unread_text_fields(self) -> set[str]:
+        return set()

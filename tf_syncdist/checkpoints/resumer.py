@@ -1,0 +1,185 @@
+"""Loads a checkpoint, checks that it fits the program, and restores it.
+
+Restoring takes several stages, because Keras resets the callbacks when training begins, and the
+metrics when an epoch begins. Each stage follows one such reset.
+"""
+
+import dataclasses
+from typing import Any
+
+from tf_syncdist.checkpoints import callback_state, input_settings, resume_messages
+from tf_syncdist.checkpoints.checkpoint import Checkpoint
+from tf_syncdist.checkpoints.checkpoint_store import CheckpointStore
+from tf_syncdist.checkpoints.participants import Participant
+from tf_syncdist.checkpoints.trainee import SavedResult, Setting, Trainee, TrainingInput
+from tf_syncdist.worker.membership import say
+
+
+class Resumer:
+    """The stages of one resume, in their order. Without a checkpoint, they restore nothing.
+
+    Attributes:
+        checkpoint: The checkpoint from which training resumes, from `load` until the first step.
+    """
+
+    def __init__(
+        self, setting: Setting, participant: Participant, trainee: Trainee, store: CheckpointStore
+    ) -> None:
+        self.checkpoint: Checkpoint | None = None
+        self._setting, self._participant = setting, participant
+        self._trainee, self._store = trainee, store
+        self._place = ""
+        self._is_within_epoch = False
+
+    def load(self) -> None:
+        with self._store.opening():
+            self.checkpoint, self._place = self._participant.load(self._store)
+
+    def restore_variables(self, epochs: int, data: TrainingInput) -> None:
+        """Restores the model and its optimizers, or raises a `BackupError` if they do not match."""
+        # This builds the optimizer, at the same point on all workers and in every start.
+        self._trainee.variables({})
+        checkpoint = self.checkpoint
+        if checkpoint is None:
+            return
+        self._participant.raise_together(self._why_not_usable(checkpoint, data), "restore")
+        # Every worker assigns the variables, because the chief may be lost before the first step.
+        self._assign_variables(checkpoint)
+        self._participant.on_restored(checkpoint)
+        self._store.adopt(checkpoint, epochs)
+        if self._participant.is_chief:
+            self._announce(checkpoint, epochs, data)
+            if self._setting.needs_every_share:
+                _warn_of_missing_workers(checkpoint)
+        self._assign_rates(checkpoint)
+        if data.order is not None:
+            data.order.replay_python_states(checkpoint.python_states)
+
+    def restore_callbacks(self, result: SavedResult | None) -> None:
+        if self.checkpoint is None:
+            return
+        callback_state.restore_states(self._trainee.callbacks(), self.checkpoint.callbacks)
+        if result is not None and result.is_training:
+            result.resume_saves(self.checkpoint.saves)
+
+    def restore_epoch(self, is_within_epoch: bool) -> None:
+        """Restores this worker's own state, such as its metrics and random generators."""
+        checkpoint = self.checkpoint
+        if checkpoint is None:
+            return
+        self._is_within_epoch = is_within_epoch
+        if checkpoint.step:
+            # The program has already handled the beginning of this epoch before the interruption.
+            self._assign_rates(checkpoint)
+            callback_state.restore_states(self._trainee.callbacks(), checkpoint.callbacks)
+        state = self._participant.worker_state(self._trainee, checkpoint.optimizers)
+        if state is not None:
+            self._participant.keep_own(state.restore(checkpoint, is_within_epoch))
+
+    # One of the next three methods ends the resume.
+
+    def finish(self) -> None:
+        """Frees the checkpoint once training has moved past it."""
+        if self.checkpoint is not None:
+            self._participant.keep_own([])
+            self.checkpoint = None
+
+    def finish_without_steps(self) -> dict[str, Any] | None:
+        """Completes a resumed epoch that had no steps left, and returns its logs; else `None`."""
+        checkpoint = self.checkpoint
+        if checkpoint is None or not self._is_within_epoch:
+            return None
+        state = self._participant.worker_state(self._trainee, checkpoint.optimizers)
+        if state is not None:
+            if self._participant.peers:
+                # Without a step, nothing combines the workers' own values at the end of the epoch.
+                self._assign_variables(checkpoint)
+                state.restore(checkpoint, is_within_epoch=False)
+            state.restore_metrics(checkpoint, holds_sums=True)
+        self.finish()
+        return checkpoint.logs
+
+    def finish_without_epochs(self) -> None:
+        """Restores this worker's own state from a checkpoint that has left nothing to train."""
+        checkpoint, self.checkpoint = self.checkpoint, None
+        if checkpoint is None:
+            return
+        state = self._participant.worker_state(self._trainee, checkpoint.optimizers)
+        if state is not None:
+            state.restore(checkpoint, is_within_epoch=False)
+
+    def _why_not_usable(self, checkpoint: Checkpoint, data: TrainingInput) -> str:
+        try:
+            difference = checkpoint.difference_from(self._trainee.variables(checkpoint.optimizers))
+        except LookupError:
+            difference = f"its optimizers {sorted(checkpoint.optimizers)} do not match this model"
+        if difference:
+            return (
+                f"The backup {self._place} belongs to another training: {difference}. Use a "
+                "separate directory for each training, or delete the file to start from the "
+                "beginning."
+            )
+        # The other workers may have inputs of their own.
+        if checkpoint.step and self._participant.is_chief and not _repeats_epoch(checkpoint, data):
+            if difference := input_settings.changed(checkpoint.settings, data.settings):
+                return (
+                    f"The backup {self._place} is from the middle of an epoch, and {difference}. "
+                    "To keep its progress, undo that change until the epoch is complete. For "
+                    "another training, use a separate directory."
+                )
+        return ""
+
+    def _assign_variables(self, checkpoint: Checkpoint) -> None:
+        variables = self._trainee.variables(checkpoint.optimizers)
+        for variable, (_, value) in zip(variables, checkpoint.variables, strict=True):
+            variable.assign(value)
+        self._participant.separate_seeds()
+
+    def _assign_rates(self, checkpoint: Checkpoint) -> None:
+        for variable, value in zip(self._trainee.learning_rates(), checkpoint.rates, strict=False):
+            variable.assign(value)
+
+    def _announce(self, checkpoint: Checkpoint, epochs: int, data: TrainingInput) -> None:
+        repeats_epoch = _repeats_epoch(checkpoint, data) and not checkpoint.is_past(epochs)
+        start = dataclasses.replace(checkpoint, step=0) if repeats_epoch else checkpoint
+        say(f"{resume_messages.position(start, epochs)} from {self._place}")
+        backups, directory = self._store.backups, self._store.directory.path
+        if checkpoint.owner is None:
+            say(resume_messages.unknown_call(directory))
+        if backups.match.changes:
+            say(resume_messages.despite_changes(backups.match, backups.owner, directory))
+        elif not backups.is_retry:
+            self._participant.say_once(resume_messages.unchecked(checkpoint, backups.owner))
+        if repeats_epoch:
+            change = input_settings.resized(checkpoint.settings, data.settings)
+            say(resume_messages.resized_input(checkpoint, change))
+        else:
+            _warn_of_other_data(checkpoint, data)
+
+
+def _repeats_epoch(checkpoint: Checkpoint, data: TrainingInput) -> bool:
+    """Returns whether an interrupted epoch starts again, because its data has another size."""
+    # The workers have agreed on the start of the order, by what worker 0 knew before `fit` began.
+    start = None if data.order is None else data.order.start
+    is_resized = bool(input_settings.resized(checkpoint.settings, data.settings))
+    return bool(checkpoint.step) and (is_resized if start is None else not start[1])
+
+
+def _warn_of_other_data(checkpoint: Checkpoint, data: TrainingInput) -> None:
+    if difference := input_settings.changed(checkpoint.settings, data.settings):
+        say(f"{difference}, so the result will differ from that of the original training")
+    elif any(checkpoint.data_sums.get(name, own) != own for name, own in data.data_sums.items()):
+        say(
+            "the training arrays differ from those of the backup, or are in another order, so "
+            "the result will differ from that of the original training. If the program "
+            "shuffles or splits them at random, give it a seed"
+        )
+
+
+def _warn_of_missing_workers(checkpoint: Checkpoint) -> None:
+    if checkpoint.step and 0 < len(checkpoint.local) < checkpoint.num_workers:
+        say(
+            f"only {len(checkpoint.local)} of {checkpoint.num_workers} workers took part in "
+            "this backup. It lacks the others' metrics and accumulated gradients, so the "
+            "result may differ from that of an uninterrupted training"
+        )

@@ -1,0 +1,131 @@
+"""Compares the inputs of a `fit` call with those that a checkpoint has recorded. No I/O.
+
+`checkpoints/fingerprints/` computes the hashes. Each key is a phrase that a message can show.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from tf_syncdist.checkpoints.run_id import RunId
+from tf_syncdist.hashing import stable_hash
+
+RULES = 2
+"""The version of the hashing rules. `fingerprints/first_rules.py` has version 1."""
+
+COMMAND_LINE = "the command-line arguments"
+DATA = "the training data"
+VALIDATION_DATA = "the validation data"
+INITIAL_WEIGHTS = "the initial weights"
+DATASET_SEED = "the seed of dataset"
+EARLIER_CALL = "an earlier `fit` call"
+
+# Initializers may round differently on another machine. Relative to a variable's norm.
+_WEIGHT_TOLERANCE = 1e-4
+
+
+class RunFingerprint(NamedTuple):
+    """Everything known that determines the result of a `fit` call.
+
+    Attributes:
+        sources: The script, its arguments and the project's modules. Only the entries that both
+            runs have are compared, because a script may import a module late.
+        inputs: The data, the model, the callbacks, the seed, and the other arguments of `fit`.
+        values: The variables that the script's functions read. Only the entries that both runs have
+            are compared, because those that training changes are left out.
+        weights: The sum and the norm of each initial weight.
+        weight_seeds: The seeds behind those weights. Unless it is equal, they differ by chance.
+        loaded: The indices of the weights that do not stem from those seeds, as pretrained ones.
+        earlier_calls: The `token` of each call that the script has completed before.
+        follows_result: Whether one of those calls has kept its result.
+        follows_training: Whether this process has trained before, which need not be reproducible.
+        is_in_loop: Whether the script makes this call in a loop, as for folds or trials.
+        unchecked: What affects this call in particular, but could not be hashed.
+        rules: The version of the hashing rules. Version 1 lacks this and the following fields.
+        run: The run and its start.
+        data_outline: A hash of the training input that tells folds and trials apart, but survives
+            moved files, other rounding and Keras' shuffling of a directory; 0 if it is unknown.
+        locations: The keys of `values` that hold paths, dates or IDs rather than hyperparameters.
+    """
+
+    sources: Mapping[str, int]
+    inputs: Mapping[str, int]
+    values: Mapping[str, int]
+    weights: Sequence[Sequence[float]] = ()
+    weight_seeds: int = 0
+    loaded: Sequence[int] = ()
+    earlier_calls: Sequence[int] = ()
+    follows_result: bool = False
+    follows_training: bool = False
+    is_in_loop: bool = False
+    unchecked: Sequence[str] = ()
+    rules: int = 1
+    run: RunId = RunId()
+    data_outline: int = 0
+    locations: Sequence[str] = ()
+
+    @classmethod
+    def parse(cls, stored: Sequence) -> "RunFingerprint":
+        found = cls(*stored)
+        return found._replace(run=RunId(*found.run))
+
+    def migrated(self, old: "RunFingerprint", new: "RunFingerprint") -> "RunFingerprint":
+        """Converts this stored fingerprint to the current rules, as far as it matches a call.
+
+        Args:
+            old: The call's fingerprint by the rules of this one.
+            new: Its fingerprint by the current rules.
+        """
+        return self._replace(
+            sources=_migrated(self.sources, old.sources, new.sources),
+            inputs=_migrated(self.inputs, old.inputs, new.inputs),
+            values=_migrated(self.values, old.values, new.values),
+            earlier_calls=[
+                *self.earlier_calls,
+                *([new.token] if old.token in self.earlier_calls else []),
+            ],
+        )
+
+    @property
+    def token(self) -> int:
+        """Stands for this call in the fingerprints of later calls."""
+        # A seed that Keras has drawn is recorded only by chance.
+        values = sorted(
+            item for item in self.values.items() if not item[0].startswith(DATASET_SEED)
+        )
+        return stable_hash([sorted(self.inputs.items()), values])
+
+    def changed_sources(self, stored: "RunFingerprint") -> list[str]:
+        return _changed_entries(stored.sources, self.sources)
+
+    def changed_inputs(self, stored: "RunFingerprint") -> list[str]:
+        names = {**self.inputs, **stored.inputs}
+        changed = [name for name in names if self.inputs.get(name) != stored.inputs.get(name)]
+        return changed + _changed_entries(stored.values, self.values)
+
+    def changed_start(self, stored: "RunFingerprint") -> list[str]:
+        """Returns the differences in what has happened before the call."""
+        # A resumed script may skip finished calls, so it can have made fewer.
+        if not set(self.earlier_calls) <= set(stored.earlier_calls):
+            return [EARLIER_CALL]
+        # The model's settings show whether it has other variables, or is only built later.
+        if self.follows_training or len(self.weights) != len(stored.weights):
+            return []
+        is_seeded = self.weight_seeds == stored.weight_seeds
+        compared = range(len(self.weights)) if is_seeded else {*self.loaded, *stored.loaded}
+        differs = any(_differ(self.weights[index], stored.weights[index]) for index in compared)
+        return [INITIAL_WEIGHTS] if differs else []
+
+
+def _migrated(
+    stored: Mapping[str, int], old: Mapping[str, int], new: Mapping[str, int]
+) -> dict[str, int]:
+    return {k: new.get(k, v) if old.get(k) == v else v for k, v in stored.items()}
+
+
+def _changed_entries(stored: Mapping[str, int], own: Mapping[str, int]) -> list[str]:
+    return [name for name, value in own.items() if stored.get(name, value) != value]
+
+
+def _differ(first: Sequence[float], second: Sequence[float]) -> bool:
+    tolerance = _WEIGHT_TOLERANCE * max(first[1], second[1])
+    return any(abs(one - other) > tolerance for one, other in zip(first, second, strict=True))

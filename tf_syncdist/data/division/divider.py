@@ -1,0 +1,328 @@
+"""Builds the dataset of one worker's rows of each global batch; see `rules.py`."""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.data.batches import fingerprints, rows
+from tf_syncdist.data.batches.assignment import Assignment, bounds
+from tf_syncdist.data.batches.elements import (
+    after,
+    fits_window,
+    map_elements,
+    no_autograph,
+)
+from tf_syncdist.data.batches.fingerprints import SAMPLED_ROWS, Probe, Sampler
+from tf_syncdist.data.batches.ratios import with_ratio
+from tf_syncdist.data.batches.rows import Part
+from tf_syncdist.data.division.deferral import (
+    Deferred,
+    DeferredMap,
+    Deferrer,
+    fit_buffer,
+    map_own,
+    stage_of,
+)
+from tf_syncdist.data.division.rules import BY_POSITION, Rules
+from tf_syncdist.data.division.skip_control import SkipControl
+from tf_syncdist.data.division.streams import CallSite, RandomStreams
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.datasets import nodes, private_caches
+
+
+@dataclasses.dataclass(frozen=True)
+class DivisionRequest:
+    """What a worker needs of a pipeline.
+
+    Attributes:
+        assignment: Which piece of each batch is this worker's.
+        streams: Provides this worker's random numbers.
+        repeats: Whether to continue with the next pass, without end.
+        with_shares: Whether elements are `Part`s rather than plain batches.
+        probe: Fingerprints batches, so that workers with different data are found.
+        skip_control: Tells the pipeline which batches need not be prepared.
+        on_padding: Called if examples of a worker's own batch are repeated to fill its pieces.
+        keeps_cache: Returns whether to read the script's `cache` instead of a private one.
+    """
+
+    assignment: Assignment
+    streams: RandomStreams
+    repeats: bool = False
+    with_shares: bool = False
+    probe: Probe | None = None
+    skip_control: SkipControl | None = None
+    on_padding: Callable[[], None] = lambda: None
+    keeps_cache: Callable[[tf.data.Dataset], bool] = lambda cache: True
+
+
+@dataclasses.dataclass(frozen=True)
+class Divided:
+    """One worker's share of a pipeline.
+
+    Attributes:
+        dataset: Its pieces.
+        can_skip: Whether the pipeline obeys the request's `skip_control`.
+    """
+
+    dataset: tf.data.Dataset
+    can_skip: bool = False
+
+
+def divide(rules: Rules, request: DivisionRequest) -> Divided:
+    """Shards the input pipeline so that it yields this worker's part of each global batch."""
+    has_gain = request.assignment.num_workers > 1 or request.skip_control is not None
+    found = None
+    if has_gain and rules.is_rewritable:
+        found = rules.apply(
+            lambda applied: _Divider(applied, request).divide(),
+            lambda divided: divided and divided.dataset,
+        )
+    if found is not None:
+        return found
+    sliced = _Divider(rules, request).slice(rules.dataset, request.repeats, request.with_shares)
+    return Divided(sliced)
+
+
+class _Divider:
+    """Makes one attempt to divide a pipeline, from its last node towards `batch`."""
+
+    def __init__(self, rules: Rules, request: DivisionRequest) -> None:
+        self._rules = rules
+        self._request = request
+        self._assignment = request.assignment
+        self._skip_control = request.skip_control
+        self._can_skip = False
+
+    def divide(self) -> Divided | None:
+        """Shards the pipeline ahead of its preprocessing; returns `None` if that is impossible."""
+        dataset = self._divide(self._rules.dataset, self._request.repeats)
+        return None if dataset is None else Divided(dataset, can_skip=self._can_skip)
+
+    def _divide(self, dataset: tf.data.Dataset, repeats: bool) -> tf.data.Dataset | None:
+        name, sources = nodes.kind(dataset), nodes.inputs(dataset)
+        if name in nodes.BATCHES:
+            return self._select_rows(nodes.Batching(dataset), repeats)
+        if name in ("Prefetch", "Options"):
+            found = self._divide(sources[0], repeats)
+            return None if found is None else nodes.copy(dataset, [found])
+        if name == "Repeat" and dataset.cardinality() == tf.data.INFINITE_CARDINALITY:
+            found = self._divide(sources[0], repeats=True)
+            return None if found is None else self._with_length(found, dataset)
+        if name in nodes.MAPS and self._may_defer(dataset):
+            return self._map(dataset, self._divide_or_slice(sources[0], repeats))
+        can_pass = name in (*BY_POSITION, "Zip", "Concatenate") or self._may_cache_rows(dataset)
+        if not (can_pass and self._assignment.is_fixed):
+            return None
+        # These renumber the batches, so a batch's number no longer says which step it is for.
+        self._skip_control = None
+        below = [self._divide(source, repeats=False) for source in sources]
+        if all(found is None for found in below):
+            return None
+        parts = [
+            self.slice(source, False, self._request.with_shares) if found is None else found
+            for source, found in zip(sources, below, strict=True)
+        ]
+        if name == "Zip":
+            divided = self._zip(dataset, parts)
+        elif name == "Concatenate":
+            divided = parts[0].concatenate(parts[1])
+        elif name == "Cache":
+            own_rows = f"{self._assignment} {self._request.with_shares}"
+            divided = private_caches.copy_cache(dataset, parts[0], own_rows)
+        else:
+            divided = nodes.copy(dataset, parts)
+        return divided.repeat() if repeats else divided
+
+    def _divide_or_slice(self, dataset: tf.data.Dataset, repeats: bool) -> tf.data.Dataset:
+        found = self._divide(dataset, repeats)
+        return self.slice(dataset, repeats, self._request.with_shares) if found is None else found
+
+    def _may_cache_rows(self, node: tf.data.Dataset) -> bool:
+        if nodes.kind(node) != "Cache" or self._assignment.pieces == 1:
+            return False
+        return not self._request.keeps_cache(node) and self._rules.may_cache_rows(node)
+
+    def _may_defer(self, node: tf.data.Dataset) -> bool:
+        if self._assignment.pieces == 1:
+            return self._assignment.num_workers > 1 and self._rules.may_defer(node)
+        return not self._assignment.skips_batches and self._rules.may_defer_rows(node)
+
+    def _map(self, node: tf.data.Dataset, parts: tf.data.Dataset) -> tf.data.Dataset:
+        """Applies a `map` that follows `batch` to this worker's examples only."""
+        stage = stage_of(node, self._request.streams)
+
+        def apply(part: Any) -> Any:
+            if not self._request.with_shares:
+                return stage.apply(part, CallSite.OWN_ROWS)
+            return part._replace(batch=stage.apply(part.batch, CallSite.OWN_ROWS))
+
+        return map_own(parts, apply, stage.parallel_calls, [stage.function])
+
+    def _zip(self, node: tf.data.Dataset, branches: list[tf.data.Dataset]) -> tf.data.Dataset:
+        def join(parts: tuple) -> Any:
+            structure = nodes.zipped_structure(node)
+            if not self._request.with_shares:
+                return tf.nest.pack_sequence_as(structure, list(parts))
+            batch = tf.nest.pack_sequence_as(structure, [part.batch for part in parts])
+            # A branch without rows, such as the index of `enumerate`, has no share.
+            with_rows = [
+                p for p in parts if any(map(rows.has_batch_axis, tf.nest.flatten(p.batch)))
+            ]
+            return with_rows[0]._replace(batch=batch)
+
+        return map_elements(tf.data.Dataset.zip(tuple(branches)), join)
+
+    def _with_length(self, parts: tf.data.Dataset, whole: tf.data.Dataset) -> tf.data.Dataset:
+        """Restores the cardinality that `flat_map` hides."""
+        length = int(whole.cardinality())
+        is_changed = self._assignment.skips_batches and length >= 0
+        if is_changed or length == tf.data.UNKNOWN_CARDINALITY:
+            return parts
+        return parts.apply(tf.data.experimental.assert_cardinality(length))
+
+    def slice(self, dataset: tf.data.Dataset, repeats: bool, with_shares: bool) -> tf.data.Dataset:
+        """Returns a dataset that slices this worker's part out of fully preprocessed batches."""
+        assignment, probe = self._assignment, self._request.probe
+        branches = adapter.zipped(dataset)
+        is_random = self._rules.unshared_leaves(dataset)
+
+        def check(number: tf.Tensor, batch: Any) -> tuple:
+            if assignment.pieces > 1:
+                rows.assert_equal_rows(batch, branches)
+            if probe is not None:
+                sampler = functools.partial(fingerprints.shared_tensors, batch, is_random)
+                batch = after(batch, probe(number, sampler))
+            return number, batch
+
+        def own(number: tf.Tensor, batch: Any) -> Any:
+            has_rows = any(map(rows.has_batch_axis, tf.nest.flatten(batch)))
+            if assignment.pieces == 1 or not has_rows:
+                extent = rows.extent_of(rows.batch_size(batch) if has_rows else 0)
+                return Part(batch, 1.0, number, extent) if with_shares else batch
+            index = assignment.piece_of(number)
+            if with_shares:
+                return rows.part(batch, index, assignment.pieces, number, assignment.shares)
+            return rows.piece(batch, index, assignment.pieces)
+
+        numbered = (dataset.repeat() if repeats else dataset).enumerate()
+        if not assignment.skips_batches:
+            return map_elements(numbered, lambda pair: own(*check(*pair)))
+        is_mine = no_autograph(lambda number, _: assignment.piece_of(number) < assignment.pieces)
+        mine = numbered.map(no_autograph(check)).filter(is_mine)
+        return self._with_ratio(mine, per_piece=1).map(no_autograph(own))
+
+    def _with_ratio(self, node: tf.data.Dataset, per_piece: int) -> tf.data.Dataset:
+        """Declares that a node turns global batches into `per_piece` elements for each step."""
+        assignment = self._assignment
+        if assignment.turns is not None:
+            return node
+        common = math.gcd(assignment.num_workers, assignment.pieces)
+        batches, steps = assignment.num_workers // common, assignment.pieces // common
+        return with_ratio(node, batches, steps * per_piece)
+
+    def _select_rows(self, batching: nodes.Batching, repeats: bool) -> tf.data.Dataset | None:
+        """Selects this worker's raw examples of each batch, prepares them, and batches them."""
+        deferred = self._defer_examples(batching)
+        if deferred is None:
+            return None
+        self._can_skip = self._skip_control is not None
+        assignment = self._assignment
+        sizes = assignment.sizes([batching.size])
+        # Through rounding, a piece of a smaller batch can be larger than that of a full one.
+        smallest = max(1, batching.size - max(assignment.pieces, sum(assignment.shares)))
+        last_sizes = range(smallest, smallest if batching.drops_remainder else batching.size)
+        # Every full batch yields this many rows, so that `batch` finds the same boundaries.
+        group_size = max(1, *sizes, *assignment.sizes(last_sizes))
+        # A smaller last batch is padded if another pass follows it.
+        pads = repeats and not batching.drops_remainder
+
+        windows = deferred.source.window(batching.size, drop_remainder=batching.drops_remainder)
+        select = functools.partial(self._select, deferred, batching.size, group_size, pads)
+        numbered = (windows.repeat() if repeats else windows).enumerate()
+        pairs = self._with_ratio(numbered.flat_map(no_autograph(select)), group_size)
+        for stage in deferred.stages:
+            apply = functools.partial(_on_example, stage)
+            pairs = map_own(pairs, apply, stage.parallel_calls, [stage.function])
+        if deferred.prefetch is not None:
+            pairs = pairs.prefetch(deferred.prefetch)
+
+        def to_part(pair: tuple) -> Any:
+            positions, batch = pair
+            count, total, number = tf.unstack(positions[0])
+            if pads or sizes != {group_size}:
+                batch = rows.between(batch, 0, tf.maximum(count, 1))
+            if not self._request.with_shares:
+                return batch
+            return Part(batch, rows.share_of(count, total), number, rows.extent_of(total))
+
+        parts = map_elements(batching.apply(pairs, group_size), to_part)
+        return parts if repeats else self._with_length(parts, batching.dataset)
+
+    def _defer_examples(self, batching: nodes.Batching) -> Deferred | None:
+        if batching.pads_to_longest:
+            return None
+        deferred = Deferrer(self._rules, self._request.streams).defer(batching.source)
+        # `window` buffers the raw examples of one batch.
+        fitted = fit_buffer(deferred, batching.size) if deferred.stages else None
+        if fitted is None or not fits_window(fitted.source.element_spec):
+            return None
+        return fitted
+
+    def _select(
+        self,
+        deferred: Deferred,
+        batch_size: int,
+        group_size: int,
+        pads: bool,
+        number: tf.Tensor,
+        window: Any,
+    ) -> tf.data.Dataset:
+        """Returns this worker's raw examples of one batch.
+
+        Each is paired with the size of the piece, the size of the batch and the batch's number.
+        """
+        assignment, probe = self._assignment, self._request.probe
+        examples = tf.data.Dataset.zip(window)
+        total = tf.nest.flatten(window)[0].cardinality()
+        if probe is not None:
+            total = after(total, probe(number, *samplers(examples, deferred)))
+        index = assignment.piece_of(number)
+        start, stop = bounds(index, assignment.pieces, total, assignment.shares)
+        # A worker without rows takes one that does not count.
+        count = tf.maximum(stop - start, 1)
+        taken = tf.where((total < batch_size) & (not pads), count, group_size)
+        if assignment.skips_batches:
+            taken = tf.where(index < assignment.pieces, taken, 0)
+        if self._skip_control is not None:
+            taken = tf.where(number >= self._skip_control.emit_first_needed(), taken, 0)
+        positions = tf.data.Dataset.from_tensors(tf.stack([stop - start, total, number])).repeat()
+        own = examples.skip(start).take(count).repeat() if pads else examples.skip(start)
+        return tf.data.Dataset.zip((positions, own.take(taken)))
+
+
+def _on_example(stage: DeferredMap, pair: tuple) -> tuple:
+    return pair[0], stage.apply(pair[1], CallSite.OWN_ROWS)
+
+
+def samplers(examples: tf.data.Dataset, deferred: Deferred) -> tuple[Sampler, Sampler | None]:
+    """Returns functions that sample a batch for fingerprinting, before and after preprocessing."""
+    prefix = deferred.deterministic_prefix()
+
+    def sampled(prepare: Deferred | None) -> list[tf.Tensor]:
+        def sample(raw: Any) -> tuple:
+            if prepare is None:
+                tensors = fingerprints.shared_tensors(raw, deferred.is_random)
+            else:
+                tensors = fingerprints.shared_tensors(prepare.prepare(raw, CallSite.OWN_ROWS))
+            # A dataset needs at least one component.
+            return (tf.constant(0), *map(fingerprints.sample, tensors))
+
+        samples = map_elements(examples.take(SAMPLED_ROWS), sample)
+        return list(samples.batch(SAMPLED_ROWS).get_single_element()[1:])
+
+    prepared = functools.partial(sampled, prefix) if prefix.functions else None
+    return functools.partial(sampled, None), prepared

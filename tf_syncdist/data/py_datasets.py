@@ -1,0 +1,176 @@
+"""Gives a `keras.utils.PyDataset` the same order on all workers."""
+
+import math
+import time
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import numpy as np
+
+from tf_syncdist.cluster.common_seed import common_seed
+from tf_syncdist.data.order import own_generators
+from tf_syncdist.data.sources.batch_turns import BatchTurns, Turns
+from tf_syncdist.transport.session.input_reports import FIRST_BATCHES
+
+
+class OrderedPyDataset(keras.utils.PyDataset):
+    """Shuffles the batches of a `PyDataset` in place of Keras, with a seed that workers share.
+
+    Args:
+        dataset: The program's dataset.
+        seed: Determines the order of every pass.
+        shuffles: Whether the batches are shuffled.
+        turns: The batches that this worker creates; by default, all. They may be replaced between
+            two passes.
+        is_replayed: Returns whether a step is certain to be replayed, so that any batch will do.
+        share_random_state: Called with the epoch before the dataset's `on_epoch_end`, which often
+            shuffles with the global generators.
+        separate_random_state: Called with the epoch after the dataset's `on_epoch_begin`, if this
+            worker creates only its own batches. Keras' threads start to read at once.
+        compare: Is given a batch that must be the same on all workers, if they take turns.
+    """
+
+    def __init__(
+        self,
+        dataset: keras.utils.PyDataset,
+        seed: int,
+        shuffles: bool = True,
+        turns: Turns | None = None,
+        is_replayed: Callable[[int], bool] | None = None,
+        share_random_state: Callable[[int], None] = lambda epoch: None,
+        separate_random_state: Callable[[int], None] = lambda epoch: None,
+        compare: Callable[[Any], None] | None = None,
+    ) -> None:
+        super().__init__(dataset.workers, dataset.use_multiprocessing, dataset.max_queue_size)
+        self.turns = turns
+        self._dataset = dataset
+        self._seed = seed
+        self.shuffles = shuffles
+        self._is_replayed = is_replayed
+        self._share_random_state = share_random_state
+        self._separate_random_state, self._compare = separate_random_state, compare
+        # Keras calls `on_epoch_end` once before the first epoch.
+        self._epoch = -1
+        self._pass = self._remaining = self._offset = 0
+        # The step of this pass's first batch. Keras inspects some batches before any pass.
+        self._first_step: int | None = None
+        self._last: Any = None
+        self._order = np.arange(0)
+        # How many batches of this pass the reader will drop, and a batch that stands for them.
+        self._unneeded = 0
+        self._filler: Any = None
+        # Batches after a skipped one may get other random numbers than on the other workers.
+        self._first_skipped = math.inf
+
+    def replay_epochs(self, epochs: range, batches: int | None) -> None:
+        """Calls epoch hooks for missed `epochs`, so that a self-shuffling dataset catches up."""
+        for epoch in epochs:
+            self.begin_epoch(epoch, batches)
+            self.on_epoch_begin()
+            self.on_epoch_end()
+
+    def skip(self, steps: int, can_wait: Callable[[float], bool]) -> bool:
+        """Avoids creating the batches before a step of this epoch; call it after `begin_epoch`.
+
+        They are created all the same if that draws random numbers, on which later batches depend.
+
+        Args:
+            steps: How many steps of the epoch are complete.
+            can_wait: Returns whether to spend an estimated number of seconds on those batches.
+
+        Returns:
+            `False` if the dataset draws from a generator of its own.
+        """
+        own = own_generators.of_py_dataset(self._dataset)
+        generators = [*own, *common_seed.generators]
+        before, began = [each.get_state() for each in generators], time.monotonic()
+        batch = self._dataset[int(self._order[0])]
+        seconds, after = time.monotonic() - began, [each.get_state() for each in generators]
+        for generator, state in zip(generators, before, strict=True):
+            generator.set_state(state)
+        unneeded, draws = self._own.batches_before(self._offset + steps), before != after
+        # Every worker must call `can_wait`, because they decide together.
+        if unneeded and not (can_wait(draws * unneeded * seconds) and draws):
+            self._unneeded, self._filler, self._first_skipped = unneeded, batch, 0
+        return before[: len(own)] == after[: len(own)]
+
+    def is_real(self, index: int) -> bool:
+        """Returns whether a batch of this pass is that of a worker which has skipped none."""
+        return index < self._first_skipped
+
+    def begin_epoch(self, epoch: int, batches: int | None = None, step: int = 0) -> None:
+        """Sets an epoch's position in the data, and reshuffles if a new data pass starts.
+
+        Call it before the epoch reads a batch.
+
+        Keras continues an unfinished pass in the next epoch, and ends an epoch early if the pass
+        ends.
+
+        Args:
+            epoch: The epoch.
+            batches: How many batches it reads; `None` for a whole pass.
+            step: The number of its first step.
+        """
+        self._epoch = epoch
+        if self._remaining <= 0 or batches is None:
+            self._pass, self._remaining = epoch, self._dataset.num_batches
+            self._first_skipped = math.inf
+            self._shuffle()
+        self._offset = self._dataset.num_batches - self._remaining
+        self._first_step, self._unneeded, self._filler = step - self._offset, 0, None
+        self._remaining -= batches or self._remaining
+
+    def _shuffle(self) -> None:
+        count = self._dataset.num_batches
+        generator = np.random.default_rng([self._seed, self._pass])
+        self._order = generator.permutation(count) if self.shuffles else np.arange(count)
+
+    @property
+    def _own(self) -> Turns:
+        return self.turns or BatchTurns(self._dataset.num_batches)
+
+    @property
+    def num_batches(self) -> int:
+        return self._own.num_batches
+
+    @property
+    def total_batches(self) -> int:
+        """How many batches all workers create together."""
+        return self._dataset.num_batches
+
+    def __getitem__(self, index: int) -> Any:
+        if len(self._order) != self._dataset.num_batches:
+            self._shuffle()
+        if index >= self.num_batches:
+            raise IndexError(index)
+        if index < self._unneeded:
+            return self._filler
+        # The first batches show whether a rejoining worker has the job's order.
+        may_skip = self._last is not None and index >= FIRST_BATCHES
+        if may_skip and self._is_replayed and self._first_step is not None:
+            if self._is_replayed(self._first_step + self._own.last_step_of(index)):
+                self._first_skipped = min(self._first_skipped, index)
+                return self._last
+        number = self._own.batch_at(index) % len(self._order)
+        batch = self._dataset[int(self._order[number])]
+        self._last = batch if self._is_replayed else None
+        return batch
+
+    def record_end_of_pass(self) -> None:
+        """Records the random state after the last batch, for a job that resumes at that point."""
+        self._share_random_state(self._epoch)
+
+    def on_epoch_begin(self) -> None:
+        self._dataset.on_epoch_begin()
+        if self.turns is not None:
+            self._separate_random_state(self._epoch)
+
+    def on_epoch_end(self) -> None:
+        self._share_random_state(self._epoch)
+        if self._compare is not None and self._epoch >= 0 and self._remaining <= 0:
+            # The first pass shows whether reading has changed the workers' datasets differently.
+            compare, self._compare = self._compare, None
+            compare(self._dataset[self.total_batches // 2])
+            self._share_random_state(self._epoch)
+        self._dataset.on_epoch_end()

@@ -1,0 +1,79 @@
+"""Dataset transformations that report to Python how far they have read."""
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.data.batches.elements import (
+    after,
+    map_elements,
+    map_inline,
+    no_autograph,
+    python_int,
+)
+from tf_syncdist.data.seeking.skip_budget import SkipBudget, SkipChunks
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.datasets import nodes
+
+ENDLESS = 2**62
+
+
+def skipping(dataset: tf.data.Dataset, count: int, budget: SkipBudget) -> tf.data.Dataset:
+    """Like `dataset.skip(count)`, but the result ends without an element if time runs out."""
+    # The first element is not timed, because training would have to fill the buffers too.
+    timed = max(count - 1, 0)
+    chunks = SkipChunks(budget, timed)
+
+    def next_size() -> np.int64:
+        size = chunks.next_size()
+        return np.int64(ENDLESS if chunks.done == timed else size)
+
+    def zeros(size: Any) -> tf.data.Dataset:
+        return tf.data.Dataset.from_tensors(np.int64(0)).repeat(size)
+
+    sizes = map_elements(tf.data.Dataset.range(ENDLESS), lambda _: python_int(next_size))
+    allowed = sizes.take_while(no_autograph(lambda size: size > 0))
+    choices = zeros(1).concatenate(allowed.flat_map(no_autograph(zeros)))
+    # Unlike `zip`, a choice from one dataset needs no function call for each element.
+    paced = tf.data.Dataset.choose_from_datasets([dataset], choices)
+    return nodes.keep_alive(paced.skip(count), choices)
+
+
+def counting(dataset: tf.data.Dataset, report: Callable[[int], None]) -> tf.data.Dataset:
+    """Returns the same elements, and reports their number whenever a pass ends."""
+    with tf.device("/CPU:0"):
+        count = adapter.plain_variable(np.int64(0), trainable=False)
+
+    def add(element: Any) -> Any:
+        return after(element, count.assign_add(1, read_value=False))
+
+    def send(length: np.int64) -> np.int64:
+        report(int(length))
+        return np.int64(0)
+
+    def end_pass(_: tf.Tensor) -> tf.Tensor:
+        return count.assign(python_int(send, count.read_value())) > 0
+
+    counted = map_inline(dataset, add)
+    nothing = tf.data.Dataset.range(1).filter(no_autograph(end_pass))
+    pairs = tf.data.Dataset.zip((nothing, placeholders(dataset.element_spec)))
+    return nodes.keep_alive(counted.concatenate(map_elements(pairs, lambda pair: pair[1])), count)
+
+
+def placeholders(spec: Any) -> tf.data.Dataset:
+    """Returns endless elements of a structure. They are invalid, so no function may get them."""
+
+    def tensor(each: tf.TensorSpec) -> tf.Tensor:
+        shape = [size or 0 for size in each.shape] if each.shape.rank else []
+        if each.dtype == tf.variant:
+            return tf.broadcast_to(tf.raw_ops.OptionalNone(), shape)
+        return tf.zeros(shape, each.dtype)
+
+    specs = adapter.flat_tensor_specs(spec)
+    with tf.device("/CPU:0"):
+        variant = tf.raw_ops.TensorDataset(
+            components=list(map(tensor, specs)), output_shapes=[each.shape for each in specs]
+        )
+    return tf.data.experimental.from_variant(variant, spec).repeat()

@@ -1,0 +1,157 @@
+"""Calls the traced training step directly while consecutive batches have the same shapes.
+
+For every call, `tf.function` derives the type of the batch, looks up the matching trace and binds
+the arguments. That is a large part of the step of a small model, and more workers do not shorten
+it. The batches of one iterator share their structure and dtypes, so equal shapes always select the
+same trace.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.data.batches.rows import Part
+from tf_syncdist.data.iterators import FitIterator
+from tf_syncdist.data.trace_keys import GeneralTrace, TraceKeys
+from tf_syncdist.keras_hooks import keras_call
+from tf_syncdist.keras_hooks.fit_hooks import FitHooks
+from tf_syncdist.loss_weighting import planning
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.known_code import stock_steps
+
+# TensorFlow warns if many of the last ten calls that it has seen were traced. So it must see this
+# many calls after each trace, or a program that compiles several models would get a false warning.
+_CALLS_AFTER_TRACE = 10
+
+
+@dataclasses.dataclass
+class _Streak:
+    """Consecutive batches with the same shapes, and the direct call for them once it is known."""
+
+    shapes: list | None
+    is_resolved: bool = False
+    call: Callable[[list], Any] | None = None
+
+
+def make_train_function(
+    hooks: FitHooks, original: Callable, model: keras.Model, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Patches `Model.make_train_function` so that steps bypass `tf.function` dispatch overhead.
+
+    It wraps each new function that Keras creates.
+    """
+    previous = model.train_function
+    result = original(model, *args, **kwargs)
+    if model.train_function is not previous:
+        step = adapter.step_function_of(model.train_function)
+        if step is not None:
+            is_static = functools.partial(planning.needs_static_size, model)
+            read_settings = functools.partial(stock_steps.settings_of, model)
+            keys = TraceKeys(is_static, read_settings) if hooks.keys_traces else None
+            model.train_function = _with_direct_calls(
+                hooks, model.train_function, step, keys, int(model.steps_per_execution)
+            )
+        if hooks.tests_layers:
+            is_looped = model.steps_per_execution > 1
+            model.train_function = hooks.first_batch.watch(model.train_function, is_looped)
+    return result
+
+
+def _trace_for_all_sizes(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any) -> None:
+    """Traces `step` with an unknown batch size, and uses that for all batches if it is exact."""
+    is_dense = _shapes_of(tf.nest.flatten(adapter.select_replica(0, first))) is not None
+    is_global = hooks.is_elastic or hooks.tracer.replicas_in_update == 1
+    is_single_part = isinstance(first, Part) and isinstance(first.share, tf.Tensor)
+    if not (is_dense and (is_global or is_single_part) and keys.allows_general_trace):
+        return
+    attempt = GeneralTrace(first.batch if isinstance(first, Part) else first)
+    # A step that needs a static size can raise anything. The static trace reports other errors.
+    with contextlib.suppress(Exception), adapter.changed(hooks, {"general_trace": attempt}):
+        step.get_concrete_function(keys.general_spec(first))
+        keys.record_general_trace()
+
+
+def _with_direct_calls(
+    hooks: FitHooks,
+    train_function: Callable,
+    step: Any,
+    keys: TraceKeys | None,
+    steps_per_execution: int,
+) -> Callable:
+    """Wraps `train_function` to call the graph of `step` directly while batch shapes repeat.
+
+    Keras' `train_function` reads a batch and passes it to the function `step`. With `keys`, each
+    batch gets the key that selects the same trace on all workers.
+    """
+    streaks: weakref.WeakKeyDictionary[FitIterator, _Streak] = weakref.WeakKeyDictionary()
+    calls_since_trace = 0
+
+    def with_key(batch: Any) -> Any:
+        return keys.for_element(batch) if keys else batch
+
+    def with_trace(keyed: Any) -> Any:
+        if keys and (spec := keys.spec_of_second_trace(keyed)):
+            step.get_concrete_function(spec)
+        return keyed
+
+    def call_through_keras(batch: Any) -> Any:
+        nonlocal calls_since_trace
+        traces = step.experimental_get_tracing_count()
+        logs = train_function(iter([with_trace(batch)]))
+        was_traced = step.experimental_get_tracing_count() != traces
+        calls_since_trace = 0 if was_traced else calls_since_trace + 1
+        return logs
+
+    @adapter.own_code
+    def train(iterator: Any) -> Any:
+        if tf.config.functions_run_eagerly():
+            return train_function(iterator)
+        if not isinstance(iterator, FitIterator):
+            call = keras_call.current()
+            is_divided = call and call.method == "train_on_batch" and not hooks.is_elastic
+            if keys and call and is_divided and call.global_batch_size:
+                size = call.global_batch_size
+                iterator = (with_trace(keys.for_batch(batch, size)) for batch in iterator)
+            return train_function(iterator)
+        logs = train_on(next(iterator), iterator)
+        for batch in itertools.islice(iterator, steps_per_execution - 1):
+            logs = train_on(batch, iterator)
+        return logs
+
+    def train_on(batch: Any, iterator: FitIterator) -> Any:
+        if keys and keys.first_size is None and not step.experimental_get_tracing_count():
+            if hooks.changes_shares or not iterator.has_static_size:
+                _trace_for_all_sizes(hooks, step, keys, batch)
+        leaves = tf.nest.flatten(batch)
+        shapes = _shapes_of(leaves)
+        streak = streaks.get(iterator)
+        if streak is None or shapes is None or shapes != streak.shapes:
+            streak = streaks[iterator] = _Streak(shapes)
+        elif not streak.is_resolved and calls_since_trace >= _CALLS_AFTER_TRACE:
+            streak.call = adapter.direct_call(step, with_key(batch), leaves)
+            streak.is_resolved = True
+        try:
+            if streak.call is None:
+                return call_through_keras(with_key(batch))
+            return streak.call(leaves)
+        except Exception:
+            if call := keras_call.current():
+                call.record_failure(batch)
+            raise
+
+    return train
+
+
+def _shapes_of(leaves: list) -> list | None:
+    """Returns the shapes of a batch's tensors, or `None` unless all of them are dense."""
+    tensors = [leaf for leaf in leaves if leaf is not None]
+    if not all(isinstance(tensor, tf.Tensor) for tensor in tensors):
+        return None
+    return [tensor.shape.as_list() for tensor in tensors]

@@ -1,0 +1,474 @@
+"""Drives the worker's life cycle through one call of `fit`; see `worker/fit_lifecycle.py`."""
+
+import contextlib
+import functools
+import math
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
+
+import keras
+
+from tf_syncdist.checkpoints.checkpoint_team import SAVING, CheckpointTeam
+from tf_syncdist.checkpoints.fingerprints.call_fingerprint import record_call_without_backup
+from tf_syncdist.checkpoints.fit_results import call_identity, private_copies
+from tf_syncdist.checkpoints.trainee import Setting
+from tf_syncdist.cluster import departures
+from tf_syncdist.data.order.input_order import InputOrder, Inputs, StoredOrder
+from tf_syncdist.data.py_datasets import OrderedPyDataset
+from tf_syncdist.errors import ModelMismatchError
+from tf_syncdist.keras_hooks import (
+    call_errors,
+    compiled_steps,
+    fit_callbacks,
+    legacy_keras,
+    progress,
+    shared_files,
+)
+from tf_syncdist.keras_hooks.fit_position import FitPosition
+from tf_syncdist.keras_hooks.job_files import use_files_of_job
+from tf_syncdist.keras_hooks.keras_call import EMPTY_INPUT, KerasCall
+from tf_syncdist.keras_hooks.keras_result import KerasResult, LegacyResult
+from tf_syncdist.keras_hooks.own_batches import compare_batch, prepare_own_batches
+from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
+from tf_syncdist.keras_hooks.script_checks import batch_logs, training_settings
+from tf_syncdist.keras_hooks.script_checks.common_warnings import CommonWarnings
+from tf_syncdist.keras_hooks.shared_files import SharedFiles, each_callback
+from tf_syncdist.step.step_tracing import StepTracer
+from tf_syncdist.tf_internals import adapter, epoch_iterators, variables
+from tf_syncdist.transport.collectives.reductions import Combination
+from tf_syncdist.worker import fit_start, peer_exits, refusal
+from tf_syncdist.worker.evaluation.validation import Validation, has_batch_hooks
+from tf_syncdist.worker.fit_lifecycle import Fit, FitStart, StartKind
+from tf_syncdist.worker.membership import say
+from tf_syncdist.worker.metrics import own_logs
+from tf_syncdist.worker.script_ending import is_clean_exit
+from tf_syncdist.worker.worker import Worker
+
+
+class StrategyHooks(Protocol):
+    """What a `FitDriver` needs of `FitHooks`, which documents these members."""
+
+    worker: Worker
+    tracer: StepTracer
+    files: SharedFiles
+    warnings: CommonWarnings
+    is_elastic: bool
+    pieces: int
+    deals_batches: bool
+    has_batch_for_each_step: bool
+
+    @property
+    def setting(self) -> Setting: ...
+
+    @property
+    def batches_per_step(self) -> int: ...
+
+    def order_of(self, inputs: Inputs, fit: Fit, stored: StoredOrder | None) -> InputOrder: ...
+
+    def why_not_compiled(self, model: Any, batch: Any) -> str: ...
+
+    def on_rejoin(self, call: KerasCall, start: FitStart) -> None: ...
+
+    def begin_epoch(self, epoch: int) -> None: ...
+
+    def end_batch(self, batch: int) -> None: ...
+
+    def may_save(self, is_epoch_end: bool) -> bool: ...
+
+    def end_epoch(self) -> None: ...
+
+    def end_fit(self) -> None: ...
+
+
+class FitDriver:
+    """Implements `FitEvents`. Its methods are listed in the order of their use.
+
+    Attributes:
+        validation: Divides the validation data, in a synchronous job.
+        resumable: Saves the checkpoints, if the call has a `BackupAndRestore`.
+    """
+
+    _fit: Fit
+    _position: FitPosition
+
+    def __init__(self, hooks: StrategyHooks, call: KerasCall) -> None:
+        self.validation: Validation | None = None
+        self.resumable: ResumableFit | None = None
+        self._hooks, self._call, self._worker = hooks, call, hooks.worker
+        self._index = hooks.worker.role.task_index
+        self._given = [*each_callback(call.arguments.get("callbacks"))]
+        files = None if hooks.worker.member is None else hooks.files
+        self._result = KerasResult(hooks.setting, call, files)
+        # The callbacks that a late worker skips, and what undoes that after an epoch.
+        self._skippable = [c for c in self._given if not isinstance(c, BackupCallback)]
+        self._unskip = call.cleanup.enter_context(contextlib.ExitStack())
+        self._restore_rates: Callable[[], None] = lambda: None
+        self._has_trained = self._has_narrowed_input = False
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Returns the context in which Keras' `fit` runs."""
+        try:
+            with self._running():
+                yield
+            # Another worker may have exited in `on_train_end`, while this one waited for it.
+            peer_exits.check(self._worker, self._fit.number, is_at_end=True)
+        except SystemExit as error:
+            self._record_exit(error)
+            raise
+        self._record_weights()
+
+    def _record_exit(self, error: SystemExit) -> None:
+        if not is_clean_exit(error):
+            return
+        self._record_weights()
+        if isinstance(error, peer_exits.PeerExit):
+            departures.record(exit_of=error.worker)
+            say(
+                f"worker {self._index} exits in `fit`, because the script has called `sys.exit` on "
+                f"worker {error.worker} after step {error.step}"
+            )
+        elif self._worker.member is not None:
+            departures.record(exit_of=self._index)
+            say(f"worker {self._index} has called `sys.exit(0)` in `fit`, which ends the job")
+
+    def _record_weights(self) -> None:
+        if self._call.model.built:
+            self._worker.record_weights(self._call.model.trainable_weights)
+
+    @contextlib.contextmanager
+    def _running(self) -> Iterator[None]:
+        worker, call = self._worker, self._call
+        owner = LegacyResult(call) if call.is_legacy else self._result
+        # The added callbacks stay until the life cycle has captured or restored their state.
+        with contextlib.ExitStack() as callbacks, contextlib.ExitStack() as stack:
+            if worker.member is not None:
+                worker.seeds.fold()
+                stack.enter_context(call_errors.explaining(worker, call))
+            self._fit = fit = stack.enter_context(worker.lifecycle.fitting(owner, self._label))
+            if worker.has_rounds:
+                stack.enter_context(peer_exits.following(worker, fit.number))
+            self._position = FitPosition(worker, call, fit)
+            worker.check_code()
+            self._result.is_training = fit.start.kind is not StartKind.COMPLETED
+            self._result.callbacks.lacks_state = fit.start.is_late and not call.is_legacy
+            private_copies.begin_fit(is_with_worker_0=fit.leader == 0 and not fit.start.is_late)
+            if fit.start.is_late:
+                self._hooks.on_rejoin(call, fit.start)
+            self._load_backup(stack)
+            if worker.member is None and self.resumable is None:
+                yield
+                self._hooks.end_fit()
+                return
+            self._prepare_input()
+            callbacks.enter_context(self._with_callbacks())
+            with fit_callbacks.stopping_together(call.model, fit.decisions):
+                yield
+            peer_exits.check(worker, fit.number, is_at_end=True)
+            if self.resumable is not None:
+                self.resumable.checkpointer.finish()
+            if worker.has_rounds:
+                fit.attachment = self._hooks.warnings.shown
+        if worker.has_rounds:
+            self._hooks.warnings.release(fit.attachment or ())
+            self._result.callbacks.check_best_model()
+            if not call.is_legacy:
+                self._result.finish_files(fit)
+        if self.resumable is not None:
+            self.resumable.checkpointer.keep_until_script_ends()
+
+    def _label(self) -> int:
+        call, epochs = self._call, self._call.arguments.get("epochs", 1)
+        settings = training_settings.settings_of(
+            call.model, batch_size=call.batch_size, epochs=epochs
+        )
+        return call_identity.label_of(settings)
+
+    def _load_backup(self, stack: contextlib.ExitStack) -> None:
+        call = self._call
+        backup = next((c for c in self._given if isinstance(c, BackupCallback)), None)
+        if call.is_legacy:
+            return
+        if backup is None:
+            epochs = call.arguments.get("epochs")
+            record_call_without_backup(call.model, epochs, call.batch_size, call.examples)
+            return
+        self.resumable = resumable = ResumableFit(
+            backup.options, self._hooks.setting, call.model, call, self._fit, self._result
+        )
+        stack.enter_context(contextlib.closing(resumable.checkpointer))
+        stack.enter_context(adapter.changed(backup, {"fit": resumable}))
+        result = resumable.checkpointer.stored_result(call.arguments.get("epochs", 1))
+        if result is not None:
+            self._fit.result = result
+            self._result.is_training = self._result.is_from_peer = False
+            # A kept checkpoint is not specific to one run of the script.
+            self._result.callbacks.replays_logs = backup.options.delete_checkpoint
+
+    def _prepare_input(self) -> None:
+        """Fixes the order of the inputs, before Keras reads any of them."""
+        hooks, worker, call = self._hooks, self._worker, self._call
+        stored = None
+        if self.resumable is not None and hooks.setting.is_data_parallel:
+            stored = self.resumable.stored_order()
+        if worker.member is None and stored is None:
+            return
+        if worker.has_rounds and self._fit.start.kind is not StartKind.COMPLETED:
+            self._has_narrowed_input = use_files_of_job(call, worker.session, self._fit.number)
+        call.whole_batches = hooks.deals_batches and worker.member is not None
+        call.order = self._result.order = order = hooks.order_of(call.inputs(), self._fit, stored)
+        call.input_start.is_resumed = any(order.start or ())
+        call.input_start.is_late = self._fit.start.is_late
+        call.cleanup.callback(order.finish)
+        if worker.has_rounds:
+            order.journal.is_late = self._fit.start.is_late
+            sharing = worker.inputs.sharing_random_states(self._fit.number, order.journal)
+            call.cleanup.enter_context(sharing)
+        if call.whole_batches:
+            prepare_own_batches(call, worker, order, hooks.pieces)
+        if isinstance(call.data, keras.utils.PyDataset) and call.data.num_batches is not None:
+            call.arguments.update(x=self._ordered(call.data, order), shuffle=False)
+        if worker.has_rounds:
+            # `begin_fit` sets worker 0's first epoch, but Keras would ignore a zero there.
+            call.arguments["initial_epoch"] = 0 if self._index else call.first_epoch
+        if worker.has_rounds and not call.is_legacy:
+            self.validation = Validation(hooks.tracer, worker, order)
+            self.validation.has_batch_callbacks = any(map(has_batch_hooks, self._given))
+
+    def _ordered(self, data: keras.utils.PyDataset, order: InputOrder) -> OrderedPyDataset:
+        hooks, worker, arguments = self._hooks, self._worker, self._call.arguments
+        # A replayed step needs no batch, if each step takes the next one. But Keras' threads
+        # start every epoch with the first batch, even in the middle of a pass.
+        restarts = data.workers > 1 and arguments.get("steps_per_epoch")
+        skips = hooks.has_batch_for_each_step and not (data.use_multiprocessing or restarts)
+        return OrderedPyDataset(
+            data,
+            order.seed,
+            shuffles=bool(arguments.get("shuffle", True)),
+            turns=self._call.turns,
+            is_replayed=worker.controller.replays if skips and worker.member else None,
+            share_random_state=order.end_python_epoch,
+            separate_random_state=order.begin_own_python_epoch,
+            compare=functools.partial(compare_batch, worker, order) if self._call.turns else None,
+        )
+
+    def _with_callbacks(self) -> contextlib.AbstractContextManager:
+        worker, call = self._worker, self._call
+        first, last = fit_callbacks.FirstCallback(self), fit_callbacks.LastCallback(self)
+        if call.is_legacy:
+            first, last = legacy_keras.adapted(first), legacy_keras.adapted(last)
+            return fit_callbacks.added(call, [first], [last])
+        # Keras would call its own `History` after the checkpoint, which would then lack an epoch.
+        is_list = isinstance(call.arguments.get("callbacks"), keras.callbacks.CallbackList)
+        has_history = is_list or any(isinstance(c, keras.callbacks.History) for c in self._given)
+        history = [] if has_history else [keras.callbacks.History()]
+        saver = [] if self.resumable is None else [self.resumable]
+        logger = progress.chief_only(call, lambda: worker.is_chief) if worker.member else []
+        self._skippable += [*history, *logger]
+        return fit_callbacks.added(call, [first], [last, *history, *saver, *logger])
+
+    @property
+    def _only_fetches_model(self) -> bool:
+        """Whether an asynchronous job has completed this `fit`. One step then fetches its model."""
+        return self._fit.start.kind is StartKind.COMPLETED and not self._worker.is_synchronous
+
+    def share_files(self) -> None:
+        """Keeps callbacks from overwriting the chief's files. Call it before they get the model."""
+        worker, fit, cleanup = self._worker, self._fit, self._call.cleanup
+        callbacks = self._call.arguments.get("callbacks")
+        if worker.has_rounds or self.resumable is not None:
+            cleanup.enter_context(self._result.callbacks.saves.recording())
+        is_restored = not self._result.is_training and not self._only_fetches_model
+        if worker.member is not None and not (is_restored and self._result.is_from_peer):
+            cleanup.enter_context(
+                shared_files.guarding_checkpoints(callbacks, self._hooks.may_save)
+            )
+            count_steps, files = worker.inputs.count_steps, self._hooks.files
+            cleanup.enter_context(files.fitting(fit, callbacks, count_steps, self._result))
+        if is_restored:
+            cleanup.enter_context(shared_files.without_output(callbacks))
+
+    # The start.
+
+    def begin_fit(self, epochs: int, steps_per_epoch: int | None) -> int | None:
+        worker, call, fit = self._worker, self._call, self._fit
+        # Keras has created the metrics in the meantime.
+        own_logs.take_in(call.model, worker.registry.knows)
+        if fit.start.kind is StartKind.COMPLETED:
+            return max(0, epochs - 1) if self._only_fetches_model else epochs
+        if worker.member is not None and not worker.is_synchronous:
+            return fit.start.epoch if fit.start.is_late else None
+        first = epoch_iterators.initial_epoch(call.model) or call.first_epoch
+        if worker.has_rounds:
+            difference = self._compare_settings(epochs, steps_per_epoch)
+            first = (
+                fit.start.epoch if fit.start.is_late else self._begin_together(difference, first)
+            )
+        start = call.input_start
+        if call.order is not None and call.order.start is not None and start.is_resumed:
+            epoch, step = call.order.start
+            fit.resume(epoch, step if call.can_seek else 0)
+        if fit.start.kind is not StartKind.FRESH:
+            start.epochs, start.steps = first - call.first_epoch, fit.start.steps_done(first)
+        return first
+
+    def _compare_settings(self, epochs: int, steps_per_epoch: int | None) -> str:
+        """Returns a setting in which this worker differs from the leader, or an empty string."""
+        hooks, call, fit = self._hooks, self._call, self._fit
+        own = training_settings.settings_of(
+            call.model, batch_size=call.batch_size, epochs=epochs, steps_per_epoch=steps_per_epoch
+        )
+        if not (call.order and call.order.reads_own_data):
+            own |= training_settings.of_columns([call.data, call.arguments.get("y")])
+        if hooks.is_elastic:
+            # A worker that joins with other data must not disturb the job.
+            compares = fit.start.is_late or self._index == fit.leader
+            own |= training_settings.of_arrays(call.arguments, compares)
+        of_leader = hooks.files.settings_of_leader(fit, training_settings.packed(own))
+        difference = training_settings.first_difference(of_leader, own, self._index)
+        if difference and fit.start.is_late and self._has_narrowed_input:
+            # The script has derived a schedule or `steps_per_epoch` from its number of files.
+            cause = f"its training data has grown since the job started, and {difference}"
+            refusal.refuse_for_data(self._worker.session, cause)
+        if difference and fit.start.is_late and hooks.is_elastic and self._index:
+            raise ModelMismatchError(
+                "A joining worker must use the same model and training settings as the running "
+                f"job. Received: {difference}. Run the same script with the same arguments, and "
+                "with the same data in the same order."
+            )
+        return difference
+
+    def _begin_together(self, difference: str, own_first_epoch: int) -> int:
+        """Adopts the leader's first epoch and `Normalization` statistics; returns that epoch.
+
+        The workers also agree on whether to use XLA, and on whether to shard the validation.
+        """
+        worker, call, tracer = self._worker, self._call, self._hooks.tracer
+        model = call.model
+        # All workers compile or none does. The lowest worker that cannot gives its reason.
+        why_not = self._hooks.why_not_compiled(model, call.batch_spec)
+        rank = worker.role.num_workers - self._index if why_not else 0
+        needs_batches = self.validation is not None and self.validation.has_batch_callbacks
+        terms = [
+            (Combination.LARGEST, rank),
+            (Combination.LARGEST, needs_batches),
+            (Combination.ONE, [call.first_epoch, own_first_epoch]),
+            (Combination.ONE, [v.numpy() for v in training_settings.statistics(model)]),
+        ]
+        top, needs_batches, epochs, statistics = fit_start.agree(worker, terms, difference)
+        if self.validation is not None:
+            self.validation.has_batch_callbacks = bool(needs_batches)
+        training_settings.normalize_by(model, statistics)
+        if top:
+            compiled_steps.give_up(model, worker, why_not if top == rank else "")
+        if not tracer.all_reduces_gradients and (doubt := own_logs.doubt_without_graph(model)):
+            worker.say_once(doubt)
+        if tracer.all_reduces_gradients and (warning := batch_logs.warning_for(self._given)):
+            worker.say_once(warning)
+        initial_epoch, first_epoch = map(int, epochs)
+        if initial_epoch != call.first_epoch:
+            say(
+                f"worker {self._index} was given initial_epoch={call.first_epoch}, and uses "
+                f"worker {self._fit.leader}'s initial_epoch={initial_epoch} instead"
+            )
+            call.first_epoch = initial_epoch
+        return first_epoch
+
+    # An epoch.
+
+    def before_epoch_begin(self, epoch: int) -> None:
+        worker = self._worker
+        self._unskip.close()
+        self._result.end_epoch = epoch + 1
+        worker.lifecycle.begin_epoch(self._fit, epoch)
+        # The state of a later step contains the effect of a scheduler already.
+        is_ahead = worker.has_rounds and worker.controller.is_ahead
+        rates = variables.learning_rates(self._call.model) if is_ahead else []
+        values = variables.read(rates)
+        self._restore_rates = lambda: variables.assign(rates, values)
+
+    def after_epoch_begin(self, epoch: int) -> None:
+        worker, call = self._worker, self._call
+        self._restore_rates()
+        if self.validation is not None:
+            self.validation.epoch = epoch - call.first_epoch
+        if worker.has_rounds:
+            worker.controller.input.times.pause()
+            worker.rates.begin_epoch(self._fit.number, variables.learning_rates(call.model))
+            self._hooks.begin_epoch(epoch)
+            worker.controller.speed.reset()
+        # The hooks may have divided the input again.
+        self._position.begin_epoch(epoch, self._hooks.batches_per_step)
+
+    def after_batch_begin(self) -> None:
+        peer_exits.check(self._worker, self._fit.number)
+
+    def after_batch(self, batch: int) -> None:
+        self._has_trained = True
+        self._worker.check_code()
+        self._worker.check_input()
+        if self._only_fetches_model:
+            self._fit.decisions.request_stop(True)
+        if self._worker.has_rounds:
+            self._worker.rates.after_batch()
+            self._position.after_batch()
+            self._hooks.end_batch(batch)
+        self._fit.decisions.after_step()
+
+    def check_epoch_without_logs(self) -> None:
+        """Raises a `ValueError` if an input of unknown length has turned out to be empty."""
+        worker, call = self._worker, self._call
+        is_fresh = self._fit.start.kind is StartKind.FRESH and not call.input_start.is_resumed
+        # A single worker gets no batch events, and a custom step need not return logs.
+        is_known = worker.has_rounds or (worker.member is None and call.is_standard)
+        if is_fresh and is_known and not self._has_trained:
+            raise ValueError(EMPTY_INPUT)
+
+    def before_epoch_end(self, epoch: int, logs: dict | None) -> None:
+        worker, callbacks = self._worker, self._result.callbacks
+        if not worker.has_rounds:
+            return
+        worker.epochs.synchronize()
+        # The coordinator has seen this epoch's batches by now.
+        worker.check_input()
+        if self._call.is_legacy:
+            return
+        if worker.epochs.any_lacks_callback_state:
+            callbacks.share(CheckpointTeam(worker, SAVING, "callbacks"))
+        self._unskip.enter_context(callbacks.ending_epoch(epoch, self._skippable))
+        # A callback may end the `fit` with an exception.
+        callbacks.record_epoch(epoch, logs)
+
+    def after_epoch_end(self, epoch: int, logs: dict | None) -> None:
+        self._result.callbacks.record_epoch(epoch, logs)
+        if not self._worker.has_rounds:
+            return
+        loss = (logs or {}).get("loss")
+        self._worker.has_nonfinite_loss = isinstance(loss, float) and not math.isfinite(loss)
+        if self._index == min(self._worker.epochs.present, default=None):
+            self._result.callbacks.saves.write_numbered()
+        warnings, rates = self._hooks.warnings, self._worker.rates
+        with self._position.ending_epoch(epoch):
+            of_lowest = self._fit.decisions.after_epoch([warnings.shown, rates.at_epoch_end()])
+        if of_lowest is not None:
+            shown, values = of_lowest
+            warnings.release(shown)
+            if self._hooks.tracer.all_reduces_gradients:
+                rates.adopt(values)
+        self._hooks.end_epoch()
+
+    # The end.
+
+    def before_train_end(self, logs: dict | None) -> None:
+        self._unskip.close()
+        if self._only_fetches_model:
+            # As far as the script can tell, nothing has stopped this `fit`.
+            self._fit.decisions.request_stop(False)
+        self._hooks.end_fit()
+        self._worker.lifecycle.end_training(self._fit)
+        if self._worker.has_rounds and not self._result.is_from_peer:
+            # The script's `on_train_end` may load the best model.
+            self._hooks.files.await_restored(self._fit, self._worker.inputs.count_steps)
+        epoch_logs = self._result.callbacks.logs
+        if self._fit.result is not None and logs is not None and epoch_logs:
+            logs.update(epoch_logs[max(epoch_logs)])

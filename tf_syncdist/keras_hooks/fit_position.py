@@ -1,0 +1,128 @@
+"""Keeps the training input of a `fit` at the job's position, from epoch to epoch."""
+
+import contextlib
+from collections.abc import Iterator
+
+import tensorflow as tf
+
+from tf_syncdist.data import input_warnings
+from tf_syncdist.data.order.input_marks import InputMarks, InputPosition
+from tf_syncdist.data.py_datasets import OrderedPyDataset
+from tf_syncdist.data.seeking import skip_budget
+from tf_syncdist.data.seeking.pipeline_facts import has_generator_source
+from tf_syncdist.data.sources.torch_loaders import is_loader
+from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.tf_internals import epoch_iterators
+from tf_syncdist.worker.fit_lifecycle import Fit
+from tf_syncdist.worker.membership import say
+from tf_syncdist.worker.worker import Worker
+
+
+class FitPosition:
+    """The part of positioning that needs the events of `fit`; `data/seeker.py` does the rest."""
+
+    def __init__(self, worker: Worker, call: KerasCall, fit: Fit) -> None:
+        self._worker, self._call, self._fit = worker, call, fit
+
+    @property
+    def _marks(self) -> InputMarks:
+        return InputMarks() if self._call.order is None else self._call.order.marks
+
+    def begin_epoch(self, epoch: int, batches_per_step: int) -> None:
+        call = self._call
+        data, completed = call.arguments.get("x"), epoch - call.first_epoch
+        is_first = completed == call.input_start.epochs
+        if isinstance(data, OrderedPyDataset):
+            self._position_py_dataset(data, epoch, batches_per_step, is_first)
+        elif not is_first:
+            self._follow_new_pass(completed)
+        elif is_loader(data) and call.epoch_iterator is not None:
+            epoch_iterators.count_missed_epochs(call.epoch_iterator, completed)
+        elif call.can_seek and not call.input_start.is_resumed and self._continues_generator():
+            self._worker.say_once(input_warnings.ENDLESS_GENERATOR)
+        if call.has_own_batches and call.epoch_iterator is not None:
+            self._begin_own_batches(epoch)
+
+    def _begin_own_batches(self, epoch: int) -> None:
+        call, say_once = self._call, self._worker.say_once
+        agreed = epoch_iterators.dataset_of(call.epoch_iterator).agreed
+        if agreed is None:
+            return
+        agreed.sizes.begin_epoch(epoch, self._fit.start.steps_done(epoch))
+        if not agreed.sizes.ends_epochs:
+            return
+        end_epoch = epoch_iterators.read_until_told(call.epoch_iterator)
+        has_length = isinstance(call.data, tf.data.Dataset) and not self._fit.start.is_late
+        batches = int(call.data.cardinality()) if has_length else -1
+        is_first = epoch == call.first_epoch
+
+        def on_last_step(steps: int) -> None:
+            end_epoch()
+            # The loss of a worker may change a later epoch, and has its own message.
+            if batches >= 0 and steps != batches and is_first:
+                say_once(input_warnings.other_steps(steps, batches))
+
+        agreed.on_last_step = on_last_step
+
+    def _continues_generator(self) -> bool:
+        fit, data = self._call.fit_input(), self._call.data
+        if not fit.steps_per_epoch:
+            return False
+        if isinstance(data, tf.data.Dataset):
+            return int(data.cardinality()) < 0 and has_generator_source(data)
+        return fit.is_generator
+
+    def _position_py_dataset(
+        self, data: OrderedPyDataset, epoch: int, batches_per_step: int, is_first: bool
+    ) -> None:
+        worker, call = self._worker, self._call
+        steps, done = call.arguments.get("steps_per_epoch"), self._fit.start.steps_done(epoch)
+        batches = steps and steps * batches_per_step
+        if is_first:
+            data.replay_epochs(range(call.first_epoch, epoch), batches)
+        data.begin_epoch(epoch, batches, worker.controller.run - done if worker.has_rounds else 0)
+        if not (is_first and call.input_start.is_resumed) or data.skip(done, self._can_wait):
+            return
+        if not (call.has_own_batches or (call.order and call.order.restores_own_generators)):
+            worker.say_once(
+                "the resumed position in the input may not be exact, because the `PyDataset` uses "
+                "its own random generator, whose state is not in the backup"
+            )
+
+    def _can_wait(self, seconds: float) -> bool:
+        worker, limit = self._worker, skip_budget.limit_seconds()
+        is_slow = seconds > limit
+        if worker.has_rounds and not self._fit.start.is_late:
+            is_slow = bool(self._marks.largest(is_slow, worker.controller.run))
+        if is_slow and worker.is_chief:
+            say(input_warnings.other_draws(limit))
+        return not is_slow
+
+    def _follow_new_pass(self, completed: int) -> None:
+        """Reopens the input if the job starts a new pass with this epoch."""
+        marks, iterator = self._marks, self._call.epoch_iterator
+        marks.refresh()
+        if marks.origin.steps and marks.origin == self._position_after(completed):
+            dataset = epoch_iterators.dataset_of(iterator)
+            dataset.restart_after(completed)
+            epoch_iterators.replace_dataset(iterator, dataset, is_in_epoch=False)
+
+    def _position_after(self, epochs: int) -> InputPosition | None:
+        iterator = self._call.epoch_iterator
+        dataset = None if iterator is None else epoch_iterators.dataset_of(iterator)
+        seeker = getattr(dataset, "seeker", None)
+        return None if seeker is None else seeker.position_after(epochs)[0]
+
+    def after_batch(self) -> None:
+        self._marks.publish()
+
+    @contextlib.contextmanager
+    def ending_epoch(self, epoch: int) -> Iterator[None]:
+        """Returns the context in which the workers agree on how to continue after an epoch."""
+        decisions = self._fit.decisions
+        decisions.wants_new_pass = self._marks.is_misaligned
+        yield
+        if decisions.starts_new_pass:
+            position = self._position_after(epoch + 1 - self._call.first_epoch)
+            if position is not None:
+                self._marks.move_origin(position)

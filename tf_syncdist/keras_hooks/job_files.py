@@ -1,0 +1,79 @@
+"""Lets a restarted worker ignore the files that were added after its job had listed them.
+
+The worker narrows its lists to a peer's, and uses the result only if its whole pipeline then equals
+that peer's. In any other case, the coordinator refuses the worker; see `late_workers.py`.
+"""
+
+import concurrent.futures
+import functools
+
+import tensorflow as tf
+
+from tf_syncdist.checkpoints.fingerprints import pipeline_graphs
+from tf_syncdist.data import sharding
+from tf_syncdist.data.order import file_lists
+from tf_syncdist.data.order.agreement import key_of_fit
+from tf_syncdist.hashing import stable_hash
+from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.transport.collectives import value_trees
+from tf_syncdist.transport.session.session import Session
+from tf_syncdist.worker.membership import say
+
+_FILES = "files"
+# If the workers start a `fit` together, the others describe its input within this time.
+_OUTLINE_SECONDS = 2.0
+
+
+def use_files_of_job(call: KerasCall, session: Session, fit: int) -> bool:
+    """Returns whether the input of `call` was narrowed, and offers its files to later workers."""
+    data = call.data
+    if not isinstance(data, tf.data.Dataset) or sharding.is_per_worker(data):
+        return False
+    if not file_lists.lists_of_files(data):
+        return False
+    is_narrowed = session.wait_started().in_progress and _narrow(call, session, fit)
+
+    @functools.cache
+    def description() -> concurrent.futures.Future[bytes]:
+        # The thread that receives the request must not wait.
+        pool = concurrent.futures.ThreadPoolExecutor(1)
+        future = pool.submit(_describe, call)
+        pool.shutdown(wait=False)
+        return future
+
+    def read(_: int) -> tuple[bytes, bool]:
+        future = description()
+        if not future.done():
+            return b"", True
+        return b"" if future.exception() else future.result(), False
+
+    call.cleanup.enter_context(session.fit_results.serving(fit, _FILES, read))
+    return is_narrowed
+
+
+def _narrow(call: KerasCall, session: Session, fit: int) -> bool:
+    of_job = session.input_reports.outline_of_job(key_of_fit(fit), _OUTLINE_SECONDS)
+    if of_job is None or call.outline.size <= of_job.size:
+        return False
+    received = session.fit_results.fetch(fit, _FILES)
+    if received is None:
+        return False
+    digest, hashes = value_trees.from_buffer(memoryview(received))
+    data = file_lists.narrowed(call.data, hashes)
+    if data is None or _digest(data, call) != digest:
+        return False
+    call.data = call.arguments["x"] = data
+    say(
+        f"worker {session.config.worker} leaves out the files that were added after the job had "
+        "started, as the other workers do. To train on them, restart the whole job"
+    )
+    return True
+
+
+def _describe(call: KerasCall) -> bytes:
+    description = _digest(call.data, call), file_lists.name_hashes(call.data)
+    return b"".join(value_trees.to_buffers(description))
+
+
+def _digest(data: tf.data.Dataset, call: KerasCall) -> str:
+    return str(stable_hash([pipeline_graphs.outline(data), call.arguments.get("class_weight")]))

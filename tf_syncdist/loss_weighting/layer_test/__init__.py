@@ -1,0 +1,1 @@
+"""Tests by experiment whether a layer mixes the examples of a batch."""

@@ -1,0 +1,380 @@
+"""Chooses the plan for a model's step, and warns if no plan is exact."""
+
+import contextlib
+import dataclasses
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.loss_weighting import loss_warnings, python_counters
+from tf_syncdist.loss_weighting.analysis import size_branches
+from tf_syncdist.loss_weighting.analysis.assumptions import LayerAssumptions
+from tf_syncdist.loss_weighting.analysis.plan import LossPlan
+from tf_syncdist.loss_weighting.analysis.planner import PlannedStep, StepConditions, plan_step
+from tf_syncdist.loss_weighting.analysis.step_trace import StepTrace
+from tf_syncdist.loss_weighting.analysis.values import Doubt, Obstacle
+from tf_syncdist.loss_weighting.analysis.varying_constants import VaryingConstants
+from tf_syncdist.loss_weighting.probe import StepProbe, TooLargeToGather
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.graph_analysis.log_formulas import LogSources, sources_of
+from tf_syncdist.tf_internals.known_code import stock_steps
+from tf_syncdist.tf_internals.variables import optimizers_of
+
+# The batch sizes for a step that needs a static one.
+_STATIC_SIZES = (5, 7)
+
+# For each train or test function of Keras, the plans by the signature of the batch.
+_plans: weakref.WeakKeyDictionary[Any, dict[tuple, "StepPlan"]] = weakref.WeakKeyDictionary()
+
+
+@dataclasses.dataclass
+class StepPlan:
+    """The plan of a step, and how to apply it.
+
+    Attributes:
+        plan: The plan.
+        hides_batch_size: Whether the real step has to be traced with an unknown batch size.
+        needs_static_size: Whether all batches need a static size for the plan to be exact.
+        depends_on_size: Whether one process traces the step with a static batch size, and the
+            step may compute something else without one.
+        is_analyzed: Whether the step could be traced for the analysis.
+        reductions: In eager execution, how many reductions the first step has executed.
+        has_own_shapes: Whether the workers' labels may differ in shape, and so cannot be gathered.
+        is_stale: Whether the step has changed since it was analyzed.
+        log_sources: What the logs of a custom step are computed from.
+        assumptions: What the plan assumes about layers, until they have been tested.
+        warning: Why the step was not analyzed. The caller logs it only if the real step works,
+            because the usual cause is a mistake in the script.
+    """
+
+    plan: LossPlan = dataclasses.field(default_factory=LossPlan)
+    hides_batch_size: bool = False
+    needs_static_size: bool = False
+    depends_on_size: bool = False
+    is_analyzed: bool = True
+    reductions: int | None = None
+    is_stale: bool = False
+    has_own_shapes: bool = False
+    log_sources: LogSources = dataclasses.field(default_factory=LogSources)
+    assumptions: LayerAssumptions | None = None
+    warning: str = ""
+
+    @property
+    def holds_for_all_sizes(self) -> bool:
+        """Whether the step may be traced with an unknown batch size in place of a static one."""
+        return self.is_analyzed and not (self.needs_static_size or self.depends_on_size)
+
+
+def plan_of(
+    tracer: Any,
+    model: keras.Model,
+    kind: str,
+    step: Callable,
+    batch: Any,
+    replicas: int,
+    global_size: int | None = None,
+    has_own_shapes: bool = False,
+) -> StepPlan:
+    """Returns the loss corrections that make a step match one process; cached by batch spec.
+
+    Args:
+        tracer: The strategy's `StepTracer`.
+        model: The model.
+        kind: "train" or "test".
+        step: The model's step of that kind.
+        batch: Tensors or specs like one replica's batch.
+        replicas: The number of replicas that share a batch.
+        global_size: The size of the global batch, if one process would trace with it as a static
+            size.
+        has_own_shapes: Whether each worker may pad its labels to another length.
+    """
+    is_eager = tf.executing_eagerly() and bool(tracer.capabilities.runs_eagerly)
+    arrays = [value for value in tf.nest.flatten(batch) if hasattr(value, "shape")]
+    shapes = [(tf.TensorShape(value.shape), value.dtype) for value in arrays]
+    is_static = is_eager or all(shape[:1].is_fully_defined() for shape, _ in shapes)
+    key = str([is_eager, has_own_shapes, *((shape[1:], dtype) for shape, dtype in shapes if shape)])
+    # A script may assign a regularizer between two `fit` calls, which adds a term to the loss.
+    key += str([(v.path, type(v.regularizer)) for v in model.trainable_weights if v.regularizer])
+    known = _plans.setdefault(getattr(model, f"{kind}_function"), {})
+    # A plan for a static size serves the other batches too, unless it depends on that size.
+    for was_compared in (True,) if global_size else (False, True):
+        plan = known.get((key, was_compared))
+        if plan is None or plan.is_stale or (plan.needs_static_size and not is_static):
+            continue
+        if global_size or not plan.depends_on_size:
+            return plan
+    planner = _Planner(
+        tracer, model, kind, step, batch, replicas, is_eager, is_static, has_own_shapes
+    )
+    with tf.init_scope(), tracer.strategy.scope():
+        if global_size:
+            planner.compare_sizes(global_size)
+        known[key, bool(global_size)] = dataclasses.replace(
+            planner.choose(), has_own_shapes=has_own_shapes
+        )
+    return known[key, bool(global_size)]
+
+
+def needs_static_size(model: keras.Model) -> bool:
+    """Returns whether a plan of the model's train function holds only for a static batch size."""
+    return any(plan.needs_static_size for plan in _plans.get(model.train_function, {}).values())
+
+
+def log_sources(model: keras.Model) -> LogSources:
+    """Returns what the logs of the model's training step are computed from, if it was analyzed."""
+    function = model.train_function
+    plans = _plans.get(function, {}) if function is not None else {}
+    return next((plan.log_sources for plan in plans.values()), LogSources())
+
+
+def trace_step(
+    tracer: Any,
+    model: keras.Model,
+    kind: str,
+    batch: Any,
+    rows: int | None,
+    only_builds: bool,
+) -> StepProbe:
+    """Traces the forward pass of a model's step for `rows` examples, without executing it.
+
+    Args:
+        tracer: The strategy's `StepTracer`.
+        model: The model.
+        kind: "train" or "test".
+        batch: Tensors or specs like one replica's batch.
+        rows: The batch size; `None` for an unknown one.
+        only_builds: Whether to skip the calls of functional models that are already built.
+    """
+    replicas = tracer.replicas_in_update
+    probe = StepProbe(model, rows, int(replicas), replicas, False, only_builds, only_builds)
+    is_eager = model.run_eagerly or tf.config.functions_run_eagerly()
+    _record(probe, tracer, model, getattr(model, f"{kind}_step"), batch, is_eager)
+    return probe
+
+
+def _record(
+    probe: StepProbe, tracer: Any, model: keras.Model, step: Callable, batch: Any, is_eager: bool
+) -> None:
+    with probe.trace.graph.as_default(), tracer.probing(probe):
+        with python_counters.undoing_changes(model, is_eager) as effects:
+            probe.record(step, batch)
+    for name, value in effects.counters.items():
+        # A step may also store its batch size, which differs from probe to probe.
+        if value != probe.rows:
+            tracer.say(loss_warnings.python_counter(name, is_eager))
+    if is_eager and effects.flags:
+        tracer.say(loss_warnings.python_flag(effects.flags[0]))
+
+
+@dataclasses.dataclass
+class _Planner:
+    """Tries the ways to analyze one step. The attributes are described at `plan_of`."""
+
+    tracer: Any
+    model: keras.Model
+    kind: str
+    step: Callable
+    batch: Any
+    replicas: int
+    is_eager: bool
+    is_static: bool
+    has_own_shapes: bool
+    _skips_models: bool = True
+    _has_skipped_models: bool = False
+    _last_probe: StepProbe | None = None
+    _depends_on_size: bool = False
+    _probes: dict[tuple, StepProbe] = dataclasses.field(default_factory=dict)
+
+    def choose(self) -> StepPlan:
+        try:
+            planned, is_dynamic = self._best(gathers=False)
+        except Exception as error:  # noqa: BLE001 - the program's code can raise anything
+            gathers = self._may_all_reduce and self.model.loss is not None
+            gathers &= not self.has_own_shapes
+            warning = loss_warnings.untraceable(error, gathers)
+            plan = LossPlan(gathers=gathers, all_reduces_in_step=gathers)
+            return StepPlan(plan, is_analyzed=False, warning=warning)
+        why_not_gathered = str(self.tracer.capabilities.all_reduces_in_loss)
+        if self.has_own_shapes and self._may_all_reduce:
+            why_not_gathered = loss_warnings.OWN_SHAPES
+        elif self._loss_doubt(planned) is not None and self._may_all_reduce:
+            why_not_gathered = loss_warnings.NOT_COMPILED
+            try:
+                gathered, is_gathered_dynamic = self._best(gathers=True)
+                if self._loss_doubt(gathered) is None:
+                    planned, is_dynamic = gathered, is_gathered_dynamic
+            except Exception as error:  # noqa: BLE001 - as above
+                if isinstance(error, TooLargeToGather):
+                    why_not_gathered = loss_warnings.TOO_LARGE
+        for text in self._warnings(planned, why_not_gathered):
+            self.tracer.say(text)
+        hides_size = is_dynamic and bool(planned.plan.edits)
+        return StepPlan(
+            planned.plan,
+            hides_size,
+            needs_static_size=not (is_dynamic or self._can_plan_unknown_size()),
+            depends_on_size=self._depends_on_size,
+            log_sources=self._log_sources(),
+            assumptions=planned.assumptions,
+        )
+
+    def compare_sizes(self, global_size: int) -> None:
+        """Finds out whether other batch sizes, or an unknown one, change what the step computes."""
+
+        def computation(rows: int | None) -> size_branches.Computation:
+            return size_branches.computation_of(self._trace(rows, self.replicas, gathers=False))
+
+        own_size = -(-global_size // int(self.replicas))
+        # A step may reject some sizes. The analysis or the real step reports that.
+        with contextlib.suppress(Exception):
+            if self._is_known_for_all_sizes():
+                return
+            # Keras and TensorFlow treat an axis of size 1 differently.
+            own, whole = computation(max(own_size, 2)), computation(max(global_size, 2))
+            if size_branches.takes_other_branch(own, whole, lambda: computation(2 * global_size)):
+                self.tracer.say(loss_warnings.size_branch(own_size, global_size))
+            elif not size_branches.holds_for_unknown_size(own, whole, computation(None)):
+                self._depends_on_size = True
+
+    def _can_plan_unknown_size(self) -> bool:
+        """Returns whether a short batch can get its own plan, for the trace that Keras gives it."""
+        if not self._depends_on_size:
+            return False
+        # The analysis has no rules for unknown ranks, as after a `squeeze` without an axis.
+        graph = self._trace(None, self.replicas, gathers=False).graph
+        squeezed = (op.outputs[0] for op in graph.get_operations() if op.type == "Squeeze")
+        return all(tensor.shape.rank is not None for tensor in squeezed)
+
+    def _is_known_for_all_sizes(self) -> bool:
+        if not stock_steps.is_stock_step(self.model):
+            return False
+        outputs = self._trace(None, self.replicas, gathers=False).outputs
+        return all(output.shape[1:].is_fully_defined() for output in outputs)
+
+    @property
+    def _is_custom(self) -> bool:
+        name = f"{self.kind}_step"
+        return getattr(type(self.model), name) is not getattr(keras.Model, name)
+
+    def _log_sources(self) -> LogSources:
+        probe, model = self._last_probe, self.model
+        has_own_logs = self._is_custom or "train_step" in vars(model)
+        has_own_logs |= type(model).compute_metrics is not keras.Model.compute_metrics
+        if probe is None or self.kind != "train" or not has_own_logs:
+            return LogSources()
+        metrics = list(filter(adapter.is_sync_on_read, self.tracer.registry.alive()))
+        return sources_of(probe.logs, probe.trace.graph, metrics)
+
+    @property
+    def _may_all_reduce(self) -> bool:
+        # The devices of one worker can always wait for each other.
+        is_local = self.kind == "test" or self.tracer.controller is None
+        return is_local or bool(self.tracer.capabilities.all_reduces_in_loss)
+
+    @property
+    def _needs_occurrences(self) -> bool:
+        """Whether Ftrl trains a table.
+
+        It squares the gradient of each lookup, as other optimizers do. But it updates the whole
+        table anyway, so gathering the lookups costs little in comparison.
+        """
+        optimizers, layers = optimizers_of(self.model).values(), adapter.all_layers(self.model)
+        return (
+            self.kind == "train"
+            and self._may_all_reduce
+            and any(isinstance(optimizer, keras.optimizers.Ftrl) for optimizer in optimizers)
+            and any(isinstance(each, keras.layers.Embedding) and each.trainable for each in layers)
+        )
+
+    def _loss_doubt(self, planned: PlannedStep) -> Doubt | None:
+        return planned.loss_doubt if self.kind == "train" else planned.log_doubt
+
+    def _best(self, gathers: bool) -> tuple[PlannedStep, bool]:
+        """Returns the best loss correction plan, and whether it assumes a dynamic batch size."""
+        if self._depends_on_size:
+            with contextlib.suppress(Exception):
+                static = self._analyze(_STATIC_SIZES, gathers)
+                if self.is_static or not static.plan.edits:
+                    return static, False
+        try:
+            dynamic = self._analyze(None, gathers)
+        except TooLargeToGather:
+            raise
+        except Exception:
+            if not self.is_static:
+                raise
+            return self._analyze(_STATIC_SIZES, gathers), False
+        # Eager execution has static shapes, and so executes the operations of a static trace.
+        needs_static = self.is_eager and bool(dynamic.plan.edits)
+        doubt = self._loss_doubt(dynamic) or dynamic.own_gradient_doubt
+        # Only a static trace knows the rank after a `tf.squeeze`, for example.
+        guesses = [Obstacle.UNKNOWN_OPERATION, *[Obstacle.NEEDS_ALL_REDUCE] * self._may_all_reduce]
+        if needs_static or (doubt is not None and doubt.obstacle in guesses):
+            with contextlib.suppress(Exception):
+                static = self._analyze(_STATIC_SIZES, gathers)
+                is_usable = self.is_static or not static.plan.edits
+                is_proven = not (self._loss_doubt(static) or static.own_gradient_doubt)
+                if needs_static or (is_usable and is_proven):
+                    return static, False
+        return dynamic, True
+
+    def _analyze(self, sizes: tuple[int, int] | None, gathers: bool) -> PlannedStep:
+        rows = sizes and sizes[0]
+        trace, constants = self._trace(rows, self.replicas, gathers), VaryingConstants()
+        if sizes is not None:
+            twin = self._trace(sizes[1], self.replicas, gathers)
+            constants.compare_batch_sizes(trace.graph, twin.graph, sizes[1] / sizes[0])
+        if trace.counts_replicas:
+            twin = self._trace(rows, 2 * self.replicas, gathers)
+            constants.compare_replica_counts(trace.graph, twin.graph, 2)
+        optimizers = optimizers_of(self.model).values()
+        copies = (adapter.components(v.value) for o in optimizers for v in o.variables)
+        conditions = StepConditions(
+            self._may_all_reduce,
+            bool(self.tracer.capabilities.reduces_gradients_early),
+            self.is_eager,
+            {id(copy) for group in copies for copy in group},
+            self._needs_occurrences,
+            may_weight=not self._may_all_reduce and self.tracer.can_weight_gradients,
+        )
+        planned = plan_step(trace, constants, conditions)
+        if planned.plan.edits and self._skips_models and self._has_skipped_models:
+            # Edits need the very operations of the real step.
+            self._skips_models = False
+            return self._analyze(sizes, gathers)
+        if gathers or trace.knows_positions:
+            plan = dataclasses.replace(planned.plan, gathers=gathers, all_reduces_in_step=True)
+            planned = planned._replace(plan=plan)
+        return planned
+
+    def _trace(self, rows: int | None, replicas: int, gathers: bool) -> StepTrace:
+        key = (rows, int(replicas), gathers, self._skips_models)
+        if key not in self._probes:
+            in_update = self.tracer.replicas_in_update
+            new = StepProbe(self.model, rows, int(replicas), in_update, gathers, self._skips_models)
+            _record(new, self.tracer, self.model, self.step, self.batch, self.is_eager)
+            self._probes[key] = new
+        probe = self._last_probe = self._probes[key]
+        self._has_skipped_models |= probe.has_skipped_models
+        return probe.trace
+
+    def _warnings(self, planned: PlannedStep, why_not_gathered: str) -> Iterator[str]:
+        if (doubt := self._loss_doubt(planned)) is not None:
+            yield loss_warnings.inexact_loss(doubt, why_not_gathered, self._may_all_reduce)
+        elif planned.log_doubt is not None:
+            yield loss_warnings.inexact_log(planned.log_doubt)
+        if planned.local_logs and self.kind == "train":
+            yield loss_warnings.local_logs(planned.local_logs)
+        if planned.gradient_doubt is not None:
+            yield loss_warnings.inexact_gradients(planned.gradient_doubt)
+        if planned.own_gradient_doubt is not None:
+            yield loss_warnings.inexact_own_gradients(planned.own_gradient_doubt)
+        if planned.padding is not None:
+            yield loss_warnings.local_padding(planned.padding)
+        if planned.assumes_batch_size:
+            yield loss_warnings.ASSUMED_BATCH_SIZE
+        if self.tracer.program_counts_replicas and self._is_custom and not planned.plan.rescales:
+            yield loss_warnings.HIDDEN_REPLICA_COUNT

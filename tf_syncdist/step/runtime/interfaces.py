@@ -1,0 +1,69 @@
+"""What the step controller needs to know of a traced step and of the worker's variables.
+
+`step/` implements both with TensorFlow, and the simulator implements them without it.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+import numpy as np
+
+# The name, dtype and shape of a variable.
+VariableSpec = tuple[str, str, tuple[int, ...]]
+
+
+class StepRecord(Protocol):
+    """A call site of a training step in the user's script; see `TracedStep` for the attributes."""
+
+    outputs: list[np.ndarray] | None
+    unlike_replay: str
+    synchronized: bool
+    used: set[int]
+    updates: list[tuple[Any, list[Any]]]
+    scales_loss: bool
+    deferral: Any
+    local_steps: Any
+
+    @property
+    def may_give_zeros(self) -> bool:
+        """Whether a worker without examples may contribute zeros instead of computing."""
+
+    def name_of(self, all_reduce: int, tensor: int) -> str:
+        """Returns the name of the variable that a tensor of an exchange belongs to, if known."""
+
+
+class VariableStore(Protocol):
+    """A worker's synchronized variables, and the new ones that await their initial broadcast."""
+
+    def unsynchronized(self, traced_step: Any) -> list[VariableSpec]:
+        """Marks the variables that a step uses for the first time as new; returns their specs."""
+
+    def read_new(self) -> list[np.ndarray]:
+        """Returns the values of the variables that await their initial broadcast."""
+
+    def assign_new(self, values: Sequence[np.ndarray | None]) -> None:
+        """Overwrites the variables that await their initial broadcast, skipping `None` values."""
+
+    def rename_new(self, names: Sequence[str]) -> None:
+        """Gives the new variables the names that they have on the source of their broadcast."""
+
+    def commit(self) -> None:
+        """Marks the new variables as synchronized, after their initial broadcast."""
+
+    def reset(self) -> None:
+        """Marks all variables as unsynchronized."""
+
+    def specs(self) -> list[VariableSpec]:
+        """Describes the synchronized variables."""
+
+    def record_step(self, traced_step: Any) -> bool:
+        """Records a step's variables; returns whether any is new to the current `fit` or loop."""
+
+    def last_sections(self) -> list[int]:
+        """Returns the latest section of the script that used each synchronized variable."""
+
+    def read(self) -> list[np.ndarray]:
+        """Returns the values of the synchronized variables."""
+
+    def assign(self, values: Sequence[np.ndarray | None]) -> None:
+        """Overwrites the synchronized variables, skipping `None` values."""

@@ -1,0 +1,230 @@
+"""Keeps a worker's variables equal to its peers': the initial broadcast, and state transfers."""
+
+import weakref
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.step.runtime.interfaces import StepRecord, VariableSpec, VariableStore
+from tf_syncdist.transport.session.session import Session
+
+
+class _Steps(Protocol):
+    """The part of `RunController` that a state transfer affects."""
+
+    run: int
+
+    def settle(self) -> None: ...
+
+    def drop_deferred_update(self) -> None: ...
+
+
+class _State(NamedTuple):
+    values: list[np.ndarray]
+    specs: list[VariableSpec]
+    last_sections: list[int]
+
+
+class StateSync:
+    """Restores this worker's training state from peers, and serves their requests.
+
+    Attributes:
+        fit: The `fit` in progress, or 0. The life cycle sets it with `enter`.
+        resume_at: The step before which the restored state was taken. Earlier steps are skipped.
+        lacks_state: Whether this worker must restore the job's state before it computes a step.
+        is_overtaken: Whether the job has completed `fit` before this worker could do that.
+    """
+
+    def __init__(
+        self, session: Session, store: VariableStore, steps: _Steps, warn: Callable[[str], None]
+    ) -> None:
+        self.fit = self.resume_at = 0
+        self.lacks_state = self.is_overtaken = False
+        self._session, self._store, self._steps, self._warn = session, store, steps, warn
+        self._worker = session.config.worker
+        self._synchronized: weakref.WeakSet[StepRecord] = weakref.WeakSet()
+        self._frozen: _State | None = None
+        self._has_replaced_worker_0 = False
+        self._catch_ups = 0
+
+    @property
+    def skips_step(self) -> bool:
+        return self._steps.run < self.resume_at or self.is_overtaken
+
+    def enter(self, fit: int) -> None:
+        """Records the start of a `fit`, or with 0 its end."""
+        self.fit, self.is_overtaken = fit, False
+
+    # Before a step.
+
+    def record_step(self, traced_step: StepRecord) -> None:
+        self._frozen = None
+        if self._store.record_step(traced_step) and self.skips_step:
+            # The last transfer may not have covered the variables of this step.
+            self.lacks_state = True
+
+    def prepare(self, traced_step: StepRecord) -> None:
+        """Gives the variables of a step the job's values, if they may not have them yet."""
+        if self.is_overtaken or (traced_step.synchronized and not self.lacks_state):
+            return
+        specs = [] if traced_step.synchronized else self._store.unsynchronized(traced_step)
+        has_missed = False
+        if specs or self.lacks_state:
+            self._session.wait_started()
+            # A worker that restores a state has to resume on all shards.
+            self._session.spread()
+        if specs:
+            has_missed = self.lacks_state or not self._broadcast(specs)
+            self._store.commit()
+        traced_step.synchronized = True
+        self._synchronized.add(traced_step)
+        if has_missed:
+            self._session.hold(specs)
+        if has_missed or self.lacks_state:
+            self._join()
+
+    def _broadcast(self, specs: list[VariableSpec]) -> bool:
+        """Takes part in the broadcast of new variables; returns `False` if it has missed that."""
+        session, store, step = self._session, self._store, self._steps.run
+        while not session.agree(step, specs, store.read_new(), store.assign_new):
+            if self._worker == session.states.source:
+                session.give_variables(0, step, store.read_new())
+                self._warn_if_successor()
+                return True
+            if (state := session.receive_variables(specs)) is not None:
+                store.assign_new(state.values)
+                if list(state.names) != [name for name, _, _ in specs]:
+                    # The source has built other models besides, so Keras' numbers differ there.
+                    store.rename_new(state.names)
+                return True
+            if not session.states.has_new_source:
+                break
+        return False
+
+    def _warn_if_successor(self) -> None:
+        if self._worker and not self._has_replaced_worker_0:
+            self._has_replaced_worker_0 = True
+            self._warn(
+                "worker 0 is absent or late, so new models start from the weights of worker "
+                f"{self._worker}. That is harmless if all workers build and load their models in "
+                "the same way. Weights that only worker 0 had loaded are missing; if there are "
+                "any, load them on all workers and restart the job"
+            )
+
+    def _join(self) -> None:
+        session, is_late = self._session, self.lacks_state
+        self._restore(level_will_do=True, needs_step=is_late)
+        if self.is_overtaken:
+            return
+        self._warn(
+            f"worker {self._worker} restored its training state from a peer and resumes at step "
+            f"{self.resume_at}"
+        )
+        if not (is_late or session.config.elastic or session.wait_started().in_progress):
+            # It is connected while it catches up, so the job may not report it as absent.
+            self._warn(
+                f"worker {self._worker} missed the broadcast of the initial variables because it "
+                "was unreachable. The job skips its share of each batch until it has caught up, "
+                "so the result may differ from a run without failures. Restart the job if you "
+                "need an exact result"
+            )
+
+    def reset(self) -> None:
+        """Makes the next step broadcast all its variables again. All workers must call it."""
+        for traced_step in self._synchronized:
+            traced_step.synchronized = False
+        self._frozen = None
+        self._store.reset()
+        self._session.states.hold_all()
+
+    def join_level(self, lineage: int, rounds: int) -> None:
+        """Resumes at the step at which the peers wait, after `reset`, without a state transfer."""
+        self.lacks_state, self.resume_at = False, self._steps.run
+        self._resume(pb.StateManifest(step=self.resume_at, lineage=lineage, rounds=rounds), True)
+
+    # Restoring the state.
+
+    def catch_up(self) -> None:
+        """Restores the state of a peer that is ahead, because the next results are gone."""
+        self._restore()
+        source = "will restore the result of this `fit`"
+        if not self.is_overtaken:
+            source = "restored its training state"
+        self._warn(
+            f"worker {self._worker} was too far behind at step {self._steps.run}; it {source} from "
+            f"a peer and skips to step {self.resume_at}"
+        )
+        self._catch_ups += 1
+        # The first time is usually due to an outage, which needs no advice.
+        if self._catch_ups == 2:
+            self._warn(
+                f"worker {self._worker} has fallen behind repeatedly. If this continues, check the "
+                "speed of its machine, its input and its batch callbacks, which also run for "
+                "skipped steps"
+            )
+
+    def follow_majority(self) -> None:
+        """Restores a peer's state after a split brain, if a peer is available."""
+        self._restore(may_keep=True)
+
+    def resync(self, source: int, names: Sequence[str]) -> None:
+        """Restores the state of a worker from which the named variables have diverged."""
+        self._steps.settle()
+        self.warn_of_divergence(source, names)
+        self._restore(source)
+
+    def warn_of_divergence(self, source: int, names: Sequence[str]) -> None:
+        more = f" and {len(names) - 1} more variable(s)" if len(names) > 1 else ""
+        self._warn(
+            f"worker {self._worker} diverged from worker {source} in {names[0]!r}{more} after "
+            f"{self._steps.run} step(s); resynchronizing from worker {source}"
+        )
+
+    def _restore(self, source: int | None = None, **conditions: bool) -> None:
+        session, store = self._session, self._store
+        session.request_variables(self._steps.run, source, fit=self.fit, **conditions)
+        state = session.receive_variables(store.specs(), store.last_sections())
+        assert state is not None and state.told is not None
+        if not state.told.keep:
+            self._steps.drop_deferred_update()
+            self._frozen, self.resume_at = None, state.run
+            self.lacks_state = self.is_overtaken = state.told.is_overtaken
+            if not self.is_overtaken:
+                store.assign(state.values)
+        self._resume(state.told)
+
+    def _resume(self, manifest: pb.StateManifest, is_level: bool = False) -> None:
+        missed = max(0, manifest.rounds - self.rounds)
+        self._session.resume(manifest.step, missed, manifest, is_level)
+
+    # Serving the state.
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds up to this worker's state, including those that it has missed."""
+        return sum(self._session.counts.values())
+
+    def freeze(self, freezes: bool = True) -> None:
+        """Serves the current values until the next step, whatever the script assigns meanwhile.
+
+        A callback may change the weights on this worker alone. A receiver that has the same
+        callback has yet to call it.
+        """
+        self._frozen = self._read() if freezes else None
+
+    def serve(self) -> None:
+        """Sends this worker's state to the workers that have requested it. Not during a step."""
+        session = self._session
+        if self.lacks_state or not self._store.specs():
+            return
+        self._steps.settle()
+        for request in () if self.lacks_state else session.take_state_requests():
+            step = max(self._steps.run, self.resume_at)
+            values, specs, last_sections = self._frozen or self._read()
+            session.give_variables(request, step, values, specs, self.rounds, last_sections)
+
+    def _read(self) -> _State:
+        # The values come first: a variable that is freed meanwhile then has no name.
+        return _State(self._store.read(), self._store.specs(), self._store.last_sections())

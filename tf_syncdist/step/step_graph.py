@@ -1,0 +1,202 @@
+"""Traces and analyzes a training step and its replay; `step_emission.py` then emits them.
+
+`fn` is traced once, into a function of its own, which tells whether it has an exchange at all and
+which optimizers apply the result. A function without exchange is called as it is.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.step.deferred_update_graph import DeferredUpdate
+from tf_syncdist.step.step_emission import call_trace, emit_step
+from tf_syncdist.step.step_tracing import StepTracer
+from tf_syncdist.step.traced_step import TracedStep
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.graph_analysis import graph_effects, update_rules
+from tf_syncdist.tf_internals.variables import is_local
+
+
+def run_in_graph(
+    runs: StepTracer,
+    fn: Callable[[], Any],
+    inputs: Any,
+    averaged: Sequence[tf.Variable] = (),
+    keeps_in_lockstep: bool = False,
+) -> Any:
+    """Emits one run of a replica function into the graph that is being built.
+
+    A run begins when its `inputs` are there: an iterator that has come to its end must not begin
+    one. Variables are `averaged` at its end if it changes them without an optimizer. One that
+    `keeps_in_lockstep` gets an exchange although it has no gradients.
+    """
+    site = TracedStep()
+    is_keras_training = runs.replica_weighting is not None and not runs.stays_local()
+
+    def trace() -> Any:
+        def compute(schedule: tf.Tensor | None) -> Any:
+            site.reset()
+            site.schedule = schedule
+            runs.fold_seed()
+            with runs.at(site), graph_effects.ordering_calls():
+                result = fn()
+                runs.combine_assigned(averaged)
+                if keeps_in_lockstep:
+                    runs.keep_in_lockstep()
+                return result
+
+        has_schedules = runs.controller is not None and runs.controller.has_schedules
+        needs_schedule = site.deferral is not None or has_schedules
+        argument = tf.TensorSpec((), tf.int32) if needs_schedule else None
+        traced = tf.function(compute, autograph=False).get_concrete_function(argument)
+        site.schedule = None
+        return traced
+
+    traced = _trace(runs, site, trace)
+    if is_keras_training and not averaged:
+        updated = {id(v) for _, variables in site.updates for v in variables}
+        apart = update_rules.come_apart(traced, runs.registry, updated)
+        if apart:
+            return run_in_graph(runs, fn, inputs, apart)
+    if not site.exchanges and (runs.stays_local() or not graph_effects.has_exchange(traced)):
+        if is_keras_training and not keeps_in_lockstep:
+            # Workers have different rows, so their metrics must be combined as after any step.
+            return run_in_graph(runs, fn, inputs, keeps_in_lockstep=True)
+        site.deferral = None
+        return _called_alone(runs, traced)
+    check_not_compiled()
+    site.variables = list(traced.graph.variables)
+    writes = all_writes = graph_effects.count_writes(traced)
+    if site.deferral is not None:
+        update = site.deferral.whole_update
+        all_writes = writes + graph_effects.count_writes(update)
+        # What an optimizer holds is used there only; whoever takes over a state needs it as well.
+        known = {id(v) for v in site.variables}
+        site.variables += [v for v in update.graph.variables if id(v) not in known]
+    site.written = [v for v in site.variables if all_writes[id(v)]]
+    # A strategy that has traced a learner's step knows better.
+    owned = [v.value for optimizer, _ in site.updates for v in optimizer.variables]
+    site.rules = update_rules.of_kept(traced, runs.registry, owned) | site.rules
+    runs.on_traced(site)
+    if runs.all_reduces_gradients:
+        for variable in update_rules.unreduced_state(traced, runs.registry, site.rules):
+            runs.say(
+                f"the variable {variable.name.split(':')[0]!r} depends on each worker's examples, "
+                "and all workers take worker 0's value after an epoch. To choose, create it with "
+                "add_weight(..., aggregation='sum'), 'mean' or 'only_first_replica'"
+            )
+        if site.custom_update:
+            _warn_of_local_update(runs, site, traced)
+    outputs = tf.nest.flatten(traced.structured_outputs, expand_composites=True)
+    _check_outputs([o for o in outputs if tf.is_tensor(o)])
+
+    # The replay must be inlined like the computed step. TensorFlow would optimize the parts
+    # around the shared update differently, such as a moving average, and workers would diverge.
+    apply = tf.function(lambda: runs.replay(site), autograph=False)
+    replay = None
+    if site.replay is not None:
+        replay = apply.get_concrete_function()
+    elif not runs.capabilities.shares_batch:
+        # A stored result is only what they are corrected by.
+        site.unlike_replay = runs.capabilities.shares_batch.why_not
+    elif site.custom_update:
+        site.unlike_replay = site.custom_update
+    else:
+        try:
+            replay = apply.get_concrete_function()
+            site.unlike_replay = _first_difference(
+                runs, site, writes, graph_effects.count_writes(replay)
+            )
+        except Exception as e:  # noqa: BLE001 - whatever an optimizer of the user's own objects to
+            site.unlike_replay = f"the optimizer cannot apply stored results ({e})"
+
+    return emit_step(runs, site, traced, None if site.unlike_replay else replay, inputs)
+
+
+def _warn_of_local_update(runs: StepTracer, site: TracedStep, traced: Any) -> None:
+    """Warns if a custom optimizer reads a value that has not passed through an all-reduce."""
+    updated = [variable for _, variables in site.updates for variable in variables]
+    if update_rules.updated_from_local_data(traced, runs.registry, updated):
+        runs.say(
+            "the result may differ from that of one process, because the optimizer's update reads "
+            "a value that differs between workers, such as the loss of a worker's own examples or "
+            "a random number. Average that value with "
+            '`tf.distribute.get_replica_context().all_reduce("MEAN", value)` in the step, and '
+            "derive the seed of random numbers from `optimizer.iterations`"
+        )
+
+
+def check_not_compiled() -> None:
+    if adapter.is_compiled():
+        raise ValueError(
+            "A training function cannot be compiled as a whole, because communication between "
+            "workers calls Python code, which XLA cannot compile. Received: a training function in "
+            "a tf.function(jit_compile=True). Remove jit_compile there, and compile only parts "
+            "that do not communicate, such as the forward pass."
+        )
+
+
+def _called_alone(runs: StepTracer, traced: Any) -> Any:
+    """Calls a function that is not a training step, after any deferred update."""
+    if runs.capabilities.updates_at_once:
+        return call_trace(traced)
+    if adapter.is_compiled():
+        # XLA cannot call Python to apply the update.
+        for variable in runs.registry.containers(traced.graph.variables):
+            runs.forbid_deferral(variable, "a function with jit_compile=True")
+        return call_trace(traced)
+    with tf.control_dependencies([runs.token.read_value()]):
+        settled = tf.numpy_function(runs.controller.settle, [], [])
+    with tf.control_dependencies([settled]):
+        return call_trace(traced)
+
+
+def _trace(runs: StepTracer, site: TracedStep, trace: Callable[[], Any]) -> Any:
+    """Traces a training function, and defers its update if the job and the function allow it."""
+    capabilities, weighting = runs.capabilities, runs.replica_weighting
+    if not (capabilities.updates_at_once or runs.stays_local()):
+        site.deferral = DeferredUpdate(runs.strategy, runs.controller, capabilities.must_defer)
+        if weighting is not None and weighting.planned.plan.has_several_updates:
+            site.deferral.refuse("the step has several updates")
+    traced = trace()
+    if site.deferral is None:
+        return traced
+    is_complete = site.deferral.check(traced.graph)
+    if why_not := site.deferral.why_not:
+        site.deferral = None
+        if site.exchanges:
+            runs.controller.explain_no_overlap(why_not)
+    return traced if is_complete else trace()
+
+
+def _first_difference(
+    runs: StepTracer, site: TracedStep, computed: Counter[int], replayed: Counter[int]
+) -> str:
+    """Says what the function does that a replay of its updates does not, or nothing."""
+    if site.changes_gradients:
+        return "the step changes the gradients between their all-reduce and the optimizer"
+    if site.exchanges != site.replayed_exchanges:
+        return (
+            "the step's all-reduces are not a fixed sequence of Keras optimizer calls (for "
+            "example, they are in a condition or a loop, or gradients are applied by hand)"
+        )
+    inside = runs.registry.containers(site.variables)
+    outside = [v for v in site.variables if not runs.registry.knows(v)]
+    for variable in (*inside, *outside):
+        copies = () if is_local(variable) else adapter.components(variable)
+        if any(computed[id(v)] != replayed[id(v)] for v in copies):
+            return f"the step also writes the variable {variable.name.split(':')[0]!r}"
+    return ""
+
+
+def _check_outputs(tensors: Sequence[tf.Tensor]) -> None:
+    for tensor in tensors:
+        if tensor.dtype in (tf.variant, tf.resource):
+            raise TypeError(
+                "A training function must return numeric or string tensors, because a worker that "
+                "skips a step returns its previous outputs. Received: a tensor of dtype "
+                f"{tensor.dtype.name} ({tensor.name}). Do not return TensorArrays, datasets or "
+                "iterators from the function passed to strategy.run."
+            )

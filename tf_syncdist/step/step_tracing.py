@@ -1,0 +1,605 @@
+"""Records the all-reduces and updates of a training step while it is traced, and emits them.
+
+`step_graph.py` builds the graph of a step from these records, `eager_steps.py` executes steps that
+have no graph, and `update.py` handles the optimizer's part.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import hashlib
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.loss_weighting.denominators import Denominators
+from tf_syncdist.loss_weighting.replica_count import ReplicaCount
+from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting
+from tf_syncdist.loss_weighting.weighting import times
+from tf_syncdist.propagation.slices import ExchangePlan
+from tf_syncdist.step import table_rows
+from tf_syncdist.step.batch_statistics import BatchStatistics
+from tf_syncdist.step.context import StepContext
+from tf_syncdist.step.host_transfers import HostTransfers
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.step_capabilities import StepCapabilities
+from tf_syncdist.step.traced_step import TracedStep, TrainingFound, apply_updates
+from tf_syncdist.step.update import UpdateSequence
+from tf_syncdist.tf_internals import adapter, number_variables, op_types, subgraphs
+from tf_syncdist.tf_internals.graph_analysis import graph_effects
+from tf_syncdist.tf_internals.replicas import WorkerReplicaContext
+from tf_syncdist.tf_internals.variables import VariableRegistry
+
+_SUM = tf.distribute.ReduceOp.SUM
+
+
+@dataclasses.dataclass(frozen=True)
+class TracerHost:
+    """What a tracer needs of its strategy.
+
+    Attributes:
+        strategy: The strategy; only its public interface is used.
+        registry: The variables that were created in its scope.
+        workers_in_update: N, the number of workers whose gradients make up an update.
+        stays_local: Returns whether steps involve no other worker now, as in `evaluate`.
+        on_traced: Called with each training step once it is known what the step does.
+        read_metric: Returns a metric variable's value over all workers, or `None` if it is local.
+        say: Prints a message for the user, once.
+    """
+
+    strategy: tf.distribute.Strategy
+    registry: VariableRegistry
+    workers_in_update: int
+    stays_local: Callable[[], bool]
+    on_traced: Callable[[TracedStep], None]
+    read_metric: Callable[[tf.Variable], tf.Tensor | None]
+    say: Callable[[str], None]
+
+
+class StepTracer:
+    """Turns `strategy.run(fn)` into training steps of a job.
+
+    Args:
+        host: What it needs of the strategy.
+        capabilities: What its steps may do.
+        compression: The dtype in which float32 values are sent.
+
+    Attributes:
+        compression: The argument.
+        controller: Takes the worker through its steps; set only in a job of several workers.
+        updates: Handles the updates of optimizers.
+        batch_statistics: How batch normalization treats the replicas.
+        program_counts_replicas: Whether the program has read `num_replicas_in_sync` outside a step.
+        was_outside: Whether an all-reduce was executed outside of any step.
+        token: Orders the steps in a graph: every step reads it first and writes it last.
+    """
+
+    update_class = UpdateSequence
+
+    def __init__(
+        self,
+        host: TracerHost,
+        capabilities: StepCapabilities,
+        compression: tf.DType | None = None,
+    ) -> None:
+        self.strategy, self.registry = host.strategy, host.registry
+        self.stays_local, self.on_traced = host.stays_local, host.on_traced
+        self.read_metric, self.say = host.read_metric, host.say
+        self.controller: RunController | None = None
+        self.capabilities = capabilities
+        self.program_counts_replicas = self.was_outside = False
+        self.context = StepContext()
+        self.batch_statistics = BatchStatistics()
+        self.updates = self.update_class(self)
+        self._workers_in_update = host.workers_in_update
+        self.compression = compression
+        with tf.init_scope():
+            self.token = tf.Variable(0, dtype=tf.int64, trainable=False, name="tf_syncdist_run")
+            # When the first and the last step ended, for a worker without a service.
+            with tf.device("/CPU:0"):
+                self._ends = tf.Variable([0.0, 0.0], dtype=tf.float64, trainable=False)
+
+    @property
+    def _active_controller(self) -> RunController:
+        assert self.controller is not None
+        return self.controller
+
+    @property
+    def transfers(self) -> HostTransfers:
+        """Places the transfers of the graph that is being traced."""
+        return HostTransfers(self.strategy.extended.worker_devices[0])
+
+    @property
+    def all_reduces_gradients(self) -> bool:
+        """Whether an update combines the gradients of several workers."""
+        return isinstance(self.controller, RunController) and bool(self.capabilities.shares_batch)
+
+    @property
+    def can_weight_gradients(self) -> bool:
+        """Whether the aggregator can weight each worker's gradients by a loss's denominator."""
+        return bool(self.capabilities.weights_gradients)
+
+    @property
+    def replicas_in_update(self) -> ReplicaCount:
+        """The number of replicas over which the loss of an update is averaged."""
+        return ReplicaCount(self._workers_in_update * len(self.strategy.extended.worker_devices))
+
+    # Steps of a worker without a service.
+
+    def count_alone(self) -> None:
+        """Adds a graph op that increments the step counter of a single-worker job."""
+        self.token.assign_add(1, read_value=False)
+        if adapter.is_compiled():
+            return
+        with tf.device("/CPU:0"):
+            now = tf.timestamp()
+            self._ends.assign([tf.where(self._ends[0] > 0, self._ends[0], now), now])
+
+    def count_if_alone(self) -> None:
+        """Counts a step locally if there is no aggregation service to count it."""
+        if self.controller is None:
+            self.count_alone()
+
+    def counted_alone(self) -> tuple[int, float]:
+        """Returns a single-worker job's step count, and the seconds from first to last step."""
+        first, last = self._ends.numpy()
+        return int(self.token.numpy()), float(last - first)
+
+    def forget_count(self) -> None:
+        self.token.assign(0)
+        self._ends.assign([0.0, 0.0])
+
+    # The step on the current thread; see `StepContext`.
+
+    @property
+    def site(self) -> TracedStep | None:
+        return self.context.site
+
+    @property
+    def replica_weighting(self) -> ReplicaWeighting | None:
+        return self.context.replica_weighting
+
+    @property
+    def piece(self) -> tf.Tensor | None:
+        return self.context.piece
+
+    @property
+    def shares(self) -> Sequence[tf.Tensor]:
+        """Each device's fraction of the global batch; empty if all replicas have the same."""
+        return () if self.replica_weighting is None else self.replica_weighting.shares
+
+    @property
+    def _site(self) -> TracedStep:
+        assert self.site is not None
+        return self.site
+
+    def at(self, site: TracedStep | None) -> contextlib.AbstractContextManager:
+        return self.context.changed(site=site)
+
+    def scaling(
+        self, replica_weighting: ReplicaWeighting | None
+    ) -> contextlib.AbstractContextManager:
+        return self.context.changed(replica_weighting=replica_weighting)
+
+    def carried(self) -> Callable[[], contextlib.AbstractContextManager]:
+        """Returns a context factory that copies this thread's step state to a replica's thread."""
+        return functools.partial(
+            self.context.changed, site=self.site, replica_weighting=self.replica_weighting
+        )
+
+    @contextlib.contextmanager
+    def probing(self, probe: Any) -> Iterator[None]:
+        """Provides a replica context for a trace that will never be executed."""
+        # It reads the variables of this worker's first replica, and has id 0 on every worker.
+        first = self.strategy.worker_index * len(self.strategy.extended.worker_devices)
+        with (
+            self.context.changed(
+                site=None, replica_weighting=probe, piece=tf.constant(0), is_probe=True
+            ),
+            self.updates.suspended(),
+            WorkerReplicaContext(self.strategy, first, self),
+        ):
+            yield
+
+    def can_skip_all_reduce(self, optimizer: Any) -> bool:
+        """Returns whether an optimizer can apply gradients that the step has already reduced."""
+        # Only an all-reduce gives devices mirrored values, and repairs a new worker's accumulators.
+        inner = getattr(optimizer, "inner_optimizer", optimizer)
+        accumulates = getattr(inner, "gradient_accumulation_steps", None)
+        return len(self.strategy.extended.worker_devices) == 1 and not accumulates
+
+    @contextlib.contextmanager
+    def applying_reduced_gradients(self) -> Iterator[None]:
+        """Returns a context in which an optimizer applies gradients without an all-reduce."""
+        if self.site is not None:
+            self.site.changes_gradients = True
+        with self.scaling(None), self.updates.of_reduced_gradients():
+            yield
+
+    def fold_seed(self) -> None:
+        """Makes the seed of the current graph differ between workers, if the program set one."""
+        seed = tf.compat.v1.get_default_graph().seed
+        worker = self.strategy.worker_index
+        if seed is not None and worker:
+            digest = hashlib.blake2b(f"{seed} {worker}".encode(), digest_size=4).digest()
+            tf.random.set_seed(int.from_bytes(digest, "little") >> 1)
+
+    def replay(self, site: TracedStep) -> None:
+        """Applies a completed round's stored results instead of computing the step."""
+        site.begin_replay()
+        try:
+            with self.at(site):
+                if site.replay is None:
+                    apply_updates(self.strategy, site.updates, site.tables)
+                else:
+                    site.replay()
+        finally:
+            site.replaying = False
+
+    def is_replaying(self) -> bool:
+        return self.site is not None and self.site.replaying
+
+    def leaves_worker(self) -> bool:
+        """Returns whether a reduction now covers all workers, not only this one's devices."""
+        is_in_step = self.controller is not None and self.site is not None
+        return is_in_step and not self.updates.is_reduced and not self.stays_local()
+
+    # Reductions over all workers.
+
+    @contextlib.contextmanager
+    def weighted_by(self, denominators: Denominators) -> Iterator[None]:
+        """Returns a context whose all-reduce sums values that are multiplied by `denominators`."""
+        # With several devices, another thread emits the all-reduce, so this is not thread-local.
+        # A trial compilation has no step.
+        site = self.site or TracedStep()
+        site.denominators = denominators
+        try:
+            yield
+        finally:
+            site.denominators = None
+
+    def all_reduce(self, reduce_op: tf.distribute.ReduceOp, values: list) -> list:
+        """Reduces values over all workers; they are already summed over this one's devices."""
+        site = self._site
+        if site.is_probe:
+            raise TrainingFound
+        wire = self._with_weight(site, self.updates.restore_sparsity(values))
+        wire = [self._as_sent(value) for value in wire]
+        wire = [v if v.shape.is_fully_defined() else tf.convert_to_tensor(v) for v in wire]
+        if site.schedule is not None and not site.replaying:
+            wire = self.transfers.to_host(wire)
+        # Only an optimizer gets sparse results, and only in a traced step. An eager step is
+        # replayed with dense ones, which might round differently.
+        allows_sparse = self.updates.reduces_gradients and site.root.building_function
+        stay_sparse = [allows_sparse and isinstance(v, tf.IndexedSlices) for v in values]
+        if site.deferral is not None and not site.replaying:
+            nesting = graph_effects.nesting(site.root)
+            are_gradients = self.updates.reduces_gradients and reduce_op == _SUM
+            held = site.deferral.hold(values, wire, stay_sparse, are_gradients, bool(nesting))
+            if held is not None:
+                site.exchanges.append(nesting)
+                return held
+        if site.deferral is not None and site.replaying and self.updates.reduces_gradients:
+            # The update follows the replay, and does not use these values.
+            site.replayed_exchanges.append(graph_effects.nesting(site.root))
+            return values
+        results = self._sum_over_workers(site, wire)
+        # Compressed values are widened before anything is computed from them.
+        results = [self._as_summed(r, v) for r, v in zip(results, values, strict=True)]
+        results = [
+            result if is_sparse else table_rows.to_dense(result, value.shape)
+            for result, value, is_sparse in zip(results, values, stay_sparse, strict=True)
+        ]
+        if reduce_op == tf.distribute.ReduceOp.MEAN:
+            results = [r / tf.cast(int(self.replicas_in_update), r.dtype) for r in results]
+        return [tf.cast(r, v.dtype) for r, v in zip(results, values, strict=True)]
+
+    def keep_in_lockstep(self) -> None:
+        """Adds an empty all-reduce, so that a step without gradients still synchronizes."""
+        self.all_reduce(_SUM, [tf.zeros([1])])
+
+    def combine_assigned(self, variables: Sequence[tf.Variable]) -> None:
+        """Gives all workers one value for weights that each device has assigned for itself.
+
+        That is the mean, weighted by examples. Variables that an optimizer overwrites get the
+        maximum instead, as they do in Keras when gradients are accumulated.
+        """
+        overwritten = [v for v in variables if self.updates.is_overwritten(v)]
+        averaged = [v for v in variables if not self.updates.is_overwritten(v)]
+        for group, combine in ((averaged, self._means), (overwritten, self._maxima)):
+            for variable, value in zip(group, combine(group) if group else (), strict=True):
+                for component in adapter.components(variable):
+                    component.assign(value)
+
+    def _means(self, variables: Sequence[tf.Variable]) -> list[tf.Tensor]:
+        scale, weighted = self.replica_weighting, []
+        assert scale is not None
+        for variable in variables:
+            copies = itertools.zip_longest(adapter.components(variable), scale.shares)
+            weighted.append(tf.add_n([scale.parts(c.read_value(), share) for c, share in copies]))
+        return self.all_reduce(_SUM, weighted)
+
+    def _maxima(self, variables: Sequence[tf.Variable]) -> list[tf.Tensor]:
+        """Computes cross-worker maxima with a sum all-reduce: each worker fills one table row."""
+        mine = tf.one_hot(self.strategy.worker_index, self.strategy.num_workers, dtype=tf.float64)
+        tables = []
+        for variable in variables:
+            own = tf.reduce_max([c.read_value() for c in adapter.components(variable)], 0)
+            own = tf.reshape(tf.cast(own, tf.float64), [1, -1])
+            # Under a cutoff, each slice lacks its own rows, and is scaled to make up for them. So
+            # every value is sent next to a 1, which shows both.
+            tables.append(mine[:, None, None] * tf.stack([own, tf.ones_like(own)], axis=-1))
+        maxima = []
+        for variable, table in zip(variables, self.all_reduce(_SUM, tables), strict=True):
+            values, factors = tf.unstack(table, num=2, axis=-1)
+            rows = tf.where(factors > 0, values / factors, -np.inf)
+            largest = tf.reshape(tf.reduce_max(rows, 0), variable.shape)
+            maxima.append(tf.cast(largest, variable.dtype))
+        return maxima
+
+    def all_finite(self, optimizer: Any, finite: tf.Tensor) -> tf.Tensor:
+        """Returns whether the gradients of a `LossScaleOptimizer` are finite on all workers."""
+        if not self.leaves_worker():
+            return finite
+        site, overflows = self._site, tf.cast([tf.logical_not(finite)], tf.int32)
+        (total,) = self.all_reduce(_SUM, [overflows])
+        if not site.replaying:
+            withhold = self._active_controller.keep_unless_known
+            (total,) = self._emit(site, withhold, [overflows, total], [total])
+        # A replay has to go through the outer optimizer.
+        site.scalers[id(optimizer.inner_optimizer)] = optimizer
+        return tf.equal(total[0], 0)
+
+    # Events that `replicas.py` reports.
+
+    def on_gradient_of_exchange(self) -> None:
+        if not self.capabilities.waits_for_all:
+            raise ValueError(
+                "An all-reduce in the forward pass, as in BatchNormalization(synchronized=True), "
+                f"requires all workers, but {self.capabilities.waits_for_all}, or remove the "
+                "all-reduce or `synchronized=True`."
+            )
+
+    def on_variable(self, variable: tf.Variable) -> None:
+        if not self.capabilities.updates_at_once:
+            variable.on_use = self.apply_deferred_update
+        variable.on_access = self._record_access
+        self.registry.add(variable)
+
+    def _record_access(self, variable: tf.Variable) -> None:
+        if (site := self.site) is not None and site.accessed is not None:
+            site.accessed[id(variable)] = variable
+
+    def apply_deferred_update(self, variable: tf.Variable) -> None:
+        """Applies any deferred optimizer update before `variable` is used outside of a step."""
+        if self.site is not None or self.controller is None:
+            return
+        if self.context.is_probe and not tf.executing_eagerly():
+            return
+        if not tf.executing_eagerly():
+            is_in_replica = (
+                tf.distribute.has_strategy() and not tf.distribute.in_cross_replica_context()
+            )
+            # `keras_hooks/inference_functions.py` covers the functions that Keras traces for it.
+            is_inference_step = is_in_replica and self.stays_local()
+            if not adapter.in_symbolic_scope() and not is_inference_step:
+                # Later calls of this function cannot be observed.
+                self.forbid_deferral(variable, "a tf.function outside of strategy.run")
+        elif self.controller.is_running:
+            self.forbid_deferral(variable, "Python code that runs during a step")
+        elif self.controller.is_pending(id(variable)):
+            self.controller.settle()
+
+    def forbid_deferral(self, variable: tf.Variable, user: str) -> None:
+        """Keeps `variable` up to date at the end of every step, because `user` reads it."""
+        why = f"{user} uses the variable {variable.name.split(':')[0]!r}"
+        with tf.init_scope():
+            self._active_controller.update_at_once(variable, why)
+
+    def on_update(self, variable: tf.Variable, by: Any) -> None:
+        """Hook that is called after `strategy.extended.update` of `variable`, with result `by`."""
+
+    def on_older_optimizer(self, optimizer: object) -> None:
+        if self.site is not None:
+            self.site.older_optimizers.append(optimizer)
+
+    def on_legacy_update(self) -> None:
+        if self.site is None and self.strategy.is_open and not self.stays_local():
+            raise number_variables.outside_of_run("an update by an optimizer of legacy Keras")
+
+    # The operations of an all-reduce.
+
+    def _with_weight(self, site: TracedStep, values: list) -> list:
+        """Passes an all-reduce's weight, if any, to the controller; returns the values to send."""
+        if site.denominators is None:
+            return values
+        # A worker without examples replays the step, and contributes zeros.
+        weight = tf.zeros(()) if site.replaying else site.denominators.of_worker()
+        if weight is None:
+            return values
+        controller = self._active_controller
+        self._emit(site, lambda arrays: controller.set_weight(float(arrays[0])), [weight], ())
+        if self.compression != tf.float16:
+            return values
+        # The product with the weight could overflow float16, so the aggregator multiplies instead.
+        inverse = tf.math.reciprocal_no_nan(weight)
+        return [v if v.dtype == tf.float64 else times(v, inverse) for v in values]
+
+    def _as_sent(self, value: tf.Tensor) -> tf.Tensor:
+        if value.dtype not in graph_effects.SUM_DTYPES:
+            raise TypeError(
+                "`all_reduce` supports only floats or integers. Received: a tensor of dtype "
+                f"{value.dtype.name} ({value}). Cast the tensor first."
+            )
+        if isinstance(value, tf.IndexedSlices):
+            return tf.IndexedSlices(self._as_sent(value.values), value.indices, value.dense_shape)
+        dtype = graph_effects.SUM_DTYPES[value.dtype]
+        is_compressed = dtype == tf.float32 and self.compression
+        return tf.cast(value, self.compression if is_compressed else dtype)
+
+    def _as_summed(self, result: tf.Tensor, value: tf.Tensor) -> tf.Tensor:
+        return tf.cast(result, graph_effects.SUM_DTYPES[value.dtype])
+
+    def _sum_over_workers(self, site: TracedStep, wire: Sequence[Any]) -> list[Any]:
+        """Records and emits one all-reduce; in a replay, it reads the stored result."""
+        recorded = site.replayed_exchanges if site.replaying else site.exchanges
+        recorded.append(graph_effects.nesting(site.root))
+        if site.replaying:
+            return self._replay_exchange(site, len(recorded) - 1, wire)
+        return self._exchange(site, wire)
+
+    def _replay_exchange(
+        self, site: TracedStep, number: int, wire: Sequence[tf.Tensor]
+    ) -> list[tf.Tensor]:
+        controller = self._active_controller
+        plan, specs = site.plans.get(number), table_rows.specs_of(wire)
+        # The numbers differ if the computed step has further all-reduces, which rules out a replay.
+        if plan is None or [s.shape for s in plan.specs] != [s.shape for s in specs]:
+            plan = controller.plan(specs)
+        likes = table_rows.part_specs(plan.specs)
+        parts = self._emit(site, lambda _: controller.stored(plan), [], likes)
+        return table_rows.from_parts(plan.specs, parts)
+
+    def _exchange(self, site: TracedStep, wire: Sequence[tf.Tensor]) -> list[tf.Tensor]:
+        controller = self._active_controller
+        if tf.executing_eagerly():
+            return self._emit(site, controller.exchange, wire, wire)
+        if not all(value.shape.is_fully_defined() for value in wire):
+            return self._exchange_of_unknown_shapes(site, wire)
+        plan = controller.plan(table_rows.specs_of(wire))
+        emit = functools.partial(self._exchange_now, site, wire=wire)
+        parts = self.by_schedule(site, plan, emit, emit)
+        return table_rows.from_parts(plan.specs, parts)
+
+    def _exchange_now(
+        self, site: TracedStep, plan: ExchangePlan, wire: Sequence[tf.Tensor]
+    ) -> list[tf.Tensor]:
+        likes = table_rows.part_specs(plan.specs)
+        send_rest = self._active_controller.exchange_last
+        return self.emit_buckets(site, plan, wire, send_rest, likes=likes)
+
+    def by_schedule(
+        self,
+        site: TracedStep,
+        plan: ExchangePlan,
+        layered: Callable[[ExchangePlan], list[tf.Tensor]],
+        in_buckets: Callable[[ExchangePlan], list[tf.Tensor]],
+    ) -> list[tf.Tensor]:
+        """Emits an all-reduce for each schedule, so that large buckets need fewer Python calls.
+
+        `layered` emits the all-reduce of `plan`, and `in_buckets` that of the plan with large
+        buckets. Returns the results of the one that is executed.
+        """
+        large = self._active_controller.large_buckets(plan.specs)
+        if large is None:
+            return layered(plan)
+        if site.schedule is None or graph_effects.nesting(site.root):
+            # The controller regroups the values if the step turns out to be layered.
+            return in_buckets(large)
+        previous = site.last_exchange
+
+        def branch(emit: Callable, chosen: ExchangePlan) -> list[tf.Tensor]:
+            site.last_exchange = None
+            return emit(chosen)
+
+        awaited = [] if previous is None else previous.awaited()
+        with tf.control_dependencies(awaited), self.transfers.on_host():
+            parts = tf.cond(
+                site.schedule > 0,
+                lambda: branch(layered, plan),
+                lambda: branch(in_buckets, large),
+            )
+        site.last_exchange = graph_effects.Emitted(subgraphs.latest(op_types.CONDITIONS), site.root)
+        return parts
+
+    def _exchange_of_unknown_shapes(self, site: TracedStep, wire: Sequence[Any]) -> list[Any]:
+        """Emits an all-reduce that is planned at run time.
+
+        It must send the same as a worker whose trace knows all shapes, so rows stay sparse.
+        """
+        tables = {
+            number: table_rows.specs_of([value])[0]
+            for number, value in enumerate(wire)
+            if isinstance(value, tf.IndexedSlices)
+        }
+        likes: list[Any] = []
+        for number, value in enumerate(wire):
+            likes += table_rows.part_specs([tables[number]]) if number in tables else [value]
+        send = functools.partial(self._active_controller.exchange, tables=tables)
+        parts = iter(self._emit(site, send, table_rows.to_parts(wire), likes))
+        return [
+            table_rows.from_parts([tables[number]], parts)[0] if number in tables else next(parts)
+            for number in range(len(wire))
+        ]
+
+    def emit_buckets(
+        self,
+        site: TracedStep,
+        plan: ExchangePlan,
+        wire: Sequence[tf.Tensor],
+        send_rest: Callable[[ExchangePlan, int, Sequence[np.ndarray]], Any],
+        settings: Sequence[tf.Tensor] = (),
+        likes: Sequence[tf.TensorSpec] = (),
+    ) -> list[tf.Tensor]:
+        """Emits an all-reduce that sends each bucket as soon as backpropagation has computed it.
+
+        Args:
+            site: The step.
+            plan: How the values are grouped into buckets.
+            wire: The values, in the dtypes in which they are sent.
+            send_rest: Called with the index of a bucket and all values from that bucket on.
+            settings: Passed to `send_rest` ahead of the values.
+            likes: The shapes and dtypes of the results.
+        """
+        controller = self._active_controller
+        site.plans[len(site.exchanges) - 1] = plan
+        last = max(len(plan.buckets) - 1, 0) if controller.offers_early else 0
+        for number, bucket in enumerate(plan.buckets[:last]):
+            offer = functools.partial(controller.offer, plan, number)
+            self._emit(site, offer, table_rows.to_parts(wire[t] for t in bucket.tensors), ())
+        rest = table_rows.to_parts(wire[t] for b in plan.buckets[last:] for t in b.tensors)
+        send = functools.partial(send_rest, plan, last)
+        return self._emit(site, send, [*settings, *rest], likes)
+
+    def _emit(
+        self,
+        site: TracedStep,
+        send: Callable[[Sequence[np.ndarray]], Any],
+        inputs: Sequence[tf.Tensor],
+        likes: Sequence[tf.Tensor],
+    ) -> list[tf.Tensor]:
+        count = len(inputs)
+        function = self._only_in_step(lambda arrays: send(arrays[:count]))
+        if tf.executing_eagerly():
+            return adapter.call_python(function, inputs, likes)
+        # All-reduces are numbered as they are executed, so all workers need the same order.
+        previous = site.last_exchange
+        is_first = previous is None and tf.compat.v1.get_default_graph() is site.root
+        # A replay starts only after the previous update.
+        if is_first and site.deferral is not None and not site.replaying:
+            # The aggregator must learn that the previous step is complete before this one sends.
+            inputs = [*inputs, site.schedule]
+
+        def call() -> list[tf.Tensor]:
+            return adapter.call_python(function, inputs, likes, graph_effects.EXCHANGE_NAME)
+
+        with tf.control_dependencies([] if previous is None else previous.awaited()):
+            results = self.transfers.from_host(call) if site.replaying and likes else call()
+        site.last_exchange = graph_effects.Emitted(results[0].op if likes else results, site.root)
+        return results if likes else []
+
+    def _only_in_step(self, send: Callable[[Sequence[np.ndarray]], Any]) -> Callable:
+        def exchange(*arrays: Any) -> Any:
+            if not self._active_controller.is_running:
+                self.was_outside = True
+                raise RuntimeError(
+                    "A tf.function that contains an all-reduce was traced inside `strategy.run` "
+                    "and then called outside of it. Call it only from the function passed to "
+                    "`strategy.run`."
+                )
+            return send([np.asarray(array) for array in arrays]) or []
+
+        return exchange

@@ -1,0 +1,214 @@
+"""Variables that can be used as numbers, as those of a program without a strategy can.
+
+TensorFlow's distributed variables lack the conversions, so `float(optimizer.learning_rate)` and a
+metric whose `result()` is its variable fail under any `tf.distribute` strategy.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.tf_internals import adapter
+
+LOOP_ADVICE = (
+    "Put your training step into a function, and call `strategy.run(step, args=(x, y))` for each "
+    "batch of `strategy.experimental_distribute_dataset(dataset)`. Divide the loss by the global "
+    'batch size; see "A Horovod loop" in docs/migration.md.'
+)
+
+
+def outside_of_run(received: str) -> ValueError:
+    return ValueError(
+        "Gradients must be computed and applied inside `strategy.run`, where they are aggregated "
+        f"across workers. Received: {received} outside of `strategy.run`. {LOOP_ADVICE}"
+    )
+
+
+_OF_ONE = (tf.VariableAggregation.NONE, tf.VariableAggregation.ONLY_FIRST_REPLICA)
+
+
+class _Number:
+    # Called with the variable whenever Python code reads or writes it.
+    on_access: Callable[[tf.Variable], None] = staticmethod(lambda variable: None)
+
+    def _get_replica(self: Any, replica_id: int) -> Any:
+        self.on_access(self)
+        return super()._get_replica(replica_id)  # type: ignore[misc]
+
+    def _update(self: Any, *args: Any, **kwargs: Any) -> Any:
+        self.on_access(self)
+        return super()._update(*args, **kwargs)  # type: ignore[misc]
+
+    def __float__(self: Any) -> float:
+        return float(self.numpy())
+
+    def __int__(self: Any) -> int:
+        return int(self.numpy())
+
+    def __complex__(self: Any) -> complex:
+        return complex(self.numpy())
+
+    def __array__(self: Any, dtype: Any = None, copy: Any = None) -> np.ndarray:
+        return np.asarray(self.numpy(), dtype)
+
+
+class MirroredNumber(_Number, adapter.MirroredVariable):
+    """A variable that is the same on all devices of a worker.
+
+    Reads by a graph that has captured the handle do not trigger the callbacks.
+
+    Attributes:
+        assigned: Number of assignments by the script, outside of graphs and training steps.
+        is_assigned_by_graph: Whether a `tf.function` assigns it outside of `strategy.run`.
+        on_use: Called with the variable before it is read or written.
+        on_write: Called after a write, with the variable and the writing operation, if any.
+        copies: The learners' copies of the variable, if any; see `learners`.
+        move: The central model's last change; see `central_model`.
+    """
+
+    assigned = 0
+    is_assigned_by_graph = False
+    copies: tuple[tf.Variable, ...] = ()
+    move: tf.Variable | None = None
+    on_use: Callable[[tf.Variable], None] = staticmethod(lambda variable: None)
+    on_write: Callable[[tf.Variable, Any], None] = staticmethod(lambda variable, by: None)
+
+    @property
+    def handle(self) -> Any:
+        self.on_use(self)
+        self.on_access(self)
+        try:
+            return super().handle
+        except ValueError as e:
+            # TensorFlow's error names the handle, and not `strategy.run`.
+            name = self.name.split(":")[0]
+            raise outside_of_run(f"a gradient of, or a lookup in, the variable {name!r}") from e
+
+    def _get_replica(self, replica_id: int) -> Any:
+        # Every read passes through this method.
+        self.on_use(self)
+        return super()._get_replica(replica_id)
+
+    def _update(self, *args: Any, **kwargs: Any) -> Any:
+        self.on_use(self)
+        step = self.distribute_strategy.extended.tracer.site
+        self.assigned += tf.executing_eagerly() and (step is None or step.is_probe)
+        is_outside_run = (
+            not tf.distribute.has_strategy() or tf.distribute.in_cross_replica_context()
+        )
+        self.is_assigned_by_graph |= is_outside_run and not tf.executing_eagerly()
+        found = super()._update(*args, **kwargs)
+        self.on_write(self, found)
+        return found
+
+    # TensorFlow would restore a checkpoint without triggering the callbacks.
+
+    def _serialize_to_tensors(self) -> dict[str, tf.Tensor]:
+        return {"VARIABLE_VALUE": self.read_value()}
+
+    def _restore_from_tensors(self, restored: Mapping[str, tf.Tensor]) -> Any:
+        return self.assign(restored["VARIABLE_VALUE"])
+
+
+class MetricNumber(_Number, adapter.SyncOnReadVariable):
+    """A variable with a separate value per device or learner, which a read combines.
+
+    TensorFlow itself consults the strategy only for sum and mean aggregation.
+
+    Attributes:
+        covers_whole_batches: Whether every worker updates it from all rows of each batch.
+    """
+
+    copies = property(adapter.components, adapter.set_components)
+    covers_whole_batches = False
+    _extreme: Callable | None = None
+    _assigned: tf.Tensor | None = None
+
+    @property
+    def start(self) -> np.ndarray:
+        """The value that the program last assigned outside of a step, such as in `reset_state`."""
+        return np.asarray(0 if self._assigned is None else self._assigned.numpy(), np.float64)
+
+    def mark_as_extreme(self, reduce: Callable) -> None:
+        """Makes reads of this variable take the minimum or maximum over devices, not the sum.
+
+        All devices start from the same value.
+
+        Args:
+            reduce: `tf.reduce_min` or `tf.reduce_max`.
+        """
+        before, self._extreme = self._extreme, reduce
+        if before is None and self._assigned is not None:
+            with tf.init_scope():
+                for copy in adapter.components(self)[1:]:
+                    copy.assign(self._assigned)
+
+    def assign(
+        self, value: Any, use_locking: bool = False, name: Any = None, read_value: bool = True
+    ) -> Any:
+        """Assigns a value without dividing it among replicas, so a read outside a step returns it.
+
+        TensorFlow would divide it by the replicas of all workers, although a read adds up those of
+        this worker only.
+        """
+        if not self._is_sum_outside_step:
+            return super().assign(value, use_locking, name, read_value)
+        value = tf.cast(tf.convert_to_tensor(value, dtype_hint=self.dtype), self.dtype)
+        if tf.executing_eagerly():
+            self._assigned = value
+        first, *others = adapter.components(self)
+        writes = [first.assign(value, read_value=False)]
+        for copy in others:
+            rest = value if self._extreme else tf.zeros_like(value)
+            writes.append(copy.assign(rest, read_value=False))
+        if not read_value:
+            return tf.group(writes)
+        with tf.control_dependencies([write for write in writes if write is not None]):
+            return self.read_value()
+
+    def assign_add(self, value: Any, *args: Any, **kwargs: Any) -> Any:
+        """Adds a value; TensorFlow refuses that outside of a step."""
+        if self._is_sum_outside_step:
+            return self.assign(self.read_value() + value, *args, **kwargs)
+        return super().assign_add(value, *args, **kwargs)
+
+    def assign_sub(self, value: Any, *args: Any, **kwargs: Any) -> Any:
+        """Subtracts a value; TensorFlow refuses that outside of a step."""
+        if self._is_sum_outside_step:
+            return self.assign(self.read_value() - value, *args, **kwargs)
+        return super().assign_sub(value, *args, **kwargs)
+
+    @property
+    def _is_sum_outside_step(self) -> bool:
+        is_outside = not tf.distribute.has_strategy() or tf.distribute.in_cross_replica_context()
+        return is_outside and self.aggregation is tf.VariableAggregation.SUM
+
+    def _get_cross_replica(self) -> Any:
+        if self.aggregation not in _OF_ONE and self._extreme is None:
+            return super()._get_cross_replica()
+        found = None
+        if tf.executing_eagerly():
+            found = self.distribute_strategy.extended.tracer.read_metric(self)
+        if found is not None:
+            return found
+        copies = adapter.components(self)
+        return self._extreme([c.read_value() for c in copies], 0) if self._extreme else copies[0]
+
+    def value(self) -> Any:
+        if self.aggregation in _OF_ONE and tf.distribute.in_cross_replica_context():
+            return tf.identity(self._get_cross_replica())
+        return super().value()
+
+
+_CLASSES = {adapter.MirroredVariable: MirroredNumber, adapter.SyncOnReadVariable: MetricNumber}
+
+
+def make_number(variable: tf.Variable) -> None:
+    """Lets a distributed variable be used as a number.
+
+    TensorFlow chooses the class of a strategy's variables from a table of its own, so theirs is
+    changed after they are made.
+    """
+    variable.__class__ = _CLASSES.get(type(variable), type(variable))

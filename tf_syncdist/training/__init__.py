@@ -1,1 +1,0 @@
-"""Everything that runs in a worker, below the public strategies."""

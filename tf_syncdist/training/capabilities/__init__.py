@@ -1,1 +1,0 @@
-"""What a training step may do under the options of a strategy. No TensorFlow."""

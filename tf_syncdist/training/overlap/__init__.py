@@ -1,1 +1,0 @@
-"""Rearranges steps that would otherwise have all of their gradients ready at once."""

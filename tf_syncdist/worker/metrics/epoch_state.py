@@ -1,0 +1,299 @@
+"""Combines metrics and other per-worker state after an epoch, and compares the weights.
+
+One reduction carries everything that is combined: metrics, and state that training writes
+outside of an optimizer, such as the statistics of batch normalization. Fingerprints of the weights
+find a worker that has diverged.
+"""
+
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.propagation.variable_names import unnumbered
+from tf_syncdist.step.common_variables import CommonState
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.divergence import VariableKey, WeightFingerprints
+from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.tf_internals.graph_analysis.update_rules import UpdateRule, joint
+from tf_syncdist.transport.collectives.description import Collective
+from tf_syncdist.transport.collectives.reductions import Combination, Term
+from tf_syncdist.transport.session.session import Session
+from tf_syncdist.worker.metrics import combining
+from tf_syncdist.worker.metrics.lost_metrics import LostMetrics
+
+_METRICS = Collective("metrics")
+_ASSIGNED_WEIGHTS = Collective("assigned weights")
+
+_VariablesById = weakref.WeakValueDictionary[int, tf.Variable]
+
+
+class EpochState:
+    """Combines metrics across workers when they are read, and caches them until the next step.
+
+    Attributes:
+        lacks_callback_state: Whether this worker has rejoined, and its callbacks have no state.
+        any_lacks_callback_state: Whether any worker reported that in the last reduction.
+        last_step: The number of steps at the last reduction.
+        weight: How many steps this worker had computed since the reduction before that one.
+        present: The workers that contributed to the last reduction.
+        forward_seconds: By worker, its time for a forward pass at the last reduction, or 0.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        state: CommonState,
+        controller: RunController,
+        log: Callable[[str], None],
+    ) -> None:
+        self.lacks_callback_state = self.any_lacks_callback_state = False
+        self._session = session
+        self._state = state
+        self._controller = controller
+        self._lost_metrics = LostMetrics(session, log)
+        self._metrics = _VariablesById()
+        # State that layers and user code update in training, and the subset that is always
+        # averaged. Recurrent states are never combined, because they belong to each worker's own
+        # examples.
+        self._kept = _VariablesById()
+        self._averages = _VariablesById()
+        # Optimizer variables. They are remembered because a nested tf.function is traced only once,
+        # so its updates are not seen when the outer function is retraced.
+        self._owned = _VariablesById()
+        self._rules: dict[int, UpdateRule] = {}
+        # All workers must reduce the same variables, whenever their garbage collectors run.
+        self._retained: dict[int, tf.Variable] = {}
+        self._watched: set[int] = set()
+        self.last_step = self.weight = 0
+        self.present: Sequence[int] = ()
+        self.forward_seconds = np.zeros(session.config.num_workers)
+        # How many steps this worker had computed at the last reduction.
+        self._computed = 0
+        # How often the script had assigned weights at the last reduction.
+        self._assignments = 0
+        # For each metric variable: the combined value, and this worker's local values at that time.
+        self._sums: dict[int, tuple[np.ndarray, list[np.ndarray]]] = {}
+        # The same from earlier `fit` calls, valid until a step uses the variable again.
+        self._earlier_sums: dict[int, tuple[np.ndarray, list[np.ndarray]]] = {}
+
+    def add(
+        self,
+        used: list[tf.Variable],
+        written: list[tf.Variable],
+        owned: list[tf.Variable],
+        rules: dict[int, UpdateRule],
+        averages: list[tf.Variable],
+    ) -> None:
+        """Registers a step's metrics and layer state, to combine across workers after an epoch.
+
+        `rules` maps the `id` of a variable's first per-device copy to the way the step updates it.
+        """
+        self._averages |= {id(v): v for v in averages}
+        self._owned |= {id(v): v for v in owned}
+        for variable in written:
+            may_differ = variables.is_kept(variable) or variables.is_recurrent_state(variable)
+            if may_differ and id(variable) not in self._owned:
+                self._kept[id(variable)] = variable
+        for variable in used:
+            self._watch(variable)
+            rule = rules.get(id(adapter.components(variable)[0]))
+            if rule is not None:
+                self._rules[id(variable)] = joint({rule, self._rules.get(id(variable), rule)})
+            if adapter.is_sync_on_read(variable):
+                self._metrics[id(variable)] = variable
+                combining.prepare_metric(variable, self._rules.get(id(variable)))
+                doubt = combining.doubt(variable, self._rules.get(id(variable)))
+                if doubt:
+                    self._controller.say_once(doubt)
+        self._retained |= {id(v): v for v in used if self.combines(v)}
+
+    def _watch(self, variable: tf.Variable) -> None:
+        """Forgets a variable once it is freed, because a new one may get its `id`."""
+        if id(variable) not in self._watched:
+            self._watched.add(id(variable))
+            weakref.finalize(variable, self._forget, id(variable)).atexit = False
+
+    def _forget(self, variable: int) -> None:
+        self._watched.discard(variable)
+        for known in (self._rules, self._sums, self._earlier_sums):
+            known.pop(variable, None)
+
+    def synchronize(self, compares: bool = True) -> None:
+        """Combines metrics and layer state across workers, if a step has run since the last time.
+
+        With `compares`, it also checks the weights for divergence, which is too slow for every
+        batch. Without it, it does so only if any worker's script has assigned weights.
+        """
+        self._controller.settle()
+        done, computed = self._controller.runs_done
+        if done > self.last_step:
+            self.weight = computed - self._computed
+            self.last_step, self._computed = done, computed
+            self._reduce(compares)
+            self._controller.state.freeze(compares)
+
+    def fingerprints(self, excluded: Sequence[tf.Variable] = ()) -> WeightFingerprints:
+        """Returns the fingerprints of all variables that must be identical on all workers."""
+        state, found = self._state, self.hashes(excluded)
+        assigned = state.take_assigned()
+        return WeightFingerprints(self._session, self._controller, found, assigned, state.has_nan)
+
+    def hashes(self, excluded: Sequence[tf.Variable] = ()) -> list[tuple[VariableKey, int]]:
+        """Returns the key and the hash of each of those variables."""
+        return self._state.fingerprints({*self._kept, *map(id, excluded)})
+
+    def no_fingerprints(self) -> WeightFingerprints:
+        """Stands in for `fingerprints` where comparing the weights would take too long."""
+        return WeightFingerprints(self._session, self._controller)
+
+    def compare_weights(self, collective: Collective) -> None:
+        """Resyncs this worker if it has diverged. All workers must call it after the same step."""
+        self._controller.settle()
+        weights = self.fingerprints()
+        reduced = self._session.collectives.reduce(collective, weights.terms)
+        weights.resync(weights.compare_with_majority(collective, reduced))
+
+    def combines(self, variable: tf.Variable) -> bool:
+        """Returns whether a variable is combined across workers after an epoch."""
+        is_known = id(variable) in self._metrics or id(variable) in self._kept
+        return is_known and not variables.is_recurrent_state(variable)
+
+    def contributions(self, combined: Sequence[tf.Variable]) -> tuple[list[Term], float]:
+        """Returns this worker's values and weight for the epoch-end cross-worker reduction."""
+        weight = max(self._controller.runs_done[1] - self._computed, 1)
+        return [
+            self._term(variable, _values(variable)) for variable in combined
+        ], weight * self._share
+
+    @property
+    def _share(self) -> int:
+        """The relative size of this worker's batches, by which its means are weighted."""
+        shares = self._session.worker_shares
+        return shares[self._session.config.worker] if shares else 1
+
+    def forget_steps(self) -> None:
+        """Excludes all steps so far from the next reduction, after a failed or skipped `fit`."""
+        self.last_step, self._computed = self._controller.runs_done
+        self._sums.clear()
+        self.retire_metrics()
+
+    def retire_metrics(self) -> None:
+        """Stops combining the metrics of the steps so far, but keeps their combined values."""
+        usage = self._state.usage
+        for variable in usage.current.copy():
+            self._earlier_sums.pop(variable, None)
+        self._earlier_sums |= self._sums
+        self._sums, self._retained = {}, {}
+        usage.clear()
+
+    def begin_step(self) -> None:
+        """Drops the combined values of the current metrics, which the step will change."""
+        self._sums.clear()
+        self._lost_metrics.begin_step()
+
+    def forget_sums(self, metrics: Iterable[tf.Variable]) -> None:
+        """Drops the combined values of a model's metric variables when its evaluation begins."""
+        for variable in metrics:
+            self._sums.pop(id(variable), None)
+            self._earlier_sums.pop(id(variable), None)
+
+    def read(self, variable: tf.Variable, may_all_reduce: bool) -> tf.Tensor | None:
+        """Returns a metric variable's value over all workers, or `None` to use the local value.
+
+        `may_all_reduce` allows communication with other workers; it must be false during
+        evaluation.
+        """
+        if may_all_reduce and id(variable) in self._metrics:
+            self.synchronize()
+        found = self._sums.get(id(variable))
+        if found is None and id(variable) not in self._state.usage.current:
+            found = self._earlier_sums.get(id(variable))
+        if found is None:
+            return None
+        total, held = found
+        # The cached value is stale if the variable has been reset or updated since.
+        if any(not np.array_equal(a, b) for a, b in zip(held, _values(variable), strict=True)):
+            return None
+        return tf.constant(total, variable.dtype)
+
+    def hold(self, metrics: Sequence[tf.Variable], values: Sequence[np.ndarray]) -> None:
+        """Makes `read` return `values` for these metric variables until the variables change."""
+        for variable, value in zip(metrics, values, strict=True):
+            self._watch(variable)
+            self._sums[id(variable)] = (value, _values(variable))
+
+    def _reduce(self, compares: bool) -> None:
+        # Workers that joined late do not have the variables of previously trained models.
+        usage = self._state.usage
+        trained = usage.take_recent()
+        if not self._session.config.elastic:
+            trained |= usage.current
+        metrics, kept = (
+            [v for key, v in known.items() if key in trained]
+            for known in (self._metrics, self._kept)
+        )
+        kept = [v for v in kept if not variables.is_recurrent_state(v)]
+        every = [*metrics, *kept]
+        self._retained |= {id(v): v for v in every}
+        held = [_values(v) for v in every]
+        terms = [self._term(v, copies) for v, copies in zip(every, held, strict=True)]
+        names = [
+            (unnumbered(v.name), v.shape.as_list(), combination.name)
+            for v, (combination, _) in zip(every, terms, strict=True)
+        ]
+        weights = self.fingerprints() if compares else self.no_fingerprints()
+        assignments, self._assignments = self._assignments, self._state.count_assignments()
+        flags = [self.lacks_callback_state, not compares and assignments != self._assignments]
+        seconds = np.zeros_like(self.forward_seconds)
+        seconds[self._session.config.worker] = self._controller.speed.forward_seconds
+        collective = _METRICS.at(self._controller.run, self.last_step)
+        reduced = self._session.collectives.reduce(
+            collective,
+            [*terms, (Combination.LARGEST, flags), (Combination.SUM, seconds), *weights.terms],
+            self.weight * self._share,
+            layout=names,
+        )
+        *common, (any_lacks_callback_state, has_any_assigned), self.forward_seconds, _, _ = (
+            reduced.values
+        )
+        self.any_lacks_callback_state, self.present = (
+            bool(any_lacks_callback_state),
+            reduced.workers,
+        )
+        self._lost_metrics.warn(reduced.workers)
+        weights.resync(weights.compare_with_majority(collective, reduced))
+        if has_any_assigned:
+            self.compare_weights(_ASSIGNED_WEIGHTS.at(self._controller.run, self.last_step))
+        for place, variable in enumerate(metrics):
+            if terms[place][0] is Combination.SUM:
+                common[place] = common[place] + variable.start
+        values = [c.astype(copies[0].dtype) for c, copies in zip(common, held, strict=True)]
+        for variable, value, copies in zip(metrics, values, held, strict=False):
+            self._sums[id(variable)] = (value, copies)
+        if reduced.weight and not self._controller.is_ahead:
+            variables.assign(kept, values[len(metrics) :])
+            self._state.now_common(kept)
+
+    def _term(self, variable: tf.Variable, copies: list[np.ndarray]) -> Term:
+        """Returns a variable's reduction and this worker's contribution, from its `copies`."""
+        rule = self._rules.get(id(variable))
+        if id(variable) in self._metrics:
+            combination = combining.of_metric(variable, rule)
+        elif id(variable) in self._averages:
+            combination = Combination.MEAN
+        else:
+            combination = combining.of_state(variable, rule)
+        if combination is Combination.INCREASES:
+            last = self._state.last_common(variable)
+            return combination, np.array([last, copies[0]], np.float64)
+        if combination is Combination.ONE:
+            return combination, copies[0]
+        value = combining.over_replicas(combination, copies)
+        # Every worker's sum began with the same value, which counts once.
+        return combination, value - variable.start if combination is Combination.SUM else value
+
+
+def _values(variable: tf.Variable) -> list[np.ndarray]:
+    return [c.numpy() for c in adapter.components(variable)]

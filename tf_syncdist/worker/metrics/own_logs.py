@@ -1,0 +1,116 @@
+"""Logs and metrics of a program's own, such as what a `train_step` returns besides metrics."""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.loss_weighting import planning
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.graph_analysis.log_formulas import flattened
+from tf_syncdist.tf_internals.variables import optimizers_of
+
+
+def common(
+    model: keras.Model,
+    logs: Mapping[str, Any],
+    combined: Callable[[Mapping[str, Any]], dict[str, Any]],
+) -> dict[str, Any]:
+    """Returns the logs of the last step, with the same values on all workers.
+
+    A log that the step computes from metrics is recomputed from those of all workers. If the trace
+    does not tell, a log counts as the metric of the same name. `combined` handles the rest.
+    """
+    flat, sources = dict(flattened(logs)), planning.log_sources(model)
+    results = {key: value for key, value in _results(model) if key not in sources.of_batch}
+    results |= {key: formula() for key, formula in sources.formulas.items()}
+    for key in sorted(sources.mixed - results.keys()):
+        model.distribute_strategy.extended.tracer.say(
+            f"a value that the step logs may differ from that of one process: {key!r} combines a "
+            "metric's result with another value. Log the two separately"
+        )
+    same = results | combined({k: value for k, value in flat.items() if k not in results})
+    # The history has them in the program's order.
+    return {key: same[key] for key in flat}
+
+
+def like(logs: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns logs with other values, which are arrays or numbers as their own were."""
+
+    def instead(key: str, own: Any) -> Any:
+        if isinstance(own, Mapping):
+            return like(own, values)
+        if isinstance(own, np.ndarray):
+            return np.asarray(values[key], own.dtype)
+        return float(values[key]) if isinstance(own, float) else values[key]
+
+    return {key: instead(key, own) for key, own in logs.items()}
+
+
+def take_in(model: Any, is_known: Callable[[tf.Variable], bool]) -> None:
+    """Makes what optimizers and metrics hold anew where it was made outside of the scope.
+
+    Nothing would combine it. Programs compile a model once more to train other layers of it, or
+    have a list of metrics at the top, and Keras does not mind. Legacy Keras does.
+    """
+    if not isinstance(model, keras.Model):
+        return
+    outer = optimizers_of(model).values()
+    inner = [o.inner_optimizer for o in outer if hasattr(o, "inner_optimizer")]
+    owners = (*outer, *inner, *each_metric(model.metrics))
+    strange = [(o, v) for o in owners for v in o.variables if not is_known(v.value)]
+    if not strange:
+        return
+    with model.distribute_strategy.scope():
+        for owner, variable in strange:
+            with tf.name_scope(owner.name):
+                if isinstance(owner, keras.optimizers.Optimizer):
+                    adapter.move_optimizer(owner, [variable])
+                else:
+                    adapter.make_anew(variable)
+        # What was traced before has the old ones.
+        model.make_train_function(force=True)
+        model.make_test_function(force=True)
+
+
+def doubt_without_graph(model: keras.Model) -> str:
+    """Says which metrics may be combined wrongly, as there is no graph to tell how; or nothing."""
+    if not model.run_eagerly:
+        return ""
+    names = [
+        metric.name
+        for metric in each_metric(model.metrics)
+        if not is_of_keras(metric) and any(v.aggregation == "sum" for v in metric.variables)
+    ]
+    if not names:
+        return ""
+    return (
+        f"the variables of the metric(s) {', '.join(map(repr, names))} are summed over workers "
+        "after each epoch, because their updates cannot be analyzed with run_eagerly=True. If they "
+        "are not sums, create them with self.add_variable(..., aggregation='mean') or "
+        "aggregation='only_first_replica'"
+    )
+
+
+def _results(model: keras.Model) -> Iterator[tuple[str, Any]]:
+    """Yields names and results of metrics that training has updated."""
+    for metric in model.metrics:
+        # A metric that the training function leaves alone, as Keras' own of the loss, has none.
+        if any(np.any(v.numpy()) for v in metric.variables):
+            result = metric.result()
+            yield from result.items() if isinstance(result, Mapping) else [(metric.name, result)]
+
+
+def is_of_keras(metric: keras.metrics.Metric) -> bool:
+    """Returns whether Keras' own code updates a metric, whose states are sums then."""
+    return type(metric).update_state.__module__.startswith("keras.")
+
+
+def each_metric(metrics: list[keras.metrics.Metric]) -> Iterator[keras.metrics.Metric]:
+    """Yields metrics, and those that are in others."""
+    for metric in metrics:
+        # Those given to `compile` are in one metric together.
+        inner = getattr(metric, "metrics", None)
+        yield from each_metric(inner) if inner else [metric]

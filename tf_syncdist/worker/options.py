@@ -1,0 +1,327 @@
+"""Validates the arguments of the strategies."""
+
+import math
+import os
+from collections.abc import Collection, Mapping
+from numbers import Integral
+from typing import Any, NamedTuple
+
+import tensorflow as tf
+
+from tf_syncdist.cluster.ports import port_of_page
+from tf_syncdist.cluster.roles import ClusterRole
+from tf_syncdist.cutoff import BackupWorkers, CutoffPolicy, FullSync, serialize, waits_for_all
+from tf_syncdist.observability.timeline import Timeline, task_path
+from tf_syncdist.propagation import (
+    AutoPropagation,
+    FifoPropagation,
+    PriorityPropagation,
+    Propagation,
+)
+from tf_syncdist.step.compression.settings import LowRankCompression
+from tf_syncdist.step.step_capabilities import Capability
+from tf_syncdist.transport.wire.credentials import Credentials
+
+COMPRESSIONS = {None: None, "float16": tf.float16, "bfloat16": tf.bfloat16}
+# Compression formats for model differences; int8 blocks are sent as uint64.
+MODEL_COMPRESSIONS = COMPRESSIONS | {"int8": tf.uint64}
+TRANSPORTS = ("auto", "tcp", "grpc", "shared_memory")
+MAX_BUCKET_BYTES = 64 * 2**20
+# The service rejects more steps than this between two all-reduces.
+_MOST_PERIOD = 2**16
+_MOST_PIECES = 2**16
+
+
+def policy(backup_workers: int | None, cutoff: CutoffPolicy | None) -> CutoffPolicy:
+    """Returns the straggler policy that `backup_workers` or `cutoff` selects."""
+    if cutoff is not None and backup_workers is not None:
+        raise ValueError(
+            "Pass either `backup_workers` or `cutoff`, because backup_workers=b is short for "
+            f"cutoff=BackupWorkers(b). Received: backup_workers={backup_workers} and "
+            f"cutoff={cutoff}. Remove one of the two arguments."
+        )
+    if cutoff is not None:
+        serialize(cutoff)  # Raises for a policy that the service does not know.
+        return cutoff
+    return BackupWorkers(backup_workers) if backup_workers is not None else FullSync()
+
+
+def check_choice(name: str, value: object, choices: Collection) -> None:
+    if value not in choices:
+        raise ValueError(f"`{name}` must be one of {tuple(choices)}. Received: {name}={value!r}.")
+
+
+def check_range(name: str, value: float, least: float, most: float = math.inf) -> None:
+    if not least <= value <= most:
+        allowed = f"at least {least}" if most == math.inf else f"from {least} to {most}"
+        raise ValueError(f"`{name}` must be {allowed}. Received: {name}={value}.")
+
+
+def propagation(given: Propagation | str | None) -> Propagation | None:
+    if given is None:
+        return None
+    if given == "auto":
+        return AutoPropagation()
+    if not isinstance(given, FifoPropagation | PriorityPropagation):
+        raise TypeError(
+            '`propagation` must be "auto", or a FifoPropagation or PriorityPropagation of '
+            f"tf_syncdist.propagation. Received: propagation={given!r}."
+        )
+    return given
+
+
+def low_rank(compression: Any, is_allowed: Capability) -> LowRankCompression | None:
+    """Validates `compression`, and returns its settings if it selects low-rank compression."""
+    if not isinstance(compression, LowRankCompression):
+        check_choice("compression", compression, (*COMPRESSIONS, "low_rank"))
+        if compression != "low_rank":
+            return None
+    if not is_allowed:
+        raise ValueError(
+            f"This job cannot use low-rank compression, because {is_allowed.why_not}. Received: "
+            f'compression={compression!r}. {is_allowed.remedy}, or use compression="bfloat16".'
+        )
+    return LowRankCompression() if compression == "low_rank" else compression
+
+
+def check_batch_norm(cutoff: CutoffPolicy, partial: bool) -> None:
+    """Raises a `ValueError` if steps may complete without the statistics of some workers."""
+    if partial or not waits_for_all(cutoff):
+        raise ValueError(
+            "`synchronize_batch_norm=True` requires every step to wait for all workers. Received: "
+            f"partial={partial}, {cutoff}. Remove `backup_workers`, `cutoff` and `partial`, or "
+            "`synchronize_batch_norm`."
+        )
+
+
+def check_partial(cutoff: CutoffPolicy, propagation: Propagation) -> None:
+    """Raises a `ValueError` if `partial` is combined with a cutoff or non-FIFO propagation."""
+    if not waits_for_all(cutoff):
+        raise ValueError(
+            "`partial=True` cannot be combined with `backup_workers` or `cutoff`, because every "
+            f"worker contributes to every step. Received: partial=True, {cutoff}. Remove one of "
+            "the two arguments."
+        )
+    if not isinstance(propagation, FifoPropagation):
+        raise ValueError(
+            "`partial=True` cannot be combined with `propagation`, because accumulated gradients "
+            f"all become available at once. Received: partial=True, {propagation}. Remove one of "
+            "the two arguments."
+        )
+
+
+def pieces(
+    elastic: bool,
+    given: int | None,
+    role: ClusterRole,
+    cutoff: CutoffPolicy,
+    propagation: Propagation,
+    others: Mapping[str, Any],
+) -> int:
+    """Returns the number of parts into which an elastic job splits a batch; 0 if not elastic.
+
+    An elastic job requires the options in `others` to have their default values.
+    """
+    if not elastic:
+        if given is not None:
+            raise ValueError(
+                "`pieces` requires `elastic=True`; otherwise each worker computes exactly one "
+                f"piece of the global batch. Received: pieces={given}. Pass `elastic=True`, or "
+                "remove `pieces`."
+            )
+        return 0
+    if not waits_for_all(cutoff):
+        raise ValueError(
+            "`elastic=True` cannot be combined with `backup_workers` or `cutoff`, because an "
+            "update needs every piece of the batch, so the pieces of late workers would be "
+            f"recomputed. Received: elastic=True, {cutoff}. Remove one of the two arguments; in "
+            "an elastic job, slow workers get fewer pieces."
+        )
+    usual = {"deterministic": False, "partial": False, "nonfinite": "pass"}
+    unusual = [f"{name}={value!r}" for name, value in others.items() if value != usual[name]]
+    if not isinstance(propagation, FifoPropagation):
+        unusual.append(f"propagation={propagation}")
+    if unusual:
+        raise ValueError(
+            f"`elastic=True` cannot be combined with `{unusual[0]}`, because the assignment of "
+            "batch pieces to workers changes between steps and every piece is required. Received: "
+            f"elastic=True, {unusual[0]}. Remove one of the two arguments."
+        )
+    if len(role.aggregators) > 1:
+        raise ValueError(
+            "`elastic=True` supports at most one `ps` task, because several could start with "
+            f"different sets of workers. Received: {len(role.aggregators)} `ps` tasks. Use one "
+            "`ps` task or none."
+        )
+    if role.num_workers == 1:
+        return 0
+    found = 2 ** (2 * role.num_workers - 1).bit_length() if given is None else given
+    if not role.num_workers <= found <= _MOST_PIECES:
+        raise ValueError(
+            f"`pieces` must be from the number of workers, {role.num_workers}, to {_MOST_PIECES}. "
+            f"Received: pieces={found}. Omit it to use the default."
+        )
+    return found
+
+
+def check_devices(devices: Collection[str], allows_several: Capability) -> None:
+    """Raises a `ValueError` if a worker has several devices, and an option does not allow that."""
+    if len(devices) > 1 and not allows_several:
+        raise ValueError(
+            f"This job requires one device per worker, because {allows_several.why_not}. Received: "
+            f"{len(devices)} devices. {allows_several.remedy}, or start one worker per device."
+        )
+
+
+def timeline(path: str | None, role: ClusterRole) -> Timeline | None:
+    """Returns a worker's timeline recorder, or `None` without a path.
+
+    An empty path disables recording, so that a script can pass an unset flag.
+    """
+    if not path:
+        return None
+    index = role.task_index
+    return Timeline(task_path(path, "worker", index, role.num_workers), f"worker {index}")
+
+
+def record_trace(path: str | None, role: ClusterRole) -> str:
+    """Returns the file in which this task's service records step times, or "" for none.
+
+    Only the coordinator shard takes part in every all-reduce.
+    """
+    if not path or not _serves_first(role):
+        return ""
+    found = os.path.abspath(path)
+    if not os.path.isdir(os.path.dirname(found)):
+        raise FileNotFoundError(
+            "`record_trace` must be a file in a directory that exists. Received: "
+            f"record_trace={path!r}. Create the directory first."
+        )
+    return found
+
+
+def check_planner(cutoff: CutoffPolicy, role: ClusterRole) -> None:
+    """Raises a `RunTimeModelError` if this task hosts the straggler policy but cannot run it."""
+    if role.num_workers > 1 and _serves_first(role):
+        cutoff.planner(role.num_workers)
+
+
+def _serves_first(role: ClusterRole) -> bool:
+    """Returns whether this process or its child hosts the coordinator shard (shard 0)."""
+    return role.task_index == 0 and (role.is_aggregator or not role.aggregators)
+
+
+def check_order(deterministic: bool, cutoff: CutoffPolicy) -> None:
+    """Raises a `ValueError` if `deterministic` is set but rounds may omit slow workers."""
+    if deterministic and not waits_for_all(cutoff):
+        raise ValueError(
+            "`deterministic` needs the contributions of all workers, because timing would "
+            f"otherwise decide which ones are dropped. Received: deterministic=True, {cutoff}. "
+            "Use backup_workers=0 without `cutoff`, or remove `deterministic`."
+        )
+
+
+def is_count(value: Any) -> bool:
+    return not isinstance(value, bool) and isinstance(value, Integral) and int(value) >= 1
+
+
+def check_period(period: Any) -> None:
+    if not is_count(period):
+        raise ValueError(
+            f"`period` must be a positive integer. Received: period={period!r}. Use 1 to average "
+            "the models in every step."
+        )
+
+
+def runs_between(period: int) -> int:
+    """Validates `period`, and returns the number of steps between two averaging rounds."""
+    if period > _MOST_PERIOD:
+        raise ValueError(
+            f"With several workers, `period` can be at most {_MOST_PERIOD} steps. Received: "
+            f"period={period}. Use a smaller value."
+        )
+    return int(period) - 1
+
+
+def check_faults(min_workers: int, detection_seconds: float, num_workers: int) -> None:
+    check_range("min_workers", min_workers, 1, num_workers)
+    check_range("detection_seconds", detection_seconds, 0.1, 3600)
+
+
+CONNECT_TIMEOUT_VARIABLE = "TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS"
+
+
+class ConnectionOptions(NamedTuple):
+    """Arguments common to all strategies; 0 disables the bandwidth limit or the status page."""
+
+    credentials: Credentials
+    transport: str
+    detection_seconds: float
+    limit_gbps: float
+    connect_timeout_seconds: float
+    timeout_seconds: float
+    print_report: bool
+    status_port: int
+
+    @classmethod
+    def checked(
+        cls,
+        *,
+        detection_seconds: float,
+        connect_timeout_seconds: float,
+        timeout_seconds: float,
+        print_report: bool,
+        status_port: int | None,
+        transport: str = "grpc",
+        limit_gbps: float | None = None,
+        **credentials: Any,
+    ) -> "ConnectionOptions":
+        """Validates a strategy's arguments, and completes them from the environment.
+
+        The two defaults are for gossip, which sends almost nothing through the aggregator.
+        """
+        check_choice("transport", transport, TRANSPORTS)
+        if limit_gbps is not None and not 0 < limit_gbps <= 1000:
+            raise ValueError(
+                f"`limit_gbps` must be above 0 and at most 1000. Received: limit_gbps={limit_gbps}."
+            )
+        return cls(
+            Credentials.from_environment(**credentials),
+            transport,
+            detection_seconds,
+            limit_gbps or 0.0,
+            max(connect_timeout_seconds, _least_connect_timeout()),
+            timeout_seconds,
+            print_report,
+            port_of_page(status_port),
+        )
+
+    def session(self, role: ClusterRole) -> dict[str, Any]:
+        """Returns the session settings that are common to all strategies; see `SessionConfig`."""
+        told = self._asdict()
+        del told["print_report"], told["status_port"]
+        return {
+            "addresses": role.service_addresses,
+            "worker": role.task_index,
+            "num_workers": role.num_workers,
+            "address": role.address,
+            "standbys": role.standbys,
+            "workers": role.workers,
+            "served_by": role.served_by,
+            **told,
+        }
+
+
+def _least_connect_timeout() -> float:
+    """Returns the minimum connection timeout that the environment sets for workers."""
+    text = os.environ.get(CONNECT_TIMEOUT_VARIABLE) or "0"
+    try:
+        seconds = float(text)
+    except ValueError:
+        seconds = -1.0
+    if not 0 <= seconds < math.inf:
+        raise ValueError(
+            "The connection timeout must be a finite, non-negative number of seconds. Received: "
+            f"{CONNECT_TIMEOUT_VARIABLE}={text}. Correct or unset the variable."
+        )
+    return seconds
