@@ -4,7 +4,7 @@ import dataclasses
 import enum
 from collections.abc import Callable
 
-from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.data.batches.step_control import StepControl
 from tf_syncdist.transport.session.session import Session
 
 # With input of unknown length, a worker reads batches even for replayed steps in order to find the
@@ -36,7 +36,7 @@ class BatchChooser:
     """
 
     session: Session
-    controller: RunController
+    controller: StepControl
     ends: bool
     alike: bool
     skips: bool

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from tf_syncdist.data.batches.step_control import StepControl
 from tf_syncdist.data.order.input_marks import pinned_indices
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.transport.collectives.description import Collective, Yields
 from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.transport.session.session import Session
@@ -72,7 +72,7 @@ class StepSizes:
     def __init__(
         self,
         session: Session,
-        controller: RunController,
+        controller: StepControl,
         key: int,
         ends_epochs: bool,
         is_head: bool = False,

@@ -20,8 +20,8 @@ from tf_syncdist.loss_weighting.layer_test import row_changes
 from tf_syncdist.loss_weighting.layer_test.isolation import Isolation
 from tf_syncdist.loss_weighting.probe import layer_keys
 from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.nested_metrics import each_metric
 from tf_syncdist.tf_internals.replacing import replaced_here
-from tf_syncdist.worker.metrics.own_logs import each_metric
 
 
 @dataclasses.dataclass

@@ -13,6 +13,7 @@ from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.tf_internals import adapter, op_types, subgraphs
 from tf_syncdist.tf_internals import variables as vars_lib
 from tf_syncdist.tf_internals.graph_analysis import update_rules
+from tf_syncdist.tf_internals.nested_metrics import each_metric
 from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.worker.metrics import combining, own_logs
 
@@ -72,7 +73,7 @@ class MetricStates:
         """
         if why := why_stateful(model):
             return why
-        metrics = [*own_logs.each_metric(model.metrics)]
+        metrics = [*each_metric(model.metrics)]
         self.variables = [
             v.value for m in metrics for v in m.variables if adapter.is_sync_on_read(v.value)
         ]
@@ -127,7 +128,7 @@ def has_stock_metrics(model: keras.Model) -> bool:
     """Returns whether only Keras' own code updates the metrics, whose states are then sums."""
     if overrides(model, "test_step") or overrides(model, "compute_metrics"):
         return False
-    return all(map(own_logs.is_of_keras, own_logs.each_metric(model.metrics)))
+    return all(map(own_logs.is_of_keras, each_metric(model.metrics)))
 
 
 def why_stateful(model: keras.Model) -> str:

@@ -10,6 +10,7 @@ import tensorflow as tf
 from tf_syncdist.loss_weighting import planning
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.graph_analysis.log_formulas import flattened
+from tf_syncdist.tf_internals.nested_metrics import each_metric
 from tf_syncdist.tf_internals.variables import optimizers_of
 
 
@@ -106,11 +107,3 @@ def _results(model: keras.Model) -> Iterator[tuple[str, Any]]:
 def is_of_keras(metric: keras.metrics.Metric) -> bool:
     """Returns whether Keras' own code updates a metric, whose states are sums then."""
     return type(metric).update_state.__module__.startswith("keras.")
-
-
-def each_metric(metrics: list[keras.metrics.Metric]) -> Iterator[keras.metrics.Metric]:
-    """Yields metrics, and those that are in others."""
-    for metric in metrics:
-        # Those given to `compile` are in one metric together.
-        inner = getattr(metric, "metrics", None)
-        yield from each_metric(inner) if inner else [metric]

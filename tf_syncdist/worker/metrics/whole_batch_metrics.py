@@ -20,7 +20,8 @@ from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting
 from tf_syncdist.loss_weighting.whole_batch import gather_batch
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.tf_internals import adapter
-from tf_syncdist.worker.metrics import own_logs, separability
+from tf_syncdist.tf_internals.nested_metrics import each_metric
+from tf_syncdist.worker.metrics import separability
 
 
 @contextlib.contextmanager
@@ -59,7 +60,7 @@ def detecting(model: keras.Model, tracer: StepTracer) -> Iterator[list[str]]:
 def _intercepted(model: keras.Model, handler: Callable) -> Iterator[None]:
     """Passes updates to `handler`, with the metric and its `update_state` as first arguments."""
     with contextlib.ExitStack() as stack:
-        for metric in own_logs.each_metric(model.metrics):
+        for metric in each_metric(model.metrics):
             if separability.has_axis(metric) or not _is_builtin_mean(metric):
                 update = functools.partial(handler, metric, metric.update_state)
                 stack.enter_context(adapter.changed(metric, {"update_state": _unconverted(update)}))
