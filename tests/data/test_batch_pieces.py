@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
+from tf_syncdist.data import elastic_batches
 from tf_syncdist.data.division.streams import RandomStreams
 from tf_syncdist.data.input_plan import position
-from tf_syncdist.step.elastic import elastic_batches
 from tf_syncdist.step.elastic.pieces import PiecesOfBatch
 
 from .dividing import rules_of

@@ -16,7 +16,6 @@ from tf_syncdist.data.lone_input import lone_input
 from tf_syncdist.data.order.input_order import InputOrder, Inputs, StoredOrder
 from tf_syncdist.data.training_input import ReplicaInput
 from tf_syncdist.keras_hooks import keras_call, patches
-from tf_syncdist.step.elastic import elastic_batches
 from tf_syncdist.tf_internals import adapter
 
 Data = tf.data.Dataset
@@ -138,9 +137,7 @@ class Reader:
             spread = ReplicaLayout(2, ("/CPU:0",), **LAYOUTS[layout])
             rotating = Assignment(2, 1, 3, rotation=Rotation(3, int(data.cardinality())))
             assignment = rotating if layout == "backup" else Assignment(2, 1, 2)
-            made = ReplicaInput(
-                data, order, fit, self.job, spread, assignment, elastic_batches.preparer_of
-            )
+            made = ReplicaInput(data, order, fit, self.job, spread, assignment)
             self.data = made.distribute(lambda: None, start)
             # This worker reads its pieces without their weights, which need the other workers.
             self.data.agreed = None

@@ -12,12 +12,11 @@ import tensorflow as tf
 from tf_syncdist.checkpoints.fingerprints import pipeline_graphs
 from tf_syncdist.data.batches.assignment import Assignment
 from tf_syncdist.data.input_plan import FitInput, InputStart, ReplicaLayout
-from tf_syncdist.data.order import file_lists
 from tf_syncdist.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.data.sources import source_plan
 from tf_syncdist.data.sources.batch_turns import BatchTurns
 from tf_syncdist.data.training_input import ReplicaInput
-from tf_syncdist.keras_hooks import patches
+from tf_syncdist.keras_hooks import file_lists, patches
 from tf_syncdist.strategies.replica_input.input_advice import advice_text
 from tf_syncdist.tf_internals import grain_datasets
 from tf_syncdist.tf_internals.datasets import nodes

@@ -8,14 +8,14 @@ import sys
 
 import numpy as np
 
-from tf_syncdist.data.shares.share_choice import (
+from tf_syncdist.data.sources.step_sizes import StepSizes
+from tf_syncdist.strategies.replica_input.share_agreement import agree_on_shares
+from tf_syncdist.strategies.replica_input.share_choice import (
     Occasion,
     ShareChoice,
     WorkerStatus,
     choose,
 )
-from tf_syncdist.data.sources.step_sizes import StepSizes
-from tf_syncdist.strategies.replica_input.share_agreement import agree_on_shares
 
 from .faults import KINDS
 from .job import Job, Settings

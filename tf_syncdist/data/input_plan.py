@@ -8,6 +8,7 @@ reads it. Which `map`s can move behind the slicing is a property of the graph; s
 import dataclasses
 import enum
 from collections.abc import Callable
+from typing import NamedTuple
 
 from tf_syncdist.data import input_warnings
 from tf_syncdist.data.sources.batch_turns import Turns
@@ -350,3 +351,23 @@ def position(epochs: int, steps_per_epoch: int | None, length: int) -> tuple[int
     # An epoch ends early if the pass ends.
     passes, epochs = divmod(epochs, -(-length // steps_per_epoch)) if length > 0 else (0, epochs)
     return passes, epochs * steps_per_epoch
+
+
+class ChangeLimit(NamedTuple):
+    """What keeps the shares from changing at one point. By default, nothing does.
+
+    Attributes:
+        why: The reason, as a clause that can follow "because".
+        follows_members: Whether they can change all the same if a worker has left or returned.
+        is_temporary: Whether they can change at the end of the current pass.
+        mixes_pass: Whether a change may repeat or leave out examples of the current pass.
+    """
+
+    why: str = ""
+    follows_members: bool = True
+    is_temporary: bool = False
+    mixes_pass: bool = False
+
+    @property
+    def is_permanent(self) -> bool:
+        return not (self.follows_members or self.is_temporary)

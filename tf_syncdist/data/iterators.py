@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tf_syncdist.data import sharding
 from tf_syncdist.data.batches import rows
-from tf_syncdist.data.batches.elements import map_elements
+from tf_syncdist.data.batches.elements import map_elements, no_autograph
 from tf_syncdist.data.batches.prefetching import DevicePrefetcher
 from tf_syncdist.data.division.skip_control import SkipControl
 from tf_syncdist.data.input_plan import InputStart, Reading
@@ -259,3 +259,11 @@ class FitIterator(Iterator):
         return adapter.per_replica(
             [tf.nest.pack_sequence_as(stacked, part) for part in zip(*columns, strict=True)]
         )
+
+
+def continued(first: Any, iterator: tf.data.Iterator) -> tf.data.Dataset:
+    """Returns a dataset of a batch that was read from an iterator, and the iterator's others."""
+    optionals = map_elements(tf.data.Dataset.counter(), lambda _: iterator.get_next_as_optional())
+    values = optionals.take_while(no_autograph(lambda optional: optional.has_value()))
+    rest = map_elements(values, lambda optional: optional.get_value())
+    return tf.data.Dataset.from_tensors(first).concatenate(rest)

@@ -12,9 +12,11 @@ import tensorflow as tf
 
 from tf_syncdist.data import input_warnings, sharding
 from tf_syncdist.data.batches.fingerprints import InputCheck
+from tf_syncdist.data.batches.fingerprints import describe as describe
 from tf_syncdist.data.batches.rotation import Rotation
 from tf_syncdist.data.division.rules import Rules
 from tf_syncdist.data.division.streams import RandomStreams
+from tf_syncdist.data.order.agreement import OrderAgreement as OrderAgreement
 from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.data.order.ordered_pipeline import OrderedPipeline
 from tf_syncdist.data.order.python_code import derive_seed
@@ -76,6 +78,13 @@ class JobInputs:
         rules = Rules(dataset, pipeline.randomness, defers_python=order.may_divide_python)
         streams = RandomStreams(order.worker, next(self._numbers))
         return OpenInput(pipeline, rules, streams, check, self.count_steps)
+
+    def passes_over(
+        self, dataset: tf.data.Dataset, order: InputOrder, can_checkpoint: bool
+    ) -> Passes:
+        """Returns the passes over a dataset that the script has created for this worker."""
+        pipeline = OrderedPipeline(order, dataset)
+        return Passes(pipeline, self.count_steps, can_checkpoint=can_checkpoint)
 
     @contextlib.contextmanager
     def sharing_random_states(self, fit: int, journal: StateJournal) -> Iterator[None]:

@@ -7,7 +7,8 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.data import sharding
-from tf_syncdist.data.batches.elements import map_elements, no_autograph, python_int
+from tf_syncdist.data.batches.elements import no_autograph, python_int
+from tf_syncdist.data.iterators import continued
 from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.data.order.ordered_pipeline import OrderedPipeline
 from tf_syncdist.tf_internals.datasets import lifetime, nodes, private_caches
@@ -59,14 +60,6 @@ def first_without_caches(dataset: tf.data.Dataset, order: InputOrder) -> Any:
     ordered = sharding.in_order(dataset)
     uncached = private_caches.without_caches(ordered)
     return next(lifetime.iterate(OrderedPipeline(order, ordered).for_pass(uncached, 0)), None)
-
-
-def continued(first: Any, iterator: tf.data.Iterator) -> tf.data.Dataset:
-    """Returns a dataset of a batch that was read from an iterator, and the iterator's others."""
-    optionals = map_elements(tf.data.Dataset.counter(), lambda _: iterator.get_next_as_optional())
-    values = optionals.take_while(no_autograph(lambda optional: optional.has_value()))
-    rest = map_elements(values, lambda optional: optional.get_value())
-    return tf.data.Dataset.from_tensors(first).concatenate(rest)
 
 
 def _is_repeatable(dataset: tf.data.Dataset) -> bool:

@@ -10,6 +10,7 @@ import numpy as np
 
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.data.order import own_generators
+from tf_syncdist.data.seeking.skip_budget import limit_seconds
 from tf_syncdist.data.sources.batch_turns import BatchTurns, Turns
 from tf_syncdist.transport.session.input_reports import FIRST_BATCHES
 
@@ -70,14 +71,15 @@ class OrderedPyDataset(keras.utils.PyDataset):
             self.on_epoch_begin()
             self.on_epoch_end()
 
-    def skip(self, steps: int, can_wait: Callable[[float], bool]) -> bool:
+    def skip(self, steps: int, can_wait: Callable[[float, float], bool]) -> bool:
         """Avoids creating the batches before a step of this epoch; call it after `begin_epoch`.
 
         They are created all the same if that draws random numbers, on which later batches depend.
 
         Args:
             steps: How many steps of the epoch are complete.
-            can_wait: Returns whether to spend an estimated number of seconds on those batches.
+            can_wait: Returns whether to spend an estimated number of seconds on those batches,
+                given the limit for skipping input.
 
         Returns:
             `False` if the dataset draws from a generator of its own.
@@ -91,7 +93,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
             generator.set_state(state)
         unneeded, draws = self._own.batches_before(self._offset + steps), before != after
         # Every worker must call `can_wait`, because they decide together.
-        if unneeded and not (can_wait(draws * unneeded * seconds) and draws):
+        if unneeded and not (can_wait(draws * unneeded * seconds, limit_seconds()) and draws):
             self._unneeded, self._filler, self._first_skipped = unneeded, batch, 0
         return before[: len(own)] == after[: len(own)]
 

@@ -5,18 +5,21 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+import keras
 import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.data import input_warnings, repeated_work, sharding
 from tf_syncdist.data.batches import rows
-from tf_syncdist.data.batches.assignment import Assignment
+from tf_syncdist.data.batches.assignment import Assignment as Assignment
 from tf_syncdist.data.batches.elements import after, map_elements, python_int, reporting
 from tf_syncdist.data.batches.fingerprints import InputCheck, Sampler
+from tf_syncdist.data.batches.rotation import Rotation as Rotation
+from tf_syncdist.data.call_input import CallInput
+from tf_syncdist.data.change_limits import ChangeLimits as ChangeLimits
 from tf_syncdist.data.division.divider import Divided, DivisionRequest
-from tf_syncdist.data.division.rules import Rules
 from tf_syncdist.data.division.skip_control import SkipControl
-from tf_syncdist.data.division.streams import RandomStreams
+from tf_syncdist.data.elastic_batches import preparer_of
 from tf_syncdist.data.input_plan import (
     DatasetFacts,
     Division,
@@ -29,12 +32,17 @@ from tf_syncdist.data.input_plan import (
 from tf_syncdist.data.iterators import WorkerDataset
 from tf_syncdist.data.job_inputs import JobInputs
 from tf_syncdist.data.order.input_order import InputOrder
+from tf_syncdist.data.reshuffling import has_fixed_parts as has_fixed_parts
+from tf_syncdist.data.reshuffling import moves_examples as moves_examples
 from tf_syncdist.data.seeker import Seeker
 from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted
-from tf_syncdist.data.source_choice import choose_source_plan, follow_shares
+from tf_syncdist.data.source_choice import choose_source_plan, follow_shares, has_divisible_source
 from tf_syncdist.data.source_input import SourceInput
 from tf_syncdist.data.sources import source_plan
 from tf_syncdist.data.sources.step_sizes import WINDOW
+from tf_syncdist.data.sources.torch_loaders import is_loader
+from tf_syncdist.tf_internals.datasets import nodes
+from tf_syncdist.tf_internals.grain_datasets import is_grain
 
 _log = logging.getLogger("tf_syncdist")
 
@@ -70,7 +78,6 @@ class ReplicaInput:
         job: The worker's inputs.
         layout: How batches are spread.
         assignment: Which piece of each batch this worker takes.
-        find_preparer: Returns the `Preparer` with which elastic steps preprocess their rows.
 
     Attributes:
         plan: The decisions about this input.
@@ -86,7 +93,6 @@ class ReplicaInput:
         job: JobInputs,
         layout: ReplicaLayout,
         assignment: Assignment,
-        find_preparer: Callable[[Rules, RandomStreams, tf.data.Dataset], Any],
     ) -> None:
         self._fit, self._job, self._layout = fit, job, layout
         self._dataset, self._order, self._assignment = dataset, order, assignment
@@ -121,7 +127,7 @@ class ReplicaInput:
             self._input.check.is_real = fit.is_real
         self.preparer: Any = None
         if plan.division is Division.PREPARED_IN_STEP:
-            self.preparer = find_preparer(self._input.rules, self._input.streams, dataset)
+            self.preparer = preparer_of(self._input.rules, self._input.streams, dataset)
         self._skip_control = None
         if plan.replayed is ReplayedInput.SKIPPED:
             self._skip_control = SkipControl(lambda: controller.replays(controller.run))
@@ -151,6 +157,11 @@ class ReplicaInput:
     def _plan_source(self, dataset: tf.data.Dataset) -> source_plan.SourcePlan | None:
         count = self._assignment.num_workers
         return choose_source_plan(dataset, self._order, self._fit, self._layout, count)
+
+    def own_caches(self) -> list[tf.data.Dataset]:
+        """Returns the caches that hold only this worker's part of a divided source."""
+        own = [] if self.source is None else source_plan.own_nodes(self.source)
+        return [node for node in own if nodes.kind(node) in nodes.CACHES]
 
     def repeated_work(
         self, script: tf.data.Dataset, tries_source: bool = True
@@ -259,3 +270,30 @@ class ReplicaInput:
         )
         # The pipeline prepares the next window while the steps of this one run.
         return dataset.prefetch(WINDOW) if plan.agrees_on_sizes else dataset
+
+
+def find_repeated_work(
+    call: CallInput, divided: ReplicaInput, num_workers: int, tries_source: bool = True
+) -> tuple[list[str], list[str]]:
+    """Names the work that all workers repeat, and the part that `whole_batches=True` divides.
+
+    That part is determined only with `tries_source`, which may look up the sizes of many files.
+    """
+    data = call.data
+    if isinstance(data, tf.data.Dataset):
+        try:
+            return divided.repeated_work(data, tries_source)
+        except tf.errors.OpError:
+            return [], []  # Training must not fail because the size of a file is unavailable.
+    if call.examples is not None or divided.plan.has_own_batches:
+        return [], []
+    repeated = [_name_of(data)]
+    return repeated, repeated * (tries_source and has_divisible_source(data, num_workers))
+
+
+def _name_of(data: object) -> str:
+    if isinstance(data, keras.utils.PyDataset):
+        return f"`{type(data).__name__}.__getitem__`"
+    if is_loader(data):
+        return "the `DataLoader`"
+    return "the Grain pipeline" if is_grain(data) else "the generator"

@@ -19,10 +19,10 @@ import tensorflow as tf
 
 from tf_syncdist.data.batches.rows import Part
 from tf_syncdist.data.iterators import FitIterator
-from tf_syncdist.data.trace_keys import GeneralTrace, TraceKeys
 from tf_syncdist.keras_hooks import keras_call
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.loss_weighting import planning
+from tf_syncdist.step.trace_keys import GeneralTrace, TraceKeys
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.known_code import stock_steps
 

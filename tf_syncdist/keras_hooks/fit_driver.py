@@ -13,8 +13,9 @@ from tf_syncdist.checkpoints.fingerprints.call_fingerprint import record_call_wi
 from tf_syncdist.checkpoints.fit_results import call_identity, private_copies
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.cluster import departures
+from tf_syncdist.data.call_input import EMPTY_INPUT, OrderedPyDataset
 from tf_syncdist.data.order.input_order import InputOrder, Inputs, StoredOrder
-from tf_syncdist.data.py_datasets import OrderedPyDataset
+from tf_syncdist.data.own_batches import compare_batch, prepare_own_batches
 from tf_syncdist.errors import ModelMismatchError
 from tf_syncdist.keras_hooks import (
     call_errors,
@@ -26,9 +27,8 @@ from tf_syncdist.keras_hooks import (
 )
 from tf_syncdist.keras_hooks.fit_position import FitPosition
 from tf_syncdist.keras_hooks.job_files import use_files_of_job
-from tf_syncdist.keras_hooks.keras_call import EMPTY_INPUT, KerasCall
+from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.keras_result import KerasResult, LegacyResult
-from tf_syncdist.keras_hooks.own_batches import compare_batch, prepare_own_batches
 from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
 from tf_syncdist.keras_hooks.script_checks import batch_logs, training_settings
 from tf_syncdist.keras_hooks.script_checks.common_warnings import CommonWarnings
@@ -225,7 +225,7 @@ class FitDriver:
             sharing = worker.inputs.sharing_random_states(self._fit.number, order.journal)
             call.cleanup.enter_context(sharing)
         if call.whole_batches:
-            prepare_own_batches(call, worker, order, hooks.pieces)
+            prepare_own_batches(call, worker.inputs, order, hooks.pieces)
         if isinstance(call.data, keras.utils.PyDataset) and call.data.num_batches is not None:
             call.arguments.update(x=self._ordered(call.data, order), shuffle=False)
         if worker.has_rounds:
@@ -241,6 +241,9 @@ class FitDriver:
         # start every epoch with the first batch, even in the middle of a pass.
         restarts = data.workers > 1 and arguments.get("steps_per_epoch")
         skips = hooks.has_batch_for_each_step and not (data.use_multiprocessing or restarts)
+        compare = (
+            functools.partial(compare_batch, worker.inputs, order) if self._call.turns else None
+        )
         return OrderedPyDataset(
             data,
             order.seed,
@@ -249,7 +252,7 @@ class FitDriver:
             is_replayed=worker.controller.replays if skips and worker.member else None,
             share_random_state=order.end_python_epoch,
             separate_random_state=order.begin_own_python_epoch,
-            compare=functools.partial(compare_batch, worker, order) if self._call.turns else None,
+            compare=compare,
         )
 
     def _with_callbacks(self) -> contextlib.AbstractContextManager:

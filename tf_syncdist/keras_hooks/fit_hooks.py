@@ -9,19 +9,19 @@ import tensorflow as tf
 
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.data import input_warnings
-from tf_syncdist.data.batches import rotation, rows
-from tf_syncdist.data.loader_shield import shielding_loaders
+from tf_syncdist.data.batches import rows
 from tf_syncdist.data.order.input_order import InputOrder, Inputs, StoredOrder
-from tf_syncdist.data.trace_keys import GeneralTrace
 from tf_syncdist.keras_hooks import call_errors, compiled_steps, keras_call, progress
 from tf_syncdist.keras_hooks.fit_driver import FitDriver
 from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.keras_hooks.loader_shield import shielding_loaders
 from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
 from tf_syncdist.keras_hooks.script_checks import common_warnings
 from tf_syncdist.keras_hooks.script_checks.first_examples import FirstBatch
 from tf_syncdist.keras_hooks.shared_files import SharedFiles, each_callback
 from tf_syncdist.step.batch_statistics import BatchStatistics
 from tf_syncdist.step.step_tracing import StepTracer
+from tf_syncdist.step.trace_keys import GeneralTrace
 from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.tf_internals import adapter, epoch_iterators
 from tf_syncdist.tf_internals.number_variables import outside_of_run
@@ -194,7 +194,7 @@ class FitHooks:
         worker, arguments, shift = self.worker, call.arguments, 0
         # A straggler must not drop the same piece each time, but a stateful RNN keeps its own.
         if not (self.tracer.capabilities.waits_for_all or recurrent_states(call.model)):
-            shift = rotation.aperiodic(worker.controller.run, self.pieces)
+            shift = rows.rotation_in_step(worker.controller.run, self.pieces)
         if 1 < self.pieces < worker.role.num_workers:
             worker.say_once(input_warnings.SHARED_PIECES)
         piece = ((shift + self._index) % self.pieces, self.pieces, worker.session.worker_shares)

@@ -6,11 +6,8 @@ from collections.abc import Iterator
 import tensorflow as tf
 
 from tf_syncdist.data import input_warnings
-from tf_syncdist.data.order.input_marks import InputMarks, InputPosition
-from tf_syncdist.data.py_datasets import OrderedPyDataset
-from tf_syncdist.data.seeking import skip_budget
-from tf_syncdist.data.seeking.pipeline_facts import has_generator_source
-from tf_syncdist.data.sources.torch_loaders import is_loader
+from tf_syncdist.data.call_input import OrderedPyDataset
+from tf_syncdist.data.order.input_order import InputMarks, InputPosition
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.worker.fit_lifecycle import Fit
@@ -30,15 +27,15 @@ class FitPosition:
 
     def begin_epoch(self, epoch: int, batches_per_step: int) -> None:
         call = self._call
-        data, completed = call.arguments.get("x"), epoch - call.first_epoch
+        data, completed = call.py_dataset, epoch - call.first_epoch
         is_first = completed == call.input_start.epochs
-        if isinstance(data, OrderedPyDataset):
+        if data is not None:
             self._position_py_dataset(data, epoch, batches_per_step, is_first)
         elif not is_first:
             self._follow_new_pass(completed)
-        elif is_loader(data) and call.epoch_iterator is not None:
+        elif call.has_torch_loader and call.epoch_iterator is not None:
             epoch_iterators.count_missed_epochs(call.epoch_iterator, completed)
-        elif call.can_seek and not call.input_start.is_resumed and self._continues_generator():
+        elif call.can_seek and not call.input_start.is_resumed and call.continues_generator:
             self._worker.say_once(input_warnings.ENDLESS_GENERATOR)
         if call.has_own_batches and call.epoch_iterator is not None:
             self._begin_own_batches(epoch)
@@ -64,14 +61,6 @@ class FitPosition:
 
         agreed.on_last_step = on_last_step
 
-    def _continues_generator(self) -> bool:
-        fit, data = self._call.fit_input(), self._call.data
-        if not fit.steps_per_epoch:
-            return False
-        if isinstance(data, tf.data.Dataset):
-            return int(data.cardinality()) < 0 and has_generator_source(data)
-        return fit.is_generator
-
     def _position_py_dataset(
         self, data: OrderedPyDataset, epoch: int, batches_per_step: int, is_first: bool
     ) -> None:
@@ -89,8 +78,8 @@ class FitPosition:
                 "its own random generator, whose state is not in the backup"
             )
 
-    def _can_wait(self, seconds: float) -> bool:
-        worker, limit = self._worker, skip_budget.limit_seconds()
+    def _can_wait(self, seconds: float, limit: float) -> bool:
+        worker = self._worker
         is_slow = seconds > limit
         if worker.has_rounds and not self._fit.start.is_late:
             is_slow = bool(self._marks.largest(is_slow, worker.controller.run))

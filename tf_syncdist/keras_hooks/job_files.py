@@ -11,9 +11,9 @@ import tensorflow as tf
 
 from tf_syncdist.checkpoints.fingerprints import pipeline_graphs
 from tf_syncdist.data import sharding
-from tf_syncdist.data.order import file_lists
-from tf_syncdist.data.order.agreement import key_of_fit
+from tf_syncdist.data.order.input_order import key_of_fit
 from tf_syncdist.hashing import stable_hash
+from tf_syncdist.keras_hooks import file_lists
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.transport.collectives import value_trees
 from tf_syncdist.transport.session.session import Session

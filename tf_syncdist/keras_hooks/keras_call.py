@@ -7,98 +7,35 @@ distribute their input through the same function.
 import contextlib
 import contextvars
 import dataclasses
-import math
-import types
 from collections.abc import Iterator
 from typing import Any
 
 import keras
-import tensorflow as tf
 
-from tf_syncdist.cluster.common_seed import PythonGenerator
-from tf_syncdist.data import sharding
 from tf_syncdist.data.batches.rows import Part
-from tf_syncdist.data.input_plan import FitInput, InputStart
-from tf_syncdist.data.iterators import WorkerDataset
-from tf_syncdist.data.order import own_generators
-from tf_syncdist.data.order.input_order import InputOrder, Inputs
-from tf_syncdist.data.order.outline import Outline, outline_of
-from tf_syncdist.data.peeking import first_without_caches, read_first
-from tf_syncdist.data.py_datasets import OrderedPyDataset
-from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted
-from tf_syncdist.data.sources.batch_turns import Turns
-from tf_syncdist.data.sources.torch_loaders import is_loader, is_shuffled
+from tf_syncdist.data.call_input import CallInput
 from tf_syncdist.tf_internals import adapter
-from tf_syncdist.tf_internals.grain_datasets import GrainShuffles, is_grain
 
 TRAINING_METHODS = ("fit", "train_on_batch")
-LOOPING_METHODS = ("fit", "evaluate", "predict")
-
-EMPTY_INPUT = (
-    "`fit` needs at least one batch. Received: an input `x` with no batches. With "
-    "`drop_remainder=True`, the global batch size must not exceed the number of examples. Also "
-    "check filters and file patterns, and whether a generator is already exhausted."
-)
 
 
 @dataclasses.dataclass(eq=False)
-class KerasCall:
-    """One call of a model's method.
+class KerasCall(CallInput):
+    """One call of a model's method. `CallInput` has its arguments and the state of its input.
 
     Attributes:
-        method: The name of the method.
-        model: The model.
-        arguments: The arguments by name. Hooks may change them until Keras is called.
-        first_batch: The first batch, if one had to be read in order to build the model.
         batch_spec: Tensors or specs like one replica's batch, once the input is known.
         global_batch_size: The usual number of examples in a training batch, if it is known.
         failed_batch_size: The size of the global batch for which a step has raised, if known.
         static_batch_size: The usual size, if the `element_spec` of the training input has it.
-        order: The order in which all workers read the inputs of a `fit`.
-        epoch_iterator: Keras' iterator over the training input.
-        can_seek: Whether the training input can start at the position of a checkpoint.
-        input_start: Where the training input starts.
-        whole_batches: Whether the training input is to be divided at its source, if it has one.
-        has_own_batches: Whether it has been.
-        has_own_shapes: Whether each worker's labels may then have another shape.
-        turns: This worker's batches, if such an input has numbered ones.
         cleanup: Is closed when the method returns.
-        data: The argument `x` as the program passed it, but see `job_files.py`.
-        first_epoch: The `initial_epoch` of a `fit`.
-        has_input: Whether the training input has been distributed.
-        batch_size: The batch size if the input is arrays; otherwise `None`.
-        examples: The number of examples if the input is arrays; otherwise `None`.
     """
 
-    method: str
-    model: Any
-    arguments: dict[str, Any] = dataclasses.field(default_factory=dict)
-    first_batch: Any = None
     batch_spec: Any = None
     global_batch_size: int | None = None
     failed_batch_size: int | None = None
     static_batch_size: int | None = None
-    order: InputOrder | None = None
-    epoch_iterator: Any = None
-    can_seek: bool = False
-    input_start: InputStart = dataclasses.field(default_factory=InputStart)
-    whole_batches: bool = False
-    has_own_batches: bool = False
-    has_own_shapes: bool = False
-    turns: Turns | None = None
     cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
-
-    def __post_init__(self) -> None:
-        self.data: Any = self.arguments.get("x")
-        self.first_epoch: int = self.arguments.get("initial_epoch") or 0
-        self.has_input = isinstance(self.data, tf.distribute.DistributedDataset)
-        loops = self.method in LOOPING_METHODS
-        self.batch_size, self.examples = _batching_of(self.arguments) if loops else (None, None)
-
-    @property
-    def batches(self) -> int:
-        """The number of batches if the input is arrays; otherwise 0."""
-        return -(-(self.examples or 0) // (self.batch_size or 1))
 
     def replica_batch_size(self, replicas_in_update: int) -> int | None:
         """Returns the number of examples that a replica has of a full batch, if that is known."""
@@ -110,124 +47,14 @@ class KerasCall:
         if isinstance(batch, Part) and batch.extent is not None:
             self.failed_batch_size = adapter.select_replica(0, batch.extent).shape[0]
 
-    def seekable_start(self) -> InputStart:
-        """Returns `input_start` to a training input that can start in the middle of an epoch."""
-        self.can_seek = self.order is not None and self.order.start is not None
-        return self.input_start
-
     @property
     def trains(self) -> bool:
         return self.method in TRAINING_METHODS
 
     @property
-    def is_legacy(self) -> bool:
-        return not isinstance(self.model, keras.Model)
-
-    @property
     def is_standard(self) -> bool:
         """Whether the model trains with Keras' own `train_step`."""
         return self.trains and not has_custom_step(self.model)
-
-    @property
-    def _is_input_empty(self) -> bool:
-        """Whether it is known without reading that no worker has a batch."""
-        if isinstance(self.data, tf.data.Dataset):
-            return int(self.data.cardinality()) == 0 and not sharding.is_per_worker(self.data)
-        return self.examples == 0
-
-    def check_input(self) -> None:
-        """Raises a `ValueError` for empty input, or a distributed dataset that cannot work."""
-        if self.method == "fit" and self._is_input_empty:
-            raise ValueError(EMPTY_INPUT)
-        name = "validation_data" if self.method == "fit" else "x"
-        if isinstance(self.arguments.get(name), WorkerDataset):
-            raise ValueError(
-                f"The argument `{name}` of `{self.method}` must not be a distributed dataset, "
-                "because every worker needs the whole dataset to evaluate or predict. Received: a "
-                "dataset that the strategy has distributed. Pass the original dataset."
-            )
-        if self.arguments.get("class_weight") and self.has_input:
-            raise ValueError(
-                "`class_weight` cannot be used with a distributed dataset, because Keras converts "
-                "class weights to sample weights before it distributes the data. Received: a "
-                "dataset that the strategy has distributed. Pass the original dataset."
-            )
-
-    def inputs(self) -> Inputs:
-        """Returns the training and validation data sources of this `fit` call."""
-        given = [self.data, self.arguments.get("validation_data")]
-        in_python = list(filter(_is_python_source, given))
-        shuffles = GrainShuffles(self.data) if is_grain(self.data) else None
-        return Inputs(
-            [x for x in given if isinstance(x, tf.data.Dataset)],
-            has_python_source=bool(in_python) or (self.whole_batches and is_grain(self.data)),
-            has_python_threads=any(getattr(x, "workers", 1) > 1 for x in in_python),
-            is_per_worker=isinstance(self.data, tf.data.Dataset)
-            and sharding.is_per_worker(self.data),
-            may_divide_caches=True,
-            outline=None if self.has_input else self.outline,
-            own_generators=_own_generators(self.data),
-            grain_shuffles=shuffles,
-            is_shuffled=bool(shuffles) or self._is_shuffled,
-        )
-
-    @property
-    def outline(self) -> Outline:
-        return outline_of(self.data, self.examples)
-
-    @property
-    def _is_shuffled(self) -> bool:
-        if is_loader(self.data):
-            return is_shuffled(self.data)
-        return bool(self.examples and self.arguments.get("shuffle", True))
-
-    def fit_input(self) -> FitInput:
-        """Returns the input settings of this `fit`, such as batch count and `steps_per_epoch`."""
-        data = self.arguments.get("x")
-        ordered = data if isinstance(data, OrderedPyDataset) else None
-        is_python = self.batch_size is None and not isinstance(self.data, tf.data.Dataset)
-        return FitInput(
-            array_batches=None if self.batch_size is None else self.batches,
-            python_batches=None if ordered is None else ordered.total_batches,
-            creates_own_batches=is_python and self.has_own_batches,
-            turns=self.turns,
-            is_python=is_python,
-            is_generator=ordered is None
-            and isinstance(data, types.GeneratorType | keras.utils.PyDataset),
-            steps_per_epoch=self.arguments.get("steps_per_epoch"),
-            steps_per_execution=1 if self.is_legacy else int(self.model.steps_per_execution),
-            is_legacy=self.is_legacy,
-            is_real=FitInput.is_real if ordered is None else ordered.is_real,
-        )
-
-    def takes_training_input(self) -> bool:
-        """Returns whether the input being distributed is the training input; true once per fit."""
-        if self.method != "fit" or self.has_input:
-            return False
-        self.has_input = True
-        return True
-
-    def complete(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        """Returns `dataset` ready to distribute, peeking at a batch if needed to build the model.
-
-        A `PyDataset` is limited to one epoch instead.
-        """
-        if self.has_input or self.is_legacy:
-            return dataset
-        dataset = sharding.without_optionals(dataset)
-        data = self.arguments.get("x")
-        if isinstance(data, keras.utils.PyDataset) and data.num_batches is not None:
-            # Reading past the end of the epoch would stop the threads that fetch the next one.
-            return dataset.take(data.num_batches)
-        builds = self.method != "predict" and isinstance(self.data, tf.data.Dataset)
-        if not (builds and adapter.needs_batch(self.model, dataset.element_spec)):
-            return dataset
-        if self.whole_batches and self.order is not None and can_be_restarted(dataset):
-            # The result of `read_first` would hide the source.
-            self.first_batch = first_without_caches(dataset, self.order)
-        else:
-            self.first_batch, dataset = read_first(dataset, self.order)
-        return dataset
 
 
 _current: contextvars.ContextVar[KerasCall | None] = contextvars.ContextVar(
@@ -257,32 +84,6 @@ def in_progress(call: KerasCall) -> Iterator[None]:
         yield
     finally:
         _current.reset(token)
-
-
-def _is_python_source(data: Any) -> bool:
-    return isinstance(data, keras.utils.PyDataset | types.GeneratorType) or is_loader(data)
-
-
-def _own_generators(data: Any) -> list[PythonGenerator]:
-    if isinstance(data, keras.utils.PyDataset):
-        return own_generators.of_py_dataset(data)
-    return own_generators.of_loader(data) if is_loader(data) else []
-
-
-def _batching_of(arguments: dict[str, Any]) -> tuple[int | None, int | None]:
-    """Returns the size of the batches into which Keras slices arrays, and their total rows."""
-    given = tuple(arguments.get(name) for name in ("x", "y", "sample_weight"))
-    if not adapter.can_convert_arrays(given):
-        return None, None
-    shapes = [array.shape for array in keras.tree.flatten(given) if array is not None]
-    if not shapes or not len(shapes[0]):
-        return None, None  # Keras reports the mistake.
-    examples = int(shapes[0][0])
-    if arguments.get("validation_split") and arguments.get("validation_data") is None:
-        examples = math.floor(examples * (1.0 - arguments["validation_split"]))
-    steps = arguments.get("steps_per_epoch") or arguments.get("steps")
-    size = arguments.get("batch_size") or (-(-examples // steps) if steps else 32)
-    return size, examples
 
 
 def has_custom_step(model: keras.Model) -> bool:

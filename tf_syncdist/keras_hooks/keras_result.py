@@ -7,7 +7,6 @@ from tf_syncdist.checkpoints.fit_results import displaced_files, private_copies
 from tf_syncdist.checkpoints.fit_results.training_result import TrainingResult
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.cluster import departures
-from tf_syncdist.data.py_datasets import OrderedPyDataset
 from tf_syncdist.errors import ResultUnavailableError
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.resumable_fit import TrainedModel
@@ -70,10 +69,9 @@ class KerasResult(TrainingResult):
             saves.write_private_copies(saves.paths)
 
     def _skip_input(self, epochs: range) -> None:
-        data = self._call.arguments.get("x")
-        if isinstance(data, OrderedPyDataset):
+        if (data := self._call.py_dataset) is not None:
             data.replay_epochs(epochs, self._call.arguments.get("steps_per_epoch"))
-        elif isinstance(data, types.GeneratorType):
+        elif isinstance(self._call.arguments.get("x"), types.GeneratorType):
             say(
                 "the restored `fit` does not advance its generator. That is harmless unless the "
                 "script reads this generator again; if it does, create a new one for each `fit`"

@@ -8,7 +8,8 @@ from collections.abc import Callable
 import keras
 
 from tf_syncdist.cluster.launcher.output import TERMINAL_VARIABLE
-from tf_syncdist.keras_hooks.keras_call import LOOPING_METHODS, KerasCall
+from tf_syncdist.data.call_input import LOOPING_METHODS
+from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.shared_files import each_callback
 
 _SILENT, _BAR, _ONE_LINE = 0, 1, 2

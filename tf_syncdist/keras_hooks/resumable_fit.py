@@ -21,7 +21,6 @@ from tf_syncdist.checkpoints.result_keeper import CallDescription
 from tf_syncdist.checkpoints.trainee import Setting, TrainingInput
 from tf_syncdist.data import sharding
 from tf_syncdist.data.order.input_order import StoredOrder
-from tf_syncdist.data.py_datasets import OrderedPyDataset
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.script_checks import training_settings
 from tf_syncdist.keras_hooks.shared_files import each_callback
@@ -250,8 +249,8 @@ class ResumableFit(keras.callbacks.Callback):
         self._steps_at_end = steps if continues else min(steps, self.params.get("steps") or steps)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
-        data = self._call and self._call.arguments.get("x")
-        if isinstance(data, OrderedPyDataset) and self._steps_at_end == data.total_batches:
+        data = None if self._call is None else self._call.py_dataset
+        if data is not None and self._steps_at_end == data.total_batches:
             data.record_end_of_pass()
         self.checkpointer.after_step(self._steps_at_end, logs, self.model.stop_training)
 

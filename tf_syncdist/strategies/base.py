@@ -16,8 +16,6 @@ from tf_syncdist.data.input_plan import Reading
 from tf_syncdist.data.iterators import WorkerDataset
 from tf_syncdist.data.lone_input import lone_input
 from tf_syncdist.data.order.input_order import InputOrder, Inputs
-from tf_syncdist.data.order.ordered_pipeline import OrderedPipeline
-from tf_syncdist.data.passes import Passes
 from tf_syncdist.keras_hooks import keras_call, method_hooks, patches
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.keras_hooks.keras_call import KerasCall
@@ -335,8 +333,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
             inputs = Inputs([dataset], is_per_worker=not self._hooks.is_elastic)
             order = self._worker.orders.for_loop(inputs, exchanges=bool(self._hooks.is_elastic))
             can_checkpoint = not (ends and self._is_synchronous)
-            pipeline, count_steps = OrderedPipeline(order, dataset), self._worker.inputs.count_steps
-            passes = Passes(pipeline, count_steps, can_checkpoint=can_checkpoint)
+            passes = self._worker.inputs.passes_over(dataset, order, can_checkpoint)
         dataset, parts = self._grouped(dataset, ends)
         return WorkerDataset(dataset, Reading(parts=parts), self._begin_input, passes)
 

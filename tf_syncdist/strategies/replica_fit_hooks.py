@@ -7,8 +7,9 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.checkpoints.trainee import Setting
-from tf_syncdist.data import sharding
+from tf_syncdist.data import elastic_batches, sharding
 from tf_syncdist.data.batches.rows import Part
+from tf_syncdist.data.elastic_batches import Preparer, Unprepared
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.script_checks.layer_means import LayerMeans
@@ -16,8 +17,6 @@ from tf_syncdist.loss_weighting import planning
 from tf_syncdist.loss_weighting.layer_test import example_mixing
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
-from tf_syncdist.step.elastic import elastic_batches
-from tf_syncdist.step.elastic.elastic_batches import Preparer, Unprepared
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.input_advice import InputAdvice

@@ -17,11 +17,10 @@ from tf_syncdist.checkpoints.fit_results import call_identity
 from tf_syncdist.checkpoints.fit_results.training_result import TrainingResult
 from tf_syncdist.checkpoints.result_keeper import CallDescription
 from tf_syncdist.checkpoints.trainee import TrainingInput
-from tf_syncdist.data import sharding
+from tf_syncdist.data.call_input import loop_inputs
 from tf_syncdist.data.input_plan import InputStart
-from tf_syncdist.data.loader_shield import shielding_loaders
-from tf_syncdist.data.order.input_order import InputOrder, Inputs
-from tf_syncdist.data.order.outline import outline_of
+from tf_syncdist.data.order.input_order import InputOrder
+from tf_syncdist.keras_hooks.loader_shield import shielding_loaders
 from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
 from tf_syncdist.tf_internals import adapter, variables
 from tf_syncdist.worker.fit_lifecycle import Fit
@@ -181,12 +180,11 @@ class ResumableLoop:
     ) -> InputOrder:
         """Restores any backup and sets the start of `fit`; returns the order of the input."""
         checkpointer.load()
-        outline = outline_of(dataset)
-        inputs = Inputs([dataset], is_per_worker=sharding.is_per_worker(dataset), outline=outline)
+        inputs = loop_inputs(dataset)
         settings = {
             input_settings.BATCH_SIZE: adapter.static_batch_size(dataset),
             input_settings.BATCHES: max(int(dataset.cardinality()), 0) or None,
-            input_settings.SOURCES: outline.size or None,
+            input_settings.SOURCES: (inputs.outline and inputs.outline.size) or None,
         }
         order = self._strategy._hooks.order_of(inputs, fit, checkpointer.stored_order(settings))
         checkpointer.restore(count, TrainingInput(settings, order=order))

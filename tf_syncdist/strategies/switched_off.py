@@ -8,14 +8,14 @@ import enum
 from collections.abc import Mapping
 
 from tf_syncdist.cutoff import waits_for_all
-from tf_syncdist.data.training_input import ReplicaInput
+from tf_syncdist.data.training_input import ReplicaInput, find_repeated_work
 from tf_syncdist.keras_hooks import compiled_steps
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.observability.option_advice import Problem, Traits, advise
 from tf_syncdist.propagation.policies import is_divided
 from tf_syncdist.step.deferred_update_graph import SMALL_GRADIENTS
 from tf_syncdist.step.traced_step import TracedStep
-from tf_syncdist.strategies.replica_input.input_advice import describe_repeated, find_repeated_work
+from tf_syncdist.strategies.replica_input.input_advice import describe_repeated
 from tf_syncdist.strategies.replica_options import ReplicaOptions
 from tf_syncdist.worker.worker import Worker
 

@@ -17,7 +17,6 @@ from tf_syncdist.data.input_plan import (
 from tf_syncdist.data.iterators import WorkerDataset
 from tf_syncdist.data.lone_input import lone_input
 from tf_syncdist.data.order.input_order import InputOrder
-from tf_syncdist.data.shares.turns import TurnPolicy
 from tf_syncdist.keras_hooks import keras_call, legacy_keras, patches
 from tf_syncdist.keras_hooks.frame_filter import filter_frames
 from tf_syncdist.keras_hooks.keras_call import KerasCall
@@ -60,6 +59,7 @@ from tf_syncdist.tf_internals.devices import (
 )
 from tf_syncdist.worker import joining, options
 from tf_syncdist.worker.options import ConnectionOptions
+from tf_syncdist.worker.turns import TurnPolicy
 
 
 def _normalizes_batches(call: KerasCall) -> bool:

@@ -12,9 +12,7 @@ from tf_syncdist.cluster import departures
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.cluster.departures import Ending
 from tf_syncdist.cluster.roles import ClusterRole
-from tf_syncdist.data.job_inputs import JobInputs
-from tf_syncdist.data.order.agreement import OrderAgreement
-from tf_syncdist.data.shares.turns import TurnPolicy
+from tf_syncdist.data.job_inputs import JobInputs, OrderAgreement
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.observability.option_advice import Trait, Traits
 from tf_syncdist.propagation import Propagation
@@ -37,6 +35,7 @@ from tf_syncdist.worker.options import ConnectionOptions
 from tf_syncdist.worker.script_collectives import ScriptCollectives
 from tf_syncdist.worker.seeds import Seeds
 from tf_syncdist.worker.sync_lifecycle import SyncLifecycle
+from tf_syncdist.worker.turns import TurnPolicy
 
 
 class Worker:

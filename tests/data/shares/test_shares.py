@@ -5,9 +5,14 @@ import pytest
 
 import tf_syncdist
 from tf_syncdist.data.shares import shares
-from tf_syncdist.data.shares.share_choice import Occasion, ShareChoice, WorkerStatus, choose
 from tf_syncdist.step.elastic import elastic_controller
 from tf_syncdist.step.runtime.speed_meter import SpeedMeter
+from tf_syncdist.strategies.replica_input.share_choice import (
+    Occasion,
+    ShareChoice,
+    WorkerStatus,
+    choose,
+)
 from tf_syncdist.strategies.replica_input.share_option import ShareOption
 
 

@@ -12,8 +12,8 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.data.order.python_code import reachable
 from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals.known_code.reachable import reachable
 
 _HOLDS_WEIGHTS = (keras.Layer, keras.Variable, keras.Optimizer, keras.Metric, tf.Variable)
 _NEEDS_THAT_EPOCH = {"all_gather", "barrier", "broadcast", "chief_first", "load_model"}

@@ -7,7 +7,8 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.data.batches.assignment import bounds
+from tf_syncdist.data.batches import rotation
+from tf_syncdist.data.batches.assignment import bounds as bounds
 from tf_syncdist.data.batches.elements import map_elements
 from tf_syncdist.tf_internals import adapter
 
@@ -38,7 +39,7 @@ class Part(NamedTuple):
 
 
 class KeyedBatch(NamedTuple):
-    """A worker's batch, and the Python value that selects its trace; see `trace_keys.py`.
+    """A worker's batch, and the Python value that selects its trace; see `step/trace_keys.py`.
 
     Attributes:
         batch: A `Part`, or the arrays of `train_on_batch`.
@@ -170,6 +171,11 @@ def for_devices(whole: Any, devices: int, min_rows: int = 1) -> Any:
     return adapter.per_replica(
         [p._replace(share=p.share * whole.share, extent=whole.extent) for p in parts]
     )
+
+
+def rotation_in_step(step: int, pieces: int) -> int:
+    """Returns by how many pieces the workers' parts of a single batch move; see `rotation.py`."""
+    return rotation.aperiodic(step, pieces)
 
 
 def piece_of_arrays(data: Any, index: int, pieces: int, shares: Sequence[int] = ()) -> Any:

@@ -6,7 +6,13 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tf_syncdist.data.order.input_marks import JobMarks
-from tf_syncdist.data.order.input_order import InputOrder, Inputs, OrderState, StoredOrder
+from tf_syncdist.data.order.input_order import (
+    InputOrder,
+    Inputs,
+    OrderState,
+    StoredOrder,
+    key_of_fit,
+)
 from tf_syncdist.data.order.python_code import derive_seed
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals.datasets import nodes
@@ -15,11 +21,6 @@ from tf_syncdist.transport.session.session import Session
 
 _OF_WORKER_0 = Collective("input order", pb.WAIT_FOR_ALL, among=[0], pinned=3)
 _OF_FIRST_WORKER = Collective("input order", pb.WAIT_FOR_NONE, pinned=3)
-
-
-def key_of_fit(fit: int) -> int:
-    """Returns the key of a `fit`'s input. The keys of custom loops are odd."""
-    return 2 * fit
 
 
 class OrderAgreement:

@@ -13,8 +13,11 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.cluster.common_seed import PythonGenerator, common_seed
+from tf_syncdist.data.batches.sections import Section as Section
 from tf_syncdist.data.order import own_data, python_code
-from tf_syncdist.data.order.input_marks import InputMarks, InputParts
+from tf_syncdist.data.order.input_marks import InputMarks as InputMarks
+from tf_syncdist.data.order.input_marks import InputParts as InputParts
+from tf_syncdist.data.order.input_marks import InputPosition as InputPosition
 from tf_syncdist.data.order.outline import Outline
 from tf_syncdist.data.order.python_code import GlobalGenerators, derive_seed
 from tf_syncdist.data.order.randomness import Randomness
@@ -33,6 +36,11 @@ from tf_syncdist.tf_internals.grain_datasets import GrainShuffles
 OrderState = dict[int, list[int]]
 _SEED, _START, _MARKS = derive_seed("seed"), derive_seed("start"), derive_seed("marks")
 _PARTS = derive_seed("parts")
+
+
+def key_of_fit(fit: int) -> int:
+    """Returns the key of a `fit`'s input. The keys of custom loops are odd."""
+    return 2 * fit
 
 
 @dataclasses.dataclass(frozen=True)

@@ -7,10 +7,8 @@ function yields the same order on all workers. If each worker runs the code on i
 each has a sequence of its own, and the generators return to a shared state when the pass ends.
 """
 
-import functools
 import hashlib
 import random
-import types
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -18,13 +16,10 @@ import numpy as np
 
 from tf_syncdist.cluster.common_seed import LIMIT, PythonGenerator
 from tf_syncdist.data.order.state_journal import END, PASS, StateJournal
+from tf_syncdist.tf_internals.known_code.reachable import reachable
 
-# Limit the search for generators that a function can reach.
-_MAX_DEPTH, _MAX_OBJECTS, _MAX_ITEMS = 10, 20_000, 64
-_MAX_MODULE_DEPTH = 3
 # NumPy takes 128 bits from the operating system; a program's seed is smaller.
 _MIN_SYSTEM_ENTROPY = 2**96
-_LIBRARIES = ("builtins", "keras", "numpy", "tensorflow", "tf_syncdist")
 
 
 def derive_seed(*values: object) -> int:
@@ -170,17 +165,6 @@ def seeded_generators(function: Any) -> Iterator[Any]:
     return filter(_is_seeded_generator, reachable(function))
 
 
-def reachable(function: Any) -> Iterator[Any]:
-    """Yields the objects in a function's closures, globals and attributes, up to the limits."""
-    seen: dict[int, object] = {}
-    level = [function]
-    for _ in range(_MAX_DEPTH):
-        level = [value for value in level if id(value) not in seen][: _MAX_OBJECTS - len(seen)]
-        seen.update((id(value), value) for value in level)
-        yield from level
-        level = [child for value in level for child in _references(value)]
-
-
 def _is_seeded_generator(value: object) -> bool:
     if isinstance(value, np.random.Generator):
         entropy = getattr(value.bit_generator.seed_seq, "entropy", None)
@@ -188,54 +172,3 @@ def _is_seeded_generator(value: object) -> bool:
     # These two do not remember where their seed came from.
     is_global = any(value is getattr(f, "__self__", None) for f in (random.seed, np.random.rand))
     return isinstance(value, np.random.RandomState | random.Random) and not is_global
-
-
-def _references(value: Any) -> Iterator[Any]:
-    if isinstance(value, types.FunctionType):
-        yield from _contents(value.__closure__ or ())
-        yield from value.__defaults__ or ()
-        if not _is_of_library(value):
-            names = sorted(_global_names(value.__code__))
-            yield from _named(value.__globals__, names)
-    elif isinstance(value, types.MethodType):
-        yield from (value.__self__, value.__func__)
-    elif isinstance(value, types.BuiltinMethodType):
-        yield value.__self__
-    elif isinstance(value, functools.partial):
-        yield from (value.func, value.args, value.keywords)
-    elif isinstance(value, dict):
-        yield from (item for item, _ in zip(value.values(), range(_MAX_ITEMS), strict=False))
-    elif isinstance(value, list | tuple):
-        yield from value[:_MAX_ITEMS]
-    elif not isinstance(value, types.ModuleType | type) and not _is_of_library(type(value)):
-        yield from getattr(value, "__dict__", {}).values()
-        yield from vars(type(value)).values()
-
-
-def _named(namespace: dict[str, Any], names: list[str], depth: int = 0) -> Iterator[Any]:
-    """Yields the values of `names` in `namespace` and, recursively, in the user modules it names.
-
-    This finds references such as `package.module.name`.
-    """
-    for value in (namespace[name] for name in names if name in namespace):
-        if not isinstance(value, types.ModuleType):
-            yield value
-        elif depth < _MAX_MODULE_DEPTH and value.__name__.partition(".")[0] not in _LIBRARIES:
-            yield from _named(vars(value), names, depth + 1)
-
-
-def _contents(cells: Sequence[types.CellType]) -> Iterator[Any]:
-    for cell in cells:
-        try:
-            yield cell.cell_contents
-        except ValueError:  # The variable has not been assigned yet.
-            continue
-
-
-def _global_names(code: types.CodeType) -> set[str]:
-    inner = (constant for constant in code.co_consts if isinstance(constant, types.CodeType))
-    return set(code.co_names).union(*map(_global_names, inner))
-
-
-def _is_of_library(definition: Any) -> bool:
-    return str(getattr(definition, "__module__", "")).partition(".")[0] in _LIBRARIES

@@ -7,8 +7,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.data import peeking
-from tf_syncdist.data.iterators import FitIterator
+from tf_syncdist.data.iterators import FitIterator, continued
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.datasets import lifetime
 
@@ -59,7 +58,7 @@ def _peek(iterator: Any, is_looped: bool) -> tuple[Any, Any]:
     options = tf.data.Options()
     options.autotune.enabled = False
     options.experimental_optimization.inject_prefetch = False
-    return batch, lifetime.iterate(peeking.continued(batch, iterator).with_options(options))
+    return batch, lifetime.iterate(continued(batch, iterator).with_options(options))
 
 
 def _batches_of(iterator: tf.distribute.DistributedIterator) -> Iterator[Any]:

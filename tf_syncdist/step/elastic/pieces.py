@@ -6,9 +6,8 @@ from typing import Any, NamedTuple
 import tensorflow as tf
 
 from tf_syncdist.data.batches import rows
-from tf_syncdist.data.batches.assignment import bounds
-from tf_syncdist.data.division.streams import CallSite
-from tf_syncdist.step.elastic.elastic_batches import (
+from tf_syncdist.data.elastic_batches import (
+    CallSite,
     Preparer,
     Unprepared,
     has_value,
@@ -120,7 +119,7 @@ class PiecesOfBatch:
             ends = (number, number + 1 if stop is None else stop)
 
             def rows_of(size: tf.Tensor) -> list[tf.Tensor]:
-                return [bounds(tf.cast(end, tf.int64), count, size)[0] for end in ends]
+                return [rows.bounds(tf.cast(end, tf.int64), count, size)[0] for end in ends]
 
             first, last = rows_of(self._size)
             if given is None:

@@ -11,10 +11,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from tf_syncdist.data.shares.turns import TurnPolicy
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.strategies.inference import checksums
 from tf_syncdist.worker.evaluation.shard_exchange import ShardExchange, ShardResults
+from tf_syncdist.worker.turns import TurnPolicy
 
 # A window ends when it has this much input, or this many batches for each worker.
 _WINDOW_BYTES = 128 * 2**20

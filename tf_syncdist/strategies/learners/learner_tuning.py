@@ -13,7 +13,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.data import iterators, peeking
+from tf_syncdist.data import iterators
 from tf_syncdist.data.input_plan import Reading
 from tf_syncdist.data.learner_input import learner_batches
 from tf_syncdist.keras_hooks.keras_call import KerasCall
@@ -51,7 +51,7 @@ def tune(
     if batch is None and call.batch_size is not None:  # Keras makes batches of arrays.
         batch = next(iter(dataset.take(1)), None)
     elif batch is None and int(dataset.cardinality()) != tf.data.UNKNOWN_CARDINALITY:
-        batch, dataset = peeking.read_first(dataset, call.order)
+        batch, dataset = call.peek(dataset)
     # A late worker adopts the job's choice.
     is_late = session is not None and session.wait_started().in_progress
     try:

@@ -3,13 +3,13 @@
 import dataclasses
 from collections.abc import Callable, Sequence
 
-from tf_syncdist.data.shares import share_choice
-from tf_syncdist.data.shares.share_choice import Occasion, ShareChoice, WorkerStatus
+from tf_syncdist.data.input_plan import ChangeLimit
 from tf_syncdist.data.shares.shares import Shares, in_whole_units
 from tf_syncdist.errors import ServiceError
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.strategies.replica_input.change_limits import Limit
+from tf_syncdist.strategies.replica_input import share_choice
 from tf_syncdist.strategies.replica_input.share_agreement import agree_on_shares
+from tf_syncdist.strategies.replica_input.share_choice import Occasion, ShareChoice, WorkerStatus
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
 
@@ -56,7 +56,7 @@ class AutoShares:
     def knows_speeds(self) -> bool:
         return any(self._choice.slowness)
 
-    def begin_epoch(self, epoch: int, current: Shares, limit: Limit, step: int = 0) -> Shares:
+    def begin_epoch(self, epoch: int, current: Shares, limit: ChangeLimit, step: int = 0) -> Shares:
         """Returns the shares for an epoch, which a resumed job may begin at a later `step`."""
         controller, refill = self._worker.controller, self._refill or RefillCost()
         occasion = Occasion(
@@ -78,7 +78,7 @@ class AutoShares:
         """Returns the shares after the first steps. They change only if `confirm` agrees."""
         epoch = self._call.first_epoch
         self._agree(epoch, current, Occasion(self._min_fraction, is_early=True), 0.0, confirm)
-        self._report(epoch, step, Limit())
+        self._report(epoch, step, ChangeLimit())
         return self._choice.shares
 
     def end_epoch(self) -> None:
@@ -112,7 +112,7 @@ class AutoShares:
         self._choice = agree_on_shares(worker.session, controller, place, status, choose) or last
         self._has_begun = True
 
-    def _report(self, epoch: int, step: int, limit: Limit) -> None:
+    def _report(self, epoch: int, step: int, limit: ChangeLimit) -> None:
         worker, choice, count = self._worker, self._choice, self._worker.role.num_workers
         before = worker.session.worker_shares
         earlier, now = (share_choice.holders(each, count) for each in (before, choice.shares))

@@ -5,28 +5,26 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from tf_syncdist.data import sharding
-from tf_syncdist.data.batches.assignment import Assignment
-from tf_syncdist.data.batches.rotation import Rotation
+from tf_syncdist.data import own_batches, sharding
 from tf_syncdist.data.input_plan import Division, InputStart, ReplicaLayout
 from tf_syncdist.data.iterators import WorkerDataset
-from tf_syncdist.data.order.input_marks import InputParts
-from tf_syncdist.data.order.input_order import InputOrder
-from tf_syncdist.data.order.shuffles import SHUFFLES
-from tf_syncdist.data.sources import torch_loaders
-from tf_syncdist.data.sources.source_plan import has_fixed_parts, own_nodes
-from tf_syncdist.data.training_input import ReplicaInput
-from tf_syncdist.keras_hooks import own_batches
+from tf_syncdist.data.order.input_order import InputOrder, InputParts
+from tf_syncdist.data.training_input import (
+    Assignment,
+    ChangeLimits,
+    ReplicaInput,
+    Rotation,
+    has_fixed_parts,
+    moves_examples,
+)
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.step.elastic import elastic_batches
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares, RefillCost
-from tf_syncdist.strategies.replica_input.change_limits import ChangeLimits
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
 from tf_syncdist.strategies.replica_input.share_option import ShareOption
 from tf_syncdist.strategies.replica_input.unused_data import UnusedData
 from tf_syncdist.tf_internals import variables
-from tf_syncdist.tf_internals.datasets import nodes, private_caches
+from tf_syncdist.tf_internals.datasets import private_caches
 from tf_syncdist.worker.worker import Worker
 
 _OWN_DATA = "each worker reads its own data"
@@ -98,13 +96,12 @@ class InputDivision:
             worker.inputs,
             self._layout,
             assignment,
-            elastic_batches.preparer_of,
         )
         if divided.plan.division is Division.OWN_SOURCE:
             if call is not None:
                 call.has_own_batches = True
                 call.has_own_shapes = _has_labels_of_unknown_shape(dataset.element_spec)
-            drops_same = _has_fixed_parts(divided, call) and not self._layout.waits_for_all
+            drops_same = has_fixed_parts(divided.source, call) and not self._layout.waits_for_all
             self.unused_data.why_fixed = _FIXED_PARTS if drops_same else ""
         return divided
 
@@ -129,9 +126,9 @@ class InputDivision:
         if self._layout.is_elastic:
             return None
         is_movable = not (plan.has_own_batches or variables.recurrent_states(call.model))
-        varies = _is_shuffled(call.data, call) and bool(call.examples or not plan.has_own_batches)
+        varies = moves_examples(call.data, call) and bool(call.examples or not plan.has_own_batches)
         if plan.division is Division.OWN_SOURCE:
-            varies = not _has_fixed_parts(divided, call)
+            varies = not has_fixed_parts(divided.source, call)
         can_rotate = is_movable and not (call.arguments.get("steps_per_epoch") or call.is_legacy)
         missing = MissingShares(
             worker,
@@ -156,8 +153,7 @@ class InputDivision:
         size = call.global_batch_size or 32 * count
         # Where even equal parts are small, the shares could otherwise never follow the speeds.
         min_rows = min(min_rows, max(min_rows // 2, size // (2 * count)))
-        own = [] if divided.source is None else own_nodes(divided.source)
-        caches = [node for node in own if nodes.kind(node) in nodes.CACHES]
+        caches = divided.own_caches()
         if not any(map(private_caches.is_read_from_memory, caches)):
             self._refill = RefillCost()
         return AutoShares(self._worker, call, min_rows / size, self._refill if caches else None)
@@ -172,7 +168,7 @@ class InputDivision:
         start: InputStart,
     ) -> WorkerDataset:
         if call.fit_input().creates_own_batches:
-            dataset = own_batches.with_shares(call, self._worker, dataset, parts.shares)
+            dataset = own_batches.with_shares(call, self._worker.inputs, dataset, parts.shares)
         return self._divide(dataset, order, call, parts, shift).distribute(self._on_iter, start)
 
     def _rotation(self, dataset: tf.data.Dataset, call: KerasCall | None) -> Rotation | None:
@@ -182,7 +178,7 @@ class InputDivision:
         worker, data = self._worker, dataset if call is None else call.data
         why_fixed = self._why_fixed(dataset, call)
         self.unused_data.why_fixed = "" if self._layout.waits_for_all else why_fixed
-        if why_fixed or _is_shuffled(data, call):
+        if why_fixed or moves_examples(data, call):
             return None
         length = (call and call.batches) or int(dataset.cardinality())
         use = worker.controller.run if call is None else worker.fit - 1
@@ -203,32 +199,3 @@ def _has_labels_of_unknown_shape(spec: object) -> bool:
     labels = spec[1:] if isinstance(spec, tuple) and len(spec) > 1 else spec
     shapes = [leaf.shape for leaf in tf.nest.flatten(labels) if isinstance(leaf, tf.TensorSpec)]
     return not all(shape[1:].is_fully_defined() for shape in shapes)
-
-
-def _has_fixed_parts(divided: ReplicaInput, call: KerasCall | None) -> bool:
-    """Returns whether a worker may get the same part of a divided source in every epoch."""
-    if divided.source is not None:
-        return has_fixed_parts(divided.source)
-    assert call is not None
-    if torch_loaders.is_loader(call.data):
-        return not torch_loaders.is_shuffled(call.data)
-    return not getattr(call.arguments["x"], "shuffles", False)
-
-
-def _is_shuffled(data: object, call: KerasCall | None) -> bool:
-    """Returns whether examples change their position within a batch between epochs."""
-    if isinstance(data, tf.data.Dataset):
-        is_batched = any("Batch" in nodes.kind(node) for node in nodes.walk(data))
-        return is_batched and _reshuffles_examples(data)
-    return call is not None and bool(call.examples) and call.arguments.get("shuffle", True) is True
-
-
-def _reshuffles_examples(dataset: tf.data.Dataset) -> bool:
-    """A shuffle does not count if it moves whole batches or files, or if a cache freezes it."""
-    kind = nodes.kind(dataset)
-    if kind in nodes.CACHES or "FlatMap" in kind or "Interleave" in kind:
-        return False
-    if kind in SHUFFLES and nodes.reshuffles(dataset):
-        return not any("Batch" in nodes.kind(node) for node in nodes.walk(dataset))
-    sources = nodes.inputs(dataset)
-    return bool(sources) and all(map(_reshuffles_examples, sources))

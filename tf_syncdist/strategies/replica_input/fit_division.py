@@ -4,16 +4,14 @@ import dataclasses
 from collections.abc import Callable
 
 from tf_syncdist.data import input_warnings
-from tf_syncdist.data.batches.sections import Section
-from tf_syncdist.data.input_plan import InputStart
+from tf_syncdist.data.input_plan import ChangeLimit, InputStart
 from tf_syncdist.data.iterators import WorkerDataset
-from tf_syncdist.data.order.input_marks import InputParts
-from tf_syncdist.data.shares.share_choice import holders
-from tf_syncdist.data.sources.trial_split import TRIAL_STEPS
+from tf_syncdist.data.order.input_order import InputParts, Section
+from tf_syncdist.data.training_input import ChangeLimits
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares
-from tf_syncdist.strategies.replica_input.change_limits import ChangeLimits, Limit
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
+from tf_syncdist.strategies.replica_input.share_choice import holders
 from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.worker.worker import Worker
 
@@ -62,7 +60,7 @@ class FitDivision:
         parts, stored = InputParts(self.worker.session.worker_shares), self._stored_parts()
         if self.auto is not None:
             parts = self._choose(self.auto, start, is_first, stored or parts)
-        elif stored not in (None, parts) and self.limits.at(start, is_first) != Limit():
+        elif stored not in (None, parts) and self.limits.at(start, is_first) != ChangeLimit():
             self.worker.say_once(input_warnings.OTHER_PARTS)
         if not is_first:
             # A job that only gains speed must keep its order, however long the seeking takes.
@@ -77,7 +75,7 @@ class FitDivision:
     ) -> InputParts:
         limit, count = self.limits.at(start, is_first), self.worker.role.num_workers
         shares = auto.begin_epoch(self._epoch, last.shares, limit, start.steps)
-        self._is_on_trial = not (start.epochs or start.steps >= TRIAL_STEPS)
+        self._is_on_trial = not (start.epochs or start.steps >= self.limits.trial_steps)
         if start.steps:
             return last._replace(shares=shares)
         is_new = not (start.epochs or shares or auto.knows_speeds)
@@ -106,10 +104,12 @@ class FitDivision:
         return holders(self.parts.shares, self.worker.role.num_workers)
 
     def end_batch(self, batch: int) -> None:
-        is_due = self._is_on_trial and batch + 1 == TRIAL_STEPS
+        is_due = self._is_on_trial and batch + 1 == self.limits.trial_steps
         if self.auto is not None and is_due and self.limits.allows_early_slices:
-            shares = self.auto.after_trial(TRIAL_STEPS, self.parts.shares, self.limits.is_long)
-            start = InputStart(steps=TRIAL_STEPS, is_recovery=False)
+            shares = self.auto.after_trial(
+                self.limits.trial_steps, self.parts.shares, self.limits.is_long
+            )
+            start = InputStart(steps=self.limits.trial_steps, is_recovery=False)
             self._use(InputParts(shares), self._shift, start, is_in_epoch=True)
 
     def _continue_after_head(self) -> None:

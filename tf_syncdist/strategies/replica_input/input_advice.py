@@ -1,15 +1,9 @@
 """Tells the user which input work all workers repeat, if a `fit` waits for its input."""
 
-import keras
-import tensorflow as tf
-
-from tf_syncdist.data.source_choice import has_divisible_source
-from tf_syncdist.data.sources.torch_loaders import is_loader
-from tf_syncdist.data.training_input import ReplicaInput
+from tf_syncdist.data.training_input import ReplicaInput, find_repeated_work
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.observability.option_advice import Problem, Traits, advise
 from tf_syncdist.observability.reports import notable_input_share
-from tf_syncdist.tf_internals.grain_datasets import is_grain
 from tf_syncdist.worker.worker import Worker
 
 # Within an epoch, the steps must have taken this long, so that a slow start proves nothing.
@@ -60,25 +54,6 @@ class InputAdvice:
         return advice_text(*work, self._worker.traits)
 
 
-def find_repeated_work(
-    call: KerasCall, divided: ReplicaInput, num_workers: int, tries_source: bool = True
-) -> tuple[list[str], list[str]]:
-    """Names the work that all workers repeat, and the part that `whole_batches=True` divides.
-
-    That part is determined only with `tries_source`, which may look up the sizes of many files.
-    """
-    data = call.data
-    if isinstance(data, tf.data.Dataset):
-        try:
-            return divided.repeated_work(data, tries_source)
-        except tf.errors.OpError:
-            return [], []  # Training must not fail because the size of a file is unavailable.
-    if call.examples is not None or divided.plan.has_own_batches:
-        return [], []
-    repeated = [_name_of(data)]
-    return repeated, repeated * (tries_source and has_divisible_source(data, num_workers))
-
-
 def advice_text(repeated: list[str], divisible: list[str], job: Traits) -> str:
     """Names the repeated work, and a remedy for the part that `whole_batches=True` divides."""
     if not repeated:
@@ -101,11 +76,3 @@ def _listed(names: list[str]) -> str:
     if len(names) > _MAX_NAMES:
         names[_MAX_NAMES:] = [f"{len(names) - _MAX_NAMES} more"]
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
-
-
-def _name_of(data: object) -> str:
-    if isinstance(data, keras.utils.PyDataset):
-        return f"`{type(data).__name__}.__getitem__`"
-    if is_loader(data):
-        return "the `DataLoader`"
-    return "the Grain pipeline" if is_grain(data) else "the generator"

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Sequence
 
-from tf_syncdist.data.shares.share_choice import holders
+from tf_syncdist.data.input_plan import ChangeLimit
 from tf_syncdist.observability.option_advice import Problem, Trait, Traits, advise
-from tf_syncdist.strategies.replica_input.change_limits import Limit
+from tf_syncdist.strategies.replica_input.share_choice import holders
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
 
@@ -24,7 +24,7 @@ class MissingShares:
         # Separate from `_absent`, because a new chief must report absences that it saw earlier.
         self._reported: list[int] = []
 
-    def end_epoch(self, find_limit: Callable[[], Limit]) -> None:
+    def end_epoch(self, find_limit: Callable[[], ChangeLimit]) -> None:
         """Warns if the epoch has lacked a worker with a share.
 
         Args:

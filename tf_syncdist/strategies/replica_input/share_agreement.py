@@ -8,9 +8,9 @@ second one closes only after a majority has received the first result.
 
 from collections.abc import Callable
 
-from tf_syncdist.data.shares.share_choice import ShareChoice, WorkerStatus
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.strategies.replica_input.share_choice import ShareChoice, WorkerStatus
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.session.session import Session
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.data.batches import fingerprints
+from tf_syncdist.data.job_inputs import describe
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.transport.wire.messages import LOOP_ARGUMENTS
@@ -95,7 +95,7 @@ def _arrays_in(arguments: Any) -> list[Any]:
 
 
 def _describe(array: np.ndarray) -> pb.BatchTensor:
-    described = fingerprints.describe(array)
+    described = describe(array)
     # A batch of a few examples is identified by their values, rather than by their order.
-    described.is_telling |= fingerprints.describe(np.ravel(array)[:_SAMPLED_VALUES]).is_telling
+    described.is_telling |= describe(np.ravel(array)[:_SAMPLED_VALUES]).is_telling
     return described

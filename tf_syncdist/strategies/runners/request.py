@@ -10,9 +10,9 @@ import tensorflow as tf
 
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.batches.rows import KeyedBatch, Part
-from tf_syncdist.data.trace_keys import GeneralTrace
+from tf_syncdist.data.elastic_batches import Preparer, Unprepared
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.step.elastic.elastic_batches import Preparer, Unprepared
+from tf_syncdist.step.trace_keys import GeneralTrace
 from tf_syncdist.tf_internals import adapter
 
 # TensorFlow's own `Strategy.run`: calls a function with `args` and `kwargs` on each local device.

@@ -8,11 +8,11 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.data.batches import rows
+from tf_syncdist.data.elastic_batches import Unprepared
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.loss_weighting import loss_hooks, planning
 from tf_syncdist.loss_weighting.planning import StepPlan
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting, UnknownSize
-from tf_syncdist.step.elastic.elastic_batches import Unprepared
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.update import sums_gradients_first
 from tf_syncdist.strategies.runners.request import StepKind, StepRequest

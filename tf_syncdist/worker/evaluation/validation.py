@@ -2,28 +2,19 @@
 
 import contextlib
 import dataclasses
-import functools
 import time
 import types
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import keras
-import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.data import sharding
-from tf_syncdist.data.batches.assignment import Assignment
-from tf_syncdist.data.batches.elements import python_int
-from tf_syncdist.data.batches.fingerprints import Sampler, describe
-from tf_syncdist.data.division import divider
-from tf_syncdist.data.division.rules import Rules
-from tf_syncdist.data.division.streams import RandomStreams
 from tf_syncdist.data.order.input_order import InputOrder
-from tf_syncdist.data.order.ordered_pipeline import OrderedPipeline
+from tf_syncdist.data.validation_input import ValidationInput
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.step.step_tracing import StepTracer
-from tf_syncdist.tf_internals import adapter, epoch_iterators
+from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.tf_internals import variables as vars_lib
 from tf_syncdist.tf_internals.datasets.lifetime import LocalInput
 from tf_syncdist.worker.evaluation.metric_shards import MetricShards
@@ -69,16 +60,11 @@ class Validation:
     def __init__(self, tracer: StepTracer, worker: Worker, order: InputOrder) -> None:
         self._strategy, self._say_once = tracer.strategy, tracer.say
         self._worker = worker
-        self._order = order
         self.epoch = 0
         self.has_batch_callbacks = False
         self._why_not: str | None = None
         self._states = MetricStates(tracer)
-        # The `Assignment.turns` of the shard being read. As a variable, it needs no new pipeline.
-        with tf.init_scope(), tf.device("/CPU:0"):
-            self._shard_turns = adapter.plain_variable([True], shape=[None], trainable=False)
-        # A fingerprint of the first batch of the unsharded data.
-        self._first_batch = 0
+        self._input = ValidationInput(order, worker.role.task_index, worker.role.num_workers)
         # How many batches there are, if that is known.
         self._count: int | None = None
         # The workers that have a shard of the current validation, and when it began.
@@ -136,7 +122,7 @@ class Validation:
         checksums = set()
 
         def checksum() -> int:
-            return stable_hash([self._turns, weights, self._first_batch])
+            return stable_hash([self._turns, weights, self._input.first_batch])
 
         def compute(member: int) -> None:
             self._compute(model, self._turns_of(member))
@@ -190,51 +176,22 @@ class Validation:
                 for *_, iterator in batches:
                     model.test_function(iterator)
 
-    @functools.cached_property
-    def _ordered(self) -> tuple[tf.data.Dataset, OrderedPipeline]:
-        """The validation batches, and the pipeline that orders them identically on all workers."""
-        is_all = self._count in (None, int(self.data.cardinality()))
-        data = sharding.in_order(self.data if is_all else self.data.take(self._count))
-        return data, OrderedPipeline(self._order, data)
-
-    @functools.cached_property
-    def _shard(self) -> tf.data.Dataset:
-        """The batches that `_shard_turns` selects."""
-        (data, pipeline), role = self._ordered, self._worker.role
-        # With seeded random numbers, validation must see the values of one process.
-        rules = Rules(data, pipeline.randomness, self._order.may_divide_python, defers_seeded=False)
-        assignment = Assignment(1, role.task_index, role.num_workers, turns=self._shard_turns)
-        streams = RandomStreams(role.task_index)
-        request = divider.DivisionRequest(assignment, streams, probe=self._probe)
-        return divider.divide(rules, request).dataset.prefetch(1)
-
     def _reading(
         self, model: keras.Model, turns: tuple[bool, ...]
     ) -> contextlib.AbstractContextManager:
         """Makes Keras read the shard that takes these turns, which may be empty."""
-        _, pipeline = self._ordered
-        self._shard_turns.assign(turns)
-        ordered = pipeline.for_pass(self._shard, self.epoch).take(-1 if any(turns) else 0)
+        ordered = self._input.shard(self.data, self._count, turns, self.epoch)
         return epoch_iterators.validating(model, self._local(ordered))
 
     def _reading_all(self, model: keras.Model) -> contextlib.AbstractContextManager:
         """Lets Keras read all the data as usual, but in the common order."""
-        ordered = OrderedPipeline(self._order, self.data).for_pass(self.data, self.epoch)
+        ordered = self._input.whole(self.data, self.epoch)
         if ordered is self.data:
             return contextlib.nullcontext()
         return epoch_iterators.validating_with(model, self._local(ordered))
 
     def _local(self, dataset: tf.data.Dataset) -> LocalInput:
         return LocalInput(self._strategy.extended.read_alone(dataset))
-
-    def _probe(self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None) -> tf.Tensor:
-        """Adds graph ops that fingerprint the first validation batch, to compare across workers."""
-        sampler = prepared or raw
-        return tf.cond(number == 0, lambda: python_int(self._see, *sampler()), lambda: number)
-
-    def _see(self, *tensors: np.ndarray) -> np.int64:
-        self._first_batch = sum(describe(t).hash for t in tensors)
-        return np.int64(0)
 
     # Deciding whether the data can be sharded.
 

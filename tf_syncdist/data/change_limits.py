@@ -1,13 +1,13 @@
 """Determines at which points of a `fit` its input can be divided by other shares."""
 
-from typing import NamedTuple
-
 import tensorflow as tf
 
 from tf_syncdist.data import peeking
+from tf_syncdist.data.call_input import CallInput
 from tf_syncdist.data.division import rules
 from tf_syncdist.data.input_plan import (
     UNKNOWN_LENGTH,
+    ChangeLimit,
     Division,
     InputPlan,
     InputStart,
@@ -17,7 +17,6 @@ from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted
 from tf_syncdist.data.sources import trial_split
 from tf_syncdist.data.sources.source_plan import SourcePlan
 from tf_syncdist.data.sources.trial_split import TRIAL_STEPS
-from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.tf_internals.datasets import nodes
 from tf_syncdist.tf_internals.grain_datasets import is_grain
@@ -31,26 +30,6 @@ _UNREPEATABLE = "`steps_per_epoch` continues an input that cannot be read a seco
 _WITHIN_PASS = "the current pass over the input is not complete"
 
 
-class Limit(NamedTuple):
-    """What keeps the shares from changing at one point. By default, nothing does.
-
-    Attributes:
-        why: The reason, as a clause that can follow "because".
-        follows_members: Whether they can change all the same if a worker has left or returned.
-        is_temporary: Whether they can change at the end of the current pass.
-        mixes_pass: Whether a change may repeat or leave out examples of the current pass.
-    """
-
-    why: str = ""
-    follows_members: bool = True
-    is_temporary: bool = False
-    mixes_pass: bool = False
-
-    @property
-    def is_permanent(self) -> bool:
-        return not (self.follows_members or self.is_temporary)
-
-
 class ChangeLimits:
     """The limits for the training input of one `fit`.
 
@@ -60,28 +39,31 @@ class ChangeLimits:
         source: Where its pipeline is cut into equal parts, if it is.
     """
 
-    def __init__(self, call: KerasCall, plan: InputPlan, source: SourcePlan | None) -> None:
+    trial_steps = TRIAL_STEPS
+    """After this many steps, the workers know their speeds, and the shares first change."""
+
+    def __init__(self, call: CallInput, plan: InputPlan, source: SourcePlan | None) -> None:
         self._call, self._plan, self._source = call, plan, source
         self._has_own_source = plan.division is Division.OWN_SOURCE
 
-    def at(self, start: InputStart, is_first: bool) -> Limit:
+    def at(self, start: InputStart, is_first: bool) -> ChangeLimit:
         """Returns the limit at the start of an epoch, or where this run starts if `is_first`."""
         fit, length = self._call.fit_input(), self._plan.batches
         _, batches = position_after(start.epochs, fit, length)
         is_free = is_first or bool(self._call.examples)
         if not (batches or start.steps) or (is_free and not self._has_own_source):
-            return Limit()
+            return ChangeLimit()
         has_length = length >= 0 or fit.python_batches is not None
         if start.steps or (has_length and (self._has_own_source or not self._can_restart())):
-            return Limit(_WITHIN_PASS, follows_members=False, is_temporary=True)
+            return ChangeLimit(_WITHIN_PASS, follows_members=False, is_temporary=True)
         if not self._can_restart():
-            return Limit(_UNREPEATABLE, follows_members=False)
+            return ChangeLimit(_UNREPEATABLE, follows_members=False)
         why = ""
         if not (isinstance(self._call.data, tf.data.Dataset) and self._can_reread()):
             why = _UNREPEATABLE
         elif batches > _MAX_REREAD_EPOCHS * (fit.steps_per_epoch or 0):
             why = f"{batches} batches of the input would have to be read a second time"
-        return Limit(why, mixes_pass=self._has_own_source)
+        return ChangeLimit(why, mixes_pass=self._has_own_source)
 
     def _can_restart(self) -> bool:
         """Returns whether a new iterator can reach the position, as a restarted worker's does."""

@@ -26,7 +26,8 @@ from tf_syncdist.data.division.deferral import (
     stage_of,
 )
 from tf_syncdist.data.division.rules import BY_POSITION, Rules
-from tf_syncdist.data.division.streams import CallSite, RandomStreams
+from tf_syncdist.data.division.streams import CallSite as CallSite
+from tf_syncdist.data.division.streams import RandomStreams
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.datasets import nodes
 from tf_syncdist.tf_internals.datasets.functions import DatasetFunction
