@@ -29,7 +29,7 @@ class Job:
     def __init__(self, num_workers, policy=None):
         self.steps = [0] * num_workers
         self.needed = set(range(num_workers))
-        self.settled = self.counted = frozenset(self.needed)
+        self.has_state = self.counted = frozenset(self.needed)
         rounds = Rounds(num_workers, policy or FullSync())
         rounds.begun, rounds.roster = lambda worker: self.steps[worker], self
         self.rounds, shard = rounds, shard_with(rounds)

@@ -53,9 +53,9 @@ class Members(FailureDetector):
 
     def look(self, now: float, rounds: int = 0) -> Changes:
         """Returns what has changed by a time at which so many rounds are complete."""
-        self.now, before = now, self.roster.here
+        self.now, before = now, self.roster.responsive
         given_up = self.on_tick(now, rounds)
-        silent, heard = before - self.roster.here, self.roster.here - before
+        silent, heard = before - self.roster.responsive, self.roster.responsive - before
         return Changes(tuple(sorted(silent)), tuple(sorted(heard)), tuple(given_up))
 
 
@@ -66,7 +66,7 @@ def test_a_worker_is_silent_until_it_is_heard_of() -> None:
     assert found.look(4.0) == NOTHING
     found.last_heard[1] = 4.5
     assert found.look(5.0) == Changes((), (1,), ())
-    assert found.roster.here == {0, 1} and not found.membership.never_connected
+    assert found.roster.responsive == {0, 1} and not found.membership.never_connected
 
 
 @pytest.mark.parametrize(

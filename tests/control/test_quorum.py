@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tf_syncdist.control.job_state import newest
-from tf_syncdist.control.quorum import Quorum, may_go_on, may_take_over
+from tf_syncdist.control.quorum import Quorum, has_quorum, may_take_over
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 WORKERS = st.integers(1, 7)
@@ -27,10 +27,10 @@ def test_two_groups_without_a_common_worker_never_both_go_on(num_workers: int, d
     members = set(range(num_workers))
     group = data.draw(st.sets(st.sampled_from(sorted(members))))
     others = members - group
-    assert may_go_on(group, members) != may_go_on(others, members)
+    assert has_quorum(group, members) != has_quorum(others, members)
     # Those who stay with a `ps` task, and those who turn to another service.
-    assert not may_go_on(group, members, True) or not may_go_on(others, members, False)
-    assert may_go_on(group, members, True) or may_go_on(others, members, True)
+    assert not has_quorum(group, members, True) or not has_quorum(others, members, False)
+    assert has_quorum(group, members, True) or has_quorum(others, members, True)
 
 
 def test_a_member_counts_until_most_members_hold_a_state_without_it() -> None:
@@ -58,7 +58,7 @@ def test_other_shards_learn_it_from_the_workers() -> None:
 
 
 def test_half_of_the_workers_are_enough_for_a_ps_task() -> None:
-    quorum = Quorum(4, half=True)
+    quorum = Quorum(4, wins_tie=True)
     assert quorum.allows({2, 3}) and not quorum.allows({0})
 
 

@@ -15,6 +15,7 @@ from tf_syncdist.step.runtime import input_passes, step_exchanges
 from tf_syncdist.transport.connection import discovery, heartbeat, scout, slot_request
 from tf_syncdist.transport.session import (
     exchanges,
+    excluded_shards,
     link,
     reconnection,
     result_transfer,
@@ -22,14 +23,13 @@ from tf_syncdist.transport.session import (
     session,
     state_transfer,
 )
-from tf_syncdist.transport.session import shares as session_shares
 from tf_syncdist.worker import failures
 
 from .network import Network
 from .world import Pool, World
 
 _WITH_TIME = (
-    *(exchanges, link, reconnection, session, session_shares, state_transfer, heartbeat, scout),
+    *(exchanges, link, reconnection, session, excluded_shards, state_transfer, heartbeat, scout),
     *(slot_request, outbox, server, leadership, shards, slice_sums, input_passes, result_transfer),
     *(discovery, voucher, step_exchanges, scatter),
 )
@@ -40,7 +40,7 @@ _WITH_THREADS = (
     planner_thread,
     link,
     reconnection,
-    session_shares,
+    excluded_shards,
     heartbeat,
     streams,
     voucher,

@@ -213,7 +213,7 @@ def is_balanced(job: ReplicaOptions) -> bool:
 
 
 def divides_source(job: ReplicaOptions) -> bool:
-    return job.deals_batches
+    return job.divides_source
 
 
 class Message(NamedTuple):

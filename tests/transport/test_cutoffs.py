@@ -144,6 +144,6 @@ def test_sums_in_order_need_all_workers(serve: Serve, policy: CutoffPolicy) -> N
 def test_an_invalid_plan_is_rejected(serve: Serve, plan: dict) -> None:
     first = start(serve, OrderStatistics(), shards=2).sessions()[0]
     message = pb.Contribution(num_slices=1, dtype=pb.FLOAT32, withheld=True, plan=plan)
-    first.shards[1].tell(pb.ToAggregator(contribution=message))
+    first.shards[1].send(pb.ToAggregator(contribution=message))
     with pytest.raises(ServiceError, match="cutoff plan with a count from 1 to 3"):
         first.wait_over(0)

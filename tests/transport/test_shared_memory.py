@@ -123,7 +123,7 @@ def test_a_location_beyond_a_segment_is_refused(serve: Serve) -> None:
     service.until(lambda: do_run_in_memory(session))
     bad = pb.Contribution(step=session_run(session), num_slices=1, dtype=pb.FLOAT32, elements=1000)
     bad.location.segment, bad.location.offset = 0, 2**40
-    session.first.tell(pb.ToAggregator(contribution=bad))  # noqa: SLF001
+    session.first.send(pb.ToAggregator(contribution=bad))  # noqa: SLF001
     with pytest.raises(ServiceError, match="INVALID_ARGUMENT.*1000 value"):
         session.receive(session_run(session), 0, plan(SPECS, BUCKET_BYTES, 1), values_of(SPECS, 0))
 

@@ -69,14 +69,14 @@ def test_a_request_for_a_state_is_said_again_after_what_was_done_before_it(
     receiver.send(0, 0, way, [np.ones(2, "f4")])
     receiver.request_variables(0, giver=0)
     service.until(giver.take_state_requests)
-    said, post = [], receiver.first.post
+    said, post = [], receiver.first.send_encoded
 
     def note(message: Outgoing) -> None:
         data = data_of(message)
         said.append(messages.decode(pb.ToAggregator, messages.joined(data))[0].WhichOneof("body"))
         post(data)
 
-    monkeypatch.setattr(receiver.first, "post", note)
+    monkeypatch.setattr(receiver.first, "send_encoded", note)
     service.restart(0)
     service.until(giver.take_state_requests)
     assert said.count("contribution") == said.count("state_request") == 1

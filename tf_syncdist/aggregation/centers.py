@@ -59,7 +59,7 @@ class Center:
             )
 
     @property
-    def is_there(self) -> bool:
+    def is_complete(self) -> bool:
         return len(self._slices) == self._num_slices
 
     @property
@@ -82,10 +82,10 @@ class Center:
     def leave(self, worker: int) -> None:
         """Discards a departing worker's incomplete upload of the central model."""
         self.workers.discard(worker)
-        if worker == self.source and not self.is_there:
+        if worker == self.source and not self.is_complete:
             self.source, self._slices = None, {}
 
-    def give(self, worker: int, request: pb.CenterRequest, values: np.ndarray) -> None:
+    def store_slice(self, worker: int, request: pb.CenterRequest, values: np.ndarray) -> None:
         left, part = self._bytes - self.nbytes, request.slice
         is_due = part < self._num_slices and part not in self._slices and values.nbytes <= left
         if worker != self.source or not is_due:
@@ -166,7 +166,7 @@ class Centers(JobPart):
         return {
             self._chosen(key) if center.source is None else center.source
             for key, center in self._centers.items()
-            if center.workers and not center.is_there
+            if center.workers and not center.is_complete
         }
 
     def tick(self, are_enough: bool) -> None:
@@ -181,7 +181,7 @@ class Centers(JobPart):
         if before and not self._lacking:
             # Notified workers repeat their unanswered requests.
             for key in self._centers:
-                self._tell_there(key)
+                self._announce_complete(key)
 
     def go_on(self, snapshots: Mapping[int, pb.WorkerSnapshot] | None = None) -> None:
         """Asks workers to upload the central models; after a restart, their newest copies."""
@@ -207,7 +207,7 @@ class Centers(JobPart):
         key, mixers = (message.fit, message.revision), self._mixers
         mixer = mixers[worker]
         # Ignore this worker's previous process, and disconnected workers.
-        if message.joins and all(mixers[w].at != key for w in self._roster.present - {worker}):
+        if message.joins and all(mixers[w].at != key for w in self._roster.expected - {worker}):
             alike = [k for k, center in self._centers.items() if center.is_of(message)]
             key = max((*alike, *(one.held for one in mixers if one.held)), default=key)
         mixer.at = key
@@ -221,7 +221,7 @@ class Centers(JobPart):
             self._tell(worker, key, error=error)
         else:
             self._centers[key].workers.add(worker)
-            if self._centers[key].is_there:
+            if self._centers[key].is_complete:
                 self._tell(worker, key, there=True)
         self._forget()
         self._choose()
@@ -252,12 +252,12 @@ class Centers(JobPart):
             values = values_of(request, payload, self._members[worker].memory, worker)
             key, center = self._center_of(worker, request)
             if values is not None and request.action == pb.CENTER_GIVE:
-                center.give(worker, request, values)
-                if center.is_there:
+                center.store_slice(worker, request, values)
+                if center.is_complete:
                     self._has_begun = True
                     for mixer in self._holders(key).values():
                         mixer.held = None
-                    self._tell_there(key)
+                    self._announce_complete(key)
                     self._log(
                         f"worker {worker} uploaded the central model ({center.nbytes} bytes, "
                         f"version {center.version})"
@@ -307,12 +307,12 @@ class Centers(JobPart):
         # Worker 0 uploads a job's first center; any worker that needs a later one may upload it.
         # Shard 0 chooses, and the other shards learn of a center from its source worker.
         is_first = not (self._hello.shard or self._has_begun) and (self._mixers[0].at or key) <= key
-        return 0 if is_first and 0 in self._roster.present else min(self._centers[key].workers)
+        return 0 if is_first and 0 in self._roster.expected else min(self._centers[key].workers)
 
     def _choose(self) -> None:
         """Requests an upload of each awaited central model that has no source worker yet."""
         for key, center in list(self._centers.items()) if self.goes_on else ():
-            if center.source is None and center.workers and not center.is_there:
+            if center.source is None and center.workers and not center.is_complete:
                 chosen = self._chosen(key)
                 if chosen in center.workers:
                     center.source = chosen
@@ -320,14 +320,16 @@ class Centers(JobPart):
 
     def _forget(self) -> None:
         wanted = {mixer.at for mixer in self._mixers}
-        if self._roster.present:
+        if self._roster.expected:
             # Keep the newest center for a worker that joins after all others have finished.
-            wanted.add(max((k for k, c in self._centers.items() if c.is_there), default=(-1, -1)))
+            wanted.add(
+                max((k for k, c in self._centers.items() if c.is_complete), default=(-1, -1))
+            )
         self._centers = {k: c for k, c in self._centers.items() if k in wanted}
 
-    def _tell_there(self, key: Key) -> None:
+    def _announce_complete(self, key: Key) -> None:
         center = self._centers[key]
-        for worker in sorted(center.workers) if center.is_there else ():
+        for worker in sorted(center.workers) if center.is_complete else ():
             self._tell(worker, key, there=True)
 
     def _tell(self, worker: int, key: Key, **fields: Any) -> None:

@@ -41,12 +41,12 @@ class Notices(JobPart):
         return f"{address}last seen {seconds:.0f} s ago"
 
     def gone(self, worker: int, why: str) -> None:
-        others = self._roster.present - {worker}
+        others = self._roster.expected - {worker}
         self._announce(f"worker {worker} {why}; {self._outlook(others)}", others)
 
     def left(self, worker: int, reason: str) -> None:
         """Like `gone`, after a signal or an error that may be about to end all workers."""
-        self._announce(f"worker {worker} has left ({reason})", self._roster.present - {worker})
+        self._announce(f"worker {worker} has left ({reason})", self._roster.expected - {worker})
         rounds = self._rounds.runs_over + _STOPPING_ROUNDS
         self._continues_after = (rounds, self._clock() + _STOPPING_SECONDS)
 
@@ -75,7 +75,7 @@ class Notices(JobPart):
             rounds, time = self._continues_after
             if self._rounds.runs_over > rounds and self._clock() >= time:
                 self._continues_after = None
-                self._announce(self._outlook(self._roster.present), self._roster.present)
+                self._announce(self._outlook(self._roster.expected), self._roster.expected)
 
     def look(
         self, others: Mapping[str, Collection[int]], reported: Mapping[str, Collection[int]]
@@ -118,4 +118,6 @@ class Notices(JobPart):
     @property
     def _lacks_quorum(self) -> bool:
         """Whether the job has started, and too few of its members are responsive."""
-        return self._quorum.state.message.has_begun and not self._quorum.allows(self._roster.here)
+        return self._quorum.state.message.has_begun and not self._quorum.allows(
+            self._roster.responsive
+        )

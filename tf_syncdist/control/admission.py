@@ -116,7 +116,9 @@ class Admission:
                 f"This process has been replaced by a newer process of worker {worker} and cannot "
                 "rejoin the job. Stop this process.",
             )
-        if worker not in self._roster.here or self._membership.is_current(worker, incarnation):
+        if worker not in self._roster.responsive or self._membership.is_current(
+            worker, incarnation
+        ):
             return None
         if self._config.is_coordinator and (has_priority or self._displaces(hello, has_served)):
             return None
@@ -128,7 +130,7 @@ class Admission:
         A script that was started twice may have reached a recovering service first.
         """
         worker, roster = hello.worker, self._roster
-        if not hello.HasField("snapshot") or worker not in roster.live - roster.settled:
+        if not hello.HasField("snapshot") or worker not in roster.live - roster.has_state:
             return False
         # Without votes, a member is evicted before it can reconnect.
         return worker in self._quorum.members or self._quorum.is_alone or not has_served

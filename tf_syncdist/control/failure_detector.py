@@ -98,20 +98,24 @@ class FailureDetector:
             for worker in roster.connected
             if now - self.last_heard[worker] > max(timeout, self._announced_timeouts[worker])
         }
-        if unresponsive != roster.connected - roster.here:
+        if unresponsive != roster.connected - roster.responsive:
             roster.silence(unresponsive)
-        expired = sorted(w for w in roster.away if now - self._disconnected_at[w] > AWAY_SECONDS)
+        expired = sorted(
+            w for w in roster.disconnected if now - self._disconnected_at[w] > AWAY_SECONDS
+        )
         for worker in expired:
             roster.leave(worker)
         return expired
 
     def recently_disconnected(self, now: float) -> set[int]:
-        return {w for w in self._roster.away if now - self._disconnected_at[w] <= RETURN_SECONDS}
+        return {
+            w for w in self._roster.disconnected if now - self._disconnected_at[w] <= RETURN_SECONDS
+        }
 
     def expects_return(self, now: float) -> bool:
         """Returns whether an unresponsive or disconnected worker may soon continue."""
         roster = self._roster
-        unresponsive = roster.present & (roster.connected - roster.here)
+        unresponsive = roster.expected & (roster.connected - roster.responsive)
         was_heard = any(self.last_heard[w] >= now - AWAY_SECONDS for w in unresponsive)
         return was_heard or bool(self.recently_disconnected(now))
 
@@ -126,5 +130,5 @@ class FailureDetector:
         gap, self._checked_at = now - self._checked_at, now
         if gap > _STALL_SECONDS:
             self._stalled_seconds += gap
-            for worker in self._roster.here:
+            for worker in self._roster.responsive:
                 self.last_heard[worker] = min(self.last_heard[worker] + gap, now)

@@ -110,4 +110,4 @@ class HangDetector:
         roster, activity = self._roster, self._activities.get(worker)
         if activity is None or activity.will_restart or worker not in roster.awaited:
             return False
-        return 2 * len(roster.present - {worker}) <= num_workers
+        return 2 * len(roster.expected - {worker}) <= num_workers

@@ -244,7 +244,7 @@ class ShardLifecycle:
         if not self._config.is_coordinator:
             why = "only a lost worker has completed the current round"
             return self._reset(ShardEvent.ROUND_ENDED_EARLY, why) if has_ended_early else []
-        responsive = self._roster.here
+        responsive = self._roster.responsive
         if self._config.known_workers <= responsive and self._quorum.lacks_former(responsive):
             # Only a recovery lets new incarnations replace members without their votes.
             why = "all workers are connected, but the members have been restarted"

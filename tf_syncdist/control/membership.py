@@ -43,7 +43,7 @@ class ShardMembership:
     def has_quorum(self) -> bool:
         """Whether so many workers are connected that the job cannot be running elsewhere."""
         roster = self._roster
-        active = roster.there if self._config.has_rounds else roster.live
+        active = roster.counts_for_minimum if self._config.has_rounds else roster.live
         # Gossip workers continue without a quorum.
         return self._config.is_gossip or self._quorum.allows(active | roster.done)
 
@@ -117,9 +117,9 @@ class ShardMembership:
         roster = self._roster
         self._quorum.write(
             partners=[
-                pb.Partner(worker=worker, address=address, is_done=worker not in roster.present)
+                pb.Partner(worker=worker, address=address, is_done=worker not in roster.expected)
                 for worker, address in sorted(self._model_addresses.items())
-                if address and worker in roster.here
+                if address and worker in roster.responsive
             ]
         )
 
@@ -128,7 +128,7 @@ class ShardMembership:
         roster = self._roster
         # A new incarnation needs a training state first. A worker that is behind must catch up, or
         # it could take the job back to its own step when the others are lost.
-        up_to_date = roster.settled - (roster.behind - self._quorum.members)
+        up_to_date = roster.has_state - (roster.behind - self._quorum.members)
         active = up_to_date if self._config.has_rounds else roster.live
         members = active | roster.done
         if self._can_defer(members):

@@ -20,43 +20,45 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 Group = Mapping[int, int]
 
 
-def may_go_on(there: Collection[int], members: Collection[int], half: bool | None = None) -> bool:
-    """Returns whether `there` has over half of `members`, or half and wins the tie-break.
+def has_quorum(
+    voters: Collection[int], members: Collection[int], wins_tie: bool | None = None
+) -> bool:
+    """Returns whether `voters` has over half of `members`, or half and wins the tie-break.
 
     Args:
-        half: Whether exactly half is enough. By default, the half with the lowest member wins.
+        wins_tie: Whether exactly half is enough. By default, the half with the lowest member wins.
     """
-    present = set(members).intersection(there)
+    present = set(members).intersection(voters)
     if members and 2 * len(present) == len(members):
-        return min(members) in present if half is None else half
+        return min(members) in present if wins_tie is None else wins_tie
     return 2 * len(present) >= len(members)
 
 
 def may_take_over(
-    there: Collection[int],
+    voters: Collection[int],
     state: pb.JobState,
-    half: bool | None = None,
+    wins_tie: bool | None = None,
     processes: Group | None = None,
 ) -> bool:
-    """Returns whether the workers in `there` form a quorum for failover under job `state`.
+    """Returns whether the workers in `voters` form a quorum for failover under job `state`.
 
     During a membership change, this also requires a majority of the previous members.
 
     Args:
         processes: Each worker's incarnation; by default, the one recorded in `state`.
     """
-    return _are_most(there, _groups(state), half, processes)
+    return _are_most(voters, _groups(state), wins_tie, processes)
 
 
 def _are_most(
-    there: Collection[int], groups: Iterable[Group], half: bool | None, processes: Group | None
+    voters: Collection[int], groups: Iterable[Group], wins_tie: bool | None, processes: Group | None
 ) -> bool:
-    """Returns whether the workers in `there` include a majority of every group."""
+    """Returns whether the workers in `voters` include a majority of every group."""
     for group in groups:
-        named = there
+        named = voters
         if processes is not None:
-            named = [w for w in there if group.get(w) in (0, processes.get(w, 0))]
-        if not may_go_on(named, group, half):
+            named = [w for w in voters if group.get(w) in (0, processes.get(w, 0))]
+        if not has_quorum(named, group, wins_tie):
             return False
     return True
 
@@ -87,12 +89,12 @@ class Quorum:
     def __init__(
         self,
         num_workers: int,
-        half: bool | None = None,
+        wins_tie: bool | None = None,
         is_alone: bool = False,
         job_seed: int = 0,
         tell: Callable[[pb.JobState], None] = lambda state: None,
     ) -> None:
-        self._half = half
+        self._wins_tie = wins_tie
         self.is_alone = is_alone
         self._tell = tell
         self.annotate: Callable[[pb.JobState], None] = lambda state: None
@@ -104,16 +106,16 @@ class Quorum:
         self._unsure: set[int] = set()
         self._ask(_groups(self.state.message))
 
-    def allows(self, there: Collection[int]) -> bool:
-        """Returns whether the workers in `there` form a quorum."""
+    def allows(self, voters: Collection[int]) -> bool:
+        """Returns whether the workers in `voters` form a quorum."""
         if self.is_alone:
             return True
-        return not self._unsure and _are_most(there, self._groups, self._half, self.processes)
+        return not self._unsure and _are_most(voters, self._groups, self._wins_tie, self.processes)
 
-    def lacks_former(self, there: Collection[int]) -> bool:
+    def lacks_former(self, voters: Collection[int]) -> bool:
         """Returns whether all members are connected but lack a quorum because some restarted."""
-        is_all = self.members <= {*there} and not (self.is_alone or self._unsure)
-        return is_all and not self.allows(there)
+        is_all = self.members <= {*voters} and not (self.is_alone or self._unsure)
+        return is_all and not self.allows(voters)
 
     def enter(self, worker: int, process: int) -> None:
         """Records a connecting worker's incarnation, discarding the vote of a previous one."""
@@ -213,7 +215,7 @@ class Quorum:
         self._holders.add(worker)
         self._unsure.discard(worker)
         before, groups = self._groups, self._without_left(_groups(state))
-        if len(groups) == 1 or _are_most(self._holders, groups, self._half, self.processes):
+        if len(groups) == 1 or _are_most(self._holders, groups, self._wins_tie, self.processes):
             self._ask(groups[:1] or before)
         return self._groups != before
 

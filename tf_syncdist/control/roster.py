@@ -19,23 +19,24 @@ class Roster:
 
     Attributes:
         version: Incremented on every change.
-        present: Workers that take part in training or are expected to connect.
-        away: Disconnected workers that may resume at their step.
-        reading: `present` and `away`: the workers for which results are kept.
+        expected: Workers that take part in training or are expected to connect.
+        disconnected: Disconnected workers that may resume at their step.
+        needs_results: `expected` and `disconnected`: the workers for which results are kept.
         connected: Workers with an open stream.
-        here: Connected workers that have not missed their heartbeats.
-        live: Present workers that have not missed their heartbeats.
-        settled: Live workers, except new processes without a training state.
+        responsive: Connected workers that have not missed their heartbeats.
+        live: Expected workers that have not missed their heartbeats.
+        has_state: Live workers, except new processes without a training state.
         behind: Workers that rejoined late, until they take part in a round or restore from a peer.
         counted: Live workers, plus members that a majority has not yet agreed to evict.
         catching_up: Live workers that do not train yet, such as one that has been restarted.
         awaited: Live workers that are not catching up.
         needed: Counted workers that a round waits for.
-        there: Workers that count toward `min_workers`. This includes workers that withhold their
-            gradients, have no input for the round, or await a state transfer (which is possible
-            only after the round).
+        counts_for_minimum: Workers that count toward `min_workers`. This includes workers that
+            withhold their gradients, have no input for the round, or await a state transfer (which
+            is possible only after the round).
         done: Workers that have left gracefully but are still connected. They still vote.
-        voting: `there` and the responsive part of `done`: the voters on membership changes.
+        voting: `counts_for_minimum` and the responsive part of `done`: the voters on membership
+            changes.
         state_sources: Workers that can be the source of a state transfer, including those in
             `done`.
     """
@@ -64,7 +65,7 @@ class Roster:
         """Marks a worker as disconnected after its stream has ended."""
         self._silent.discard(worker)
         self._asking.discard(worker)
-        self._move(worker, Presence.AWAY if worker in self.present else Presence.LEFT)
+        self._move(worker, Presence.AWAY if worker in self.expected else Presence.LEFT)
 
     def leave(self, worker: int) -> None:
         """Marks a worker as having left the job, either gracefully or by eviction."""
@@ -86,7 +87,7 @@ class Roster:
         found = [presence.name.lower() for presence in self._presences]
         for worker in self.catching_up:
             found[worker] = "catching up"
-        for worker in self.connected - self.here:
+        for worker in self.connected - self.responsive:
             found[worker] = "silent"
         return found
 
@@ -144,19 +145,19 @@ class Roster:
 
     def _change(self) -> None:
         self.version += 1
-        self.present = self._at(Presence.EXPECTED, Presence.HERE)
-        self.away = self._at(Presence.AWAY)
-        self.reading = self.present | self.away
+        self.expected = self._at(Presence.EXPECTED, Presence.HERE)
+        self.disconnected = self._at(Presence.AWAY)
+        self.needs_results = self.expected | self.disconnected
         self.connected = self._at(Presence.HERE, Presence.DONE)
-        self.here = self.connected - self._silent
-        self.live = self.present - self._silent
-        self.settled = self.live - self._stateless
+        self.responsive = self.connected - self._silent
+        self.live = self.expected - self._silent
+        self.has_state = self.live - self._stateless
         self.done = self._at(Presence.DONE)
         self.counted = self.live | (self._members - self.done)
         self.catching_up = self.live & self._suspended
         self.awaited = self.live - self._suspended
         self.needed = self.counted - self._suspended
-        self.there = self.settled | (self.live & self._asking)
-        self.voting = self.there | (self.done - self._silent)
+        self.counts_for_minimum = self.has_state | (self.live & self._asking)
+        self.voting = self.counts_for_minimum | (self.done - self._silent)
         # A worker that awaits a state transfer has variables that do not match its step.
-        self.state_sources = self.here - self._stateless - self._asking
+        self.state_sources = self.responsive - self._stateless - self._asking

@@ -75,13 +75,13 @@ def pieces_of_batches(rules: Rules, request: DivisionRequest) -> Divided:
     """
     dataset, assignment = rules.dataset, request.assignment
     count = int(dataset.cardinality())
-    if assignment.pieces > 1:
+    if assignment.parts > 1:
         rows.check_static_rows(adapter.zipped(dataset))
     if is_per_worker(dataset):
         own = own_batches(rules, dataclasses.replace(request, repeats=count != _UNKNOWN))
         # Workers' shares may differ in length, but an epoch has the announced number of steps.
         limit = -1 if request.repeats or count < 0 else count
-        splitter = BatchSplitter(assignment.pieces, on_padding=request.on_padding)
+        splitter = BatchSplitter(assignment.parts, on_padding=request.on_padding)
         return Divided(splitter.split(own.dataset).take(limit))
     repeats = count != _UNKNOWN and (request.repeats or assignment.skips_batches)
     own = divider.divide(rules, dataclasses.replace(request, repeats=repeats))
@@ -92,7 +92,7 @@ def pieces_of_batches(rules: Rules, request: DivisionRequest) -> Divided:
 
 def own_batches(rules: Rules, request: DivisionRequest) -> Divided:
     """Returns the whole batches that one worker reads, by the dataset's auto-shard policy."""
-    dataset, assignment = rules.dataset, request.assignment._replace(pieces=1)
+    dataset, assignment = rules.dataset, request.assignment._replace(parts=1)
     request = dataclasses.replace(request, with_shares=False, skip_control=None)
     if not is_per_worker(dataset):
         return divider.divide(rules, dataclasses.replace(request, assignment=assignment))

@@ -71,7 +71,7 @@ class SourceInput:
             portion = Portion.of(assignment.worker, assignment.shares)
             return self._split_by_share(dataset, ShareSplitter(portion, omits_empty=True))
         splitter = BatchSplitter(
-            assignment.pieces,
+            assignment.parts,
             assignment.worker,
             plan.agrees_on_sizes,
             self.job.warn_of_padding,
@@ -135,7 +135,7 @@ class SourceInput:
 
     @property
     def _any_splitter(self) -> BatchSplitter:
-        return BatchSplitter(self.assignment.pieces, with_sizes=True)
+        return BatchSplitter(self.assignment.parts, with_sizes=True)
 
     def _any_piece(self) -> rows.Part:
         """Returns a piece of the script's first batch, for a worker whose part is used up."""

@@ -57,7 +57,7 @@ class _LastStep:
     def __call__(
         self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None
     ) -> tf.Tensor:
-        recorded = python_int(self._record, self._assignment.lacks_last_piece(number))
+        recorded = python_int(self._record, self._assignment.lacks_last_part(number))
         return after(self._check(number, raw, prepared), recorded)
 
     def _record(self, lacks_piece: np.bool_) -> np.int64:

@@ -54,7 +54,7 @@ class StrategyHooks(Protocol):
     warnings: CommonWarnings
     is_elastic: bool
     pieces: int
-    deals_batches: bool
+    divides_source: bool
     has_batch_for_each_step: bool
 
     @property
@@ -215,7 +215,7 @@ class FitDriver:
             return
         if worker.has_rounds and self._fit.start.kind is not StartKind.COMPLETED:
             self._has_narrowed_input = use_files_of_job(call, worker.session, self._fit.number)
-        call.whole_batches = hooks.deals_batches and worker.member is not None
+        call.whole_batches = hooks.divides_source and worker.member is not None
         call.order = self._result.order = order = hooks.order_of(call.inputs(), self._fit, stored)
         call.input_start.is_resumed = any(order.start or ())
         call.input_start.is_late = self._fit.start.is_late

@@ -44,7 +44,7 @@ class FitHooks:
     Attributes:
         supports_legacy_keras: Whether models of `tf_keras` can be trained.
         is_elastic: Whether the pieces of each batch are assigned in each step.
-        deals_batches: Whether the training input is divided at its source.
+        divides_source: Whether the training input is divided at its source.
         keys_traces: Whether workers get parts of a batch, and so must agree on when to retrace.
         changes_shares: Whether the size of a worker's part may change during a `fit`.
         general_trace: The attempt in progress to trace a step for all batch sizes, if any.
@@ -58,7 +58,7 @@ class FitHooks:
 
     supports_legacy_keras = False
     is_elastic = False
-    deals_batches = False
+    divides_source = False
     keys_traces = False
     changes_shares = False
     general_trace: GeneralTrace | None = None

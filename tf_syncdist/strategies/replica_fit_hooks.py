@@ -45,11 +45,11 @@ class ReplicaFitHooks(FitHooks):
         tracer: StepTracer,
         pieces: int,
         is_elastic: bool,
-        deals_batches: bool,
+        divides_source: bool,
         shares: ShareOption,
     ) -> None:
         super().__init__(worker, tracer, pieces)
-        self.is_elastic, self.deals_batches = is_elastic, deals_batches
+        self.is_elastic, self.divides_source = is_elastic, divides_source
         self._shares = shares
         self.keys_traces = worker.member is not None
         self.changes_shares = shares.is_auto

@@ -128,7 +128,7 @@ class ReplicaOptions:
         return self._why_fifo_by_default
 
     @property
-    def deals_batches(self) -> bool:
+    def divides_source(self) -> bool:
         return self.whole_batches and not self.pieces
 
     def low_rank(self) -> LowRankCompression | None:
@@ -172,7 +172,7 @@ class ReplicaOptions:
             partial=self.partial,
             elastic=bool(self.pieces),
             prioritized=self.is_prioritized and num_workers > 1,
-            whole_batches=self.deals_batches and num_workers > 1,
+            whole_batches=self.divides_source and num_workers > 1,
             has_shares=bool(self.worker_shares),
             defers_by_default=self._defers_by_default,
             overlaps=self._overlaps(num_workers),

@@ -98,13 +98,13 @@ class SwitchedOff:
         if options.uses_network or options.is_prioritized:
             why = options.why_not_deferred or of_step.get(Optimization.DEFERRAL, why_not_deferred)
             reasons[Optimization.DEFERRAL] = "" if why == SMALL_GRADIENTS else why
-        if options.whole_batches and not options.deals_batches:
+        if options.whole_batches and not options.divides_source:
             reasons[Optimization.DIVIDED_INPUT] = about_ignored_whole_batches(self._worker.traits)
         return reasons
 
     def _why_undivided(self, repeated: list[str]) -> str:
         why, options = describe_repeated(repeated), self._options
-        if options.deals_batches and not waits_for_all(options.cutoff) and "record files" in why:
+        if options.divides_source and not waits_for_all(options.cutoff) and "record files" in why:
             return f"{why} (with a cutoff, no worker gets files of its own)"
         return why
 

@@ -313,7 +313,7 @@ class SyncReplicasStrategy(KerasStrategy):
             tracer,
             self._aggregate,
             elastic,
-            chosen.deals_batches,
+            chosen.divides_source,
             chosen.worker_shares,
         )
         super().__init__(tracer, hooks, devices)
@@ -395,7 +395,7 @@ class SyncReplicasStrategy(KerasStrategy):
             tuple(devices),
             has_gpus=are_gpus(devices),
             is_elastic=bool(chosen.pieces),
-            whole_batches=chosen.deals_batches,
+            whole_batches=chosen.divides_source,
             waits_for_all=waits_for_all(chosen.cutoff),
             changes_shares=shares.is_auto,
         )

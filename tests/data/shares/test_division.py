@@ -38,7 +38,7 @@ def test_each_piece_visits_each_worker(workers, pieces):
         numbers = tf.range(length * workers * (1 if is_known else 30), dtype=tf.int64)
         taken = []
         for worker in range(workers):
-            piece = Assignment(pieces, worker, workers, rotation=rotation).piece_of(numbers).numpy()
+            piece = Assignment(pieces, worker, workers, rotation=rotation).part_of(numbers).numpy()
             own = (numbers.numpy() * pieces + piece)[piece < pieces]
             assert (own // workers).tolist() == list(range(len(own))), "one piece for each step"
             assert len(set(own % (length * pieces))) == length * pieces

@@ -13,8 +13,8 @@ WORKERS, PIECES = 4, 16
 
 def exchange(workers: dict[int, Pieces], seconds: dict[int, float], scale: float = 1.0) -> None:
     """Lets workers compute their pieces, and tells all of them what has come of it."""
-    given = [p.give(p.mine, len(p.mine) * seconds[w]) for w, p in workers.items()]
-    factors = {p.take(sum(given) * scale) for p in workers.values()}
+    given = [p.encode_progress(p.mine, len(p.mine) * seconds[w]) for w, p in workers.items()]
+    factors = {p.apply_progress(sum(given) * scale) for p in workers.values()}
     assert len(factors) == 1
     assert factors <= {0.0, 1 / scale}
 
@@ -57,12 +57,12 @@ def test_gradients_do_not_count_that_are_there_twice_or_in_parts() -> None:
     first, second = (Pieces(w, 2, 4) for w in range(2))
     for pieces in (first, second):
         pieces.begin(0)
-    both = first.give([0, 1], 1.0) + second.give([1, 2], 1.0)
-    assert first.take(both) == 0
+    both = first.encode_progress([0, 1], 1.0) + second.encode_progress([1, 2], 1.0)
+    assert first.apply_progress(both) == 0
     assert first.missing
-    good = first.give([0, 1], 1.0) + second.give([2, 3], 1.0)
-    assert first.take(good, is_even=False) == 0
-    assert first.take(good) == 1
+    good = first.encode_progress([0, 1], 1.0) + second.encode_progress([2, 3], 1.0)
+    assert first.apply_progress(good, is_even=False) == 0
+    assert first.apply_progress(good) == 1
     assert not first.missing
 
 
@@ -75,9 +75,9 @@ def test_shares_are_equal_where_the_input_sets_the_pace(waits_every: int, share:
             pieces.begin(run)
         while first.missing:
             waited = 9.0 * (run % waits_every == 0)
-            both = first.give(first.mine, len(first.mine), waited)
-            both += second.give(second.mine, 3.0 * len(second.mine))
-            assert first.take(both) == second.take(both)
+            both = first.encode_progress(first.mine, len(first.mine), waited)
+            both += second.encode_progress(second.mine, 3.0 * len(second.mine))
+            assert first.apply_progress(both) == second.apply_progress(both)
     first.begin(20)
     assert len(first.mine) == share
 
@@ -101,8 +101,8 @@ def test_who_was_too_slow_for_any_piece_is_tried_again() -> None:
 def test_pieces_without_examples_say_nothing_of_a_workers_speed() -> None:
     worker = Pieces(0, 1, 4)
     worker.filled = 2
-    assert [worker.give(range(4), 4.0)[1] for _ in range(3)] == [0.0, 0.0, 2.0]
-    assert worker.give([2, 3], 9.0)[1] == 2.0
+    assert [worker.encode_progress(range(4), 4.0)[1] for _ in range(3)] == [0.0, 0.0, 2.0]
+    assert worker.encode_progress([2, 3], 9.0)[1] == 2.0
 
 
 def share_out(workers: dict[int, Pieces], run: int, seconds: dict[int, float]) -> list[tuple]:

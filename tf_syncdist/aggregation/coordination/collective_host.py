@@ -92,7 +92,7 @@ class CollectiveHost(JobPart):
 
     def _check(self, worker: int, part: pb.CollectivePart) -> None:
         begun = self._rounds.begun(worker)
-        if worker not in self._roster.settled & self._roster.needed:
+        if worker not in self._roster.has_state & self._roster.needed:
             # A late worker skips completed and failed `fit` calls before it has a training state.
             begun = max(begun, self._rounds.furthest + self._hello.steps_ahead + _MAX_SKIPPED_STEPS)
         numbers, size = part.sums + part.maxima, part.chunk.total_bytes

@@ -80,7 +80,7 @@ class Ends(JobPart):
                 self._write(pb.PASS_ENDS, self._pass, min(without_input.values()))
             self._pass = input_pass
             self._rounds.expect_input()
-        if not message.HasField("end") or worker not in self._roster.present:
+        if not message.HasField("end") or worker not in self._roster.expected:
             return ()
         if input_pass == self._pass:
             self._rounds.do_without_input(worker, message.end)

@@ -42,7 +42,7 @@ class FitEnds(JobPart):
         self._votes: dict[pb.Change, _Vote] = {}
 
     def _on_stop_request(self, worker: int, request: pb.StopRequest, *_: object) -> None:
-        if worker not in self._roster.present or self._rounds.follows:
+        if worker not in self._roster.expected or self._rounds.follows:
             return
         if request.HasField("error"):
             self._fail(worker, request)
@@ -100,7 +100,7 @@ class FitEnds(JobPart):
     def _result_of(self, kind: pb.Change, vote: _Vote) -> int | None:
         rounds, missing = self._rounds, self._roster.needed - vote.workers
         has_next_step = rounds.runs_over > vote.step or any(
-            rounds.begun(worker) > vote.step for worker in self._roster.present
+            rounds.begun(worker) > vote.step for worker in self._roster.expected
         )
         if not (missing or has_next_step):
             return vote.step

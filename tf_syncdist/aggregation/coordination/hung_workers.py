@@ -59,7 +59,7 @@ class HungWorkers(JobPart):
 
     def fatal_error(self, worker: int, reason: pb.Leave) -> pb.RaisedError | None:
         """Returns the error that ends the job if it must not continue without a leaving worker."""
-        hello, remaining = self._hello, len(self._roster.present - {worker})
+        hello, remaining = self._hello, len(self._roster.expected - {worker})
         if reason not in (pb.HUNG, pb.TIMED_OUT) or hello.elastic or not remaining:
             return None
         is_over = self._quorum.state.job_over is not None

@@ -17,10 +17,10 @@ class ResultRelay(JobPart):
 
     def _on_request(self, worker: int, request: pb.FitResultRequest, *_: object) -> None:
         request.receiver, roster = worker, self._roster
-        if request.source in roster.here:
+        if request.source in roster.responsive:
             self._streams.tell(request.source, pb.ToWorker(fit_result_request=request))
             return
-        may_return = request.source in roster.reading | roster.connected
+        may_return = request.source in roster.needs_results | roster.connected
         reply = pb.FitResultChunk(request=request, is_pending=may_return)
         self._streams.tell(worker, pb.ToWorker(fit_result_chunk=reply))
 

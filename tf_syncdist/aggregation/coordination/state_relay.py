@@ -138,10 +138,10 @@ class StateRelay(JobPart):
         sources = {0, *(start.source for start in self._starts.values() if not start.given)}
         # These take no part in a broadcast, and wait until the others have completed its step.
         joining = {worker for worker, (asked, _) in self._pending.items() if asked.needs_step}
-        return (roster.present | roster.counted | (roster.away & sources)) - joining
+        return (roster.expected | roster.counted | (roster.disconnected & sources)) - joining
 
     def _find_unresponsive(self) -> frozenset[int]:
-        now, silent = self._clock(), self._roster.present - self._roster.counted
+        now, silent = self._clock(), self._roster.expected - self._roster.counted
         self._silent_since = {worker: self._silent_since.get(worker, now) for worker in silent}
         return frozenset(w for w in silent if now - self._silent_since[w] > _SILENT_SECONDS)
 

@@ -122,7 +122,7 @@ class InputChecks(JobPart):
 
     def _refuse(self, key: int, refusal: late_workers.Refusal) -> bool:
         """Refuses a worker, unless the job would lose its last copy of the training state."""
-        if not self._roster.settled - {refusal.worker}:
+        if not self._roster.has_state - {refusal.worker}:
             return False
         self._refused[refusal.worker] = refusal.joined_at
         error = pb.InputError(key=key, text=refusal.cause, refused=refusal.joined_at)

@@ -141,7 +141,7 @@ class Delivery(JobPart):
             slot.closed = one
             if slot.lineages:
                 # Who has another one asks for a state, which a worker that is gone cannot give.
-                sources = {w: n for w, n in slot.lineages.items() if w in self._roster.settled}
+                sources = {w: n for w, n in slot.lineages.items() if w in self._roster.has_state}
                 slot.lineage = prevailing_lineage(sources)
             if not slot.claims:
                 self.ready.append(slot)

@@ -73,7 +73,7 @@ class LocalSums(JobPart):
     @property
     def neighbours(self) -> list[int]:
         """The workers that share a machine with another worker and use host-local aggregation."""
-        there = {w: h for w, h in self._hosts.items() if w in self._rounds.roster.present}
+        there = {w: h for w, h in self._hosts.items() if w in self._rounds.roster.expected}
         counts = collections.Counter(there.values())
         return sorted(w for w, host in there.items() if counts[host] > 1)
 

@@ -231,12 +231,12 @@ class RoundState:
         Workers that have said that nothing will come are not among them.
         """
         arrivals = self._runs[run].arrivals if run in self._runs else {}
-        there = self.roster.present | self.roster.counted
+        there = self.roster.expected | self.roster.counted
         return sorted(there - set(arrivals) - self._not_to_come(run))
 
     def lacking(self) -> list[int]:
         """Returns the workers of which some have to come back before any slice closes."""
-        lost = set(range(self.num_workers)) - self.roster.there
+        lost = set(range(self.num_workers)) - self.roster.counts_for_minimum
         return [] if self._are_enough() else sorted(lost)
 
     def to_come(self, run: int) -> frozenset[int]:
@@ -256,7 +256,7 @@ class RoundState:
     def lacks(self, worker: int, key: SliceKey) -> bool:
         """Returns whether a slice is open and does not have the values of a present worker."""
         state = self._find(key)
-        if key.run < self.runs_over or worker not in self.roster.present:
+        if key.run < self.runs_over or worker not in self.roster.expected:
             return False
         return state is None or not (state.closed or worker in state.contributors)
 
@@ -289,7 +289,7 @@ class RoundState:
         """Returns whether enough workers are there, or in a slice already, to close it."""
         if not self.quorum.is_alone and not self.quorum.allows(self.roster.voting):
             return False
-        return len(self.roster.there.union(contributors)) >= self._min_workers
+        return len(self.roster.counts_for_minimum.union(contributors)) >= self._min_workers
 
     def _is_known(self, contributors: Collection[int]) -> bool:
         """Returns whether most members know that the last round is over.
@@ -302,7 +302,7 @@ class RoundState:
         runs = map(max, self._positions, self._heard)
         known = {worker for worker, run in enumerate(runs) if run >= self.runs_announced}
         # Who gives its state to a worker can do so only when the round is over.
-        return self.quorum.allows(known | (self.roster.here - self.roster.state_sources))
+        return self.quorum.allows(known | (self.roster.responsive - self.roster.state_sources))
 
     def set_sparse_size(self, key: SliceKey, nbytes: int) -> None:
         """Counts a closed slice towards `history_bytes` by its rows, not by the whole table."""
@@ -319,7 +319,7 @@ class RoundState:
         evicted = []
         self._behind.discard(worker)
         while self.kept_from < self.runs_over:
-            oldest, readers = self.kept_from, self.roster.reading
+            oldest, readers = self.kept_from, self.roster.needs_results
             if not self._behind or readers is not self._readers:
                 self._readers = readers
                 self._behind = {w for w in readers if self._positions[w] <= oldest}

@@ -77,7 +77,7 @@ class Shard:
                 hello.num_workers,
                 # In an even split, this shard may have failed over to the other half, so the
                 # coordinator breaks the tie.
-                half=True if hello.has_ps else False if hello.shard else None,
+                wins_tie=True if hello.has_ps else False if hello.shard else None,
                 is_alone=not config.can_fail_over,
                 job_seed=0 if hello.shard else dice.getrandbits(63),
                 tell=lambda state: self.streams.tell_all(pb.ToWorker(state=state)),

@@ -1,4 +1,4 @@
-"""Assigns the pieces of each global batch to workers. Works with integers and with tensors."""
+"""Assigns the parts of each global batch to workers. Works with integers and with tensors."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -11,24 +11,24 @@ from tf_syncdist.data.batches.sections import Section
 
 
 class Assignment(NamedTuple):
-    """Assigns the pieces of consecutive batches to the workers round-robin.
+    """Assigns the parts of consecutive batches to the workers round-robin.
 
-    A *piece* is the part of a global batch that one worker computes. With as many workers as
-    pieces, worker w gets piece w of every batch. With backup workers there are more workers than
-    pieces, so a step takes more than one batch.
+    A *part* is the slice of a global batch that one worker computes. With as many workers as
+    parts, worker w gets part w of every batch. With backup workers there are more workers than
+    parts, so a step takes more than one batch.
 
     Args:
-        pieces: The number of pieces in a batch.
+        parts: The number of parts in a batch.
         worker: The index of this worker.
         num_workers: The number of workers.
-        shares: The relative size of each piece, if they differ. It requires `is_fixed`.
+        shares: The relative size of each part, if they differ. It requires `is_fixed`.
         rotation: Shifts the assignment from pass to pass, if gradients may be dropped.
         turns: If whole batches are assigned unequally, whether this worker takes each batch of a
             repeating cycle.
         section: The section of a pass that is assigned, if the input is divided at its source.
     """
 
-    pieces: int
+    parts: int
     worker: int
     num_workers: int
     shares: tuple[int, ...] = ()
@@ -44,12 +44,12 @@ class Assignment(NamedTuple):
     @property
     def skips_batches(self) -> bool:
         """Whether some global batches have no slice for this worker, as with backup workers."""
-        return self.num_workers != self.pieces
+        return self.num_workers != self.parts
 
-    def piece_of(self, batch: Any) -> Any:
+    def part_of(self, batch: Any) -> Any:
         """Returns the index of the part of global batch number `batch` that this worker takes.
 
-        An index of `self.pieces` or more means that this worker takes no part of the batch.
+        An index of `self.parts` or more means that this worker takes no part of the batch.
 
         Args:
             batch: The number of the batch in its iterator, which may span several passes.
@@ -59,26 +59,26 @@ class Assignment(NamedTuple):
         if self.turns is not None:
             turns = self.turns.read_value()
             return tf.cast(~turns[batch % tf.size(turns, tf.int64)], tf.int64)
-        shift = 0 if self.rotation is None else self.rotation.shift(batch, self.pieces)
-        return (self.worker + shift - batch * self.pieces) % self.num_workers
+        shift = 0 if self.rotation is None else self.rotation.shift(batch, self.parts)
+        return (self.worker + shift - batch * self.parts) % self.num_workers
 
-    def lacks_last_piece(self, batch: tf.Tensor) -> tf.Tensor:
-        """Returns whether an input that ends with `batch` has no piece for its last step."""
-        place = (self.piece_of(batch) + batch * self.pieces) % self.num_workers
-        in_last_step = (batch + 1) * self.pieces % self.num_workers
+    def lacks_last_part(self, batch: tf.Tensor) -> tf.Tensor:
+        """Returns whether an input that ends with `batch` has no part for its last step."""
+        place = (self.part_of(batch) + batch * self.parts) % self.num_workers
+        in_last_step = (batch + 1) * self.parts % self.num_workers
         return (in_last_step > 0) & (place >= in_last_step)
 
     def sizes(self, batch_sizes: Sequence[int]) -> set[int]:
         """Returns the numbers of examples that this worker can get of batches of these sizes."""
-        pieces = [self.worker] if self.is_fixed else range(self.pieces)
-        found = (bounds(p, self.pieces, np.asarray(batch_sizes), self.shares) for p in pieces)
+        parts = [self.worker] if self.is_fixed else range(self.parts)
+        found = (bounds(p, self.parts, np.asarray(batch_sizes), self.shares) for p in parts)
         return {int(size) for start, stop in found for size in np.unique(stop - start)}
 
 
-def bounds(piece: Any, pieces: Any, size: Any, shares: Sequence[int] = ()) -> tuple[Any, Any]:
-    """Returns the start and stop row of a piece. Its size is within one row of its exact share."""
+def bounds(part: Any, parts: Any, size: Any, shares: Sequence[int] = ()) -> tuple[Any, Any]:
+    """Returns the start and stop row of a part. Its size is within one row of its exact share."""
     if not shares:
-        return piece * size // pieces, (piece + 1) * size // pieces
+        return part * size // parts, (part + 1) * size // parts
     # A worker without a share takes the first row as a placeholder.
-    before, total = sum(shares[:piece]) if shares[piece] else 0, sum(shares)
-    return before * size // total, (before + shares[piece]) * size // total
+    before, total = sum(shares[:part]) if shares[part] else 0, sum(shares)
+    return before * size // total, (before + shares[part]) * size // total

@@ -142,12 +142,12 @@ class _Divider:
         return self.slice(dataset, repeats, self._request.with_shares) if found is None else found
 
     def _may_cache_rows(self, node: tf.data.Dataset) -> bool:
-        if nodes.kind(node) != "Cache" or self._assignment.pieces == 1:
+        if nodes.kind(node) != "Cache" or self._assignment.parts == 1:
             return False
         return not self._request.keeps_cache(node) and self._rules.may_cache_rows(node)
 
     def _may_defer(self, node: tf.data.Dataset) -> bool:
-        if self._assignment.pieces == 1:
+        if self._assignment.parts == 1:
             return self._assignment.num_workers > 1 and self._rules.may_defer(node)
         return not self._assignment.skips_batches and self._rules.may_defer_rows(node)
 
@@ -191,7 +191,7 @@ class _Divider:
         is_random = self._rules.unshared_leaves(dataset)
 
         def check(number: tf.Tensor, batch: Any) -> tuple:
-            if assignment.pieces > 1:
+            if assignment.parts > 1:
                 rows.assert_equal_rows(batch, branches)
             if probe is not None:
                 sampler = functools.partial(fingerprints.shared_tensors, batch, is_random)
@@ -200,18 +200,18 @@ class _Divider:
 
         def own(number: tf.Tensor, batch: Any) -> Any:
             has_rows = any(map(rows.has_batch_axis, tf.nest.flatten(batch)))
-            if assignment.pieces == 1 or not has_rows:
+            if assignment.parts == 1 or not has_rows:
                 extent = rows.extent_of(rows.batch_size(batch) if has_rows else 0)
                 return Part(batch, 1.0, number, extent) if with_shares else batch
-            index = assignment.piece_of(number)
+            index = assignment.part_of(number)
             if with_shares:
-                return rows.part(batch, index, assignment.pieces, number, assignment.shares)
-            return rows.piece(batch, index, assignment.pieces)
+                return rows.part(batch, index, assignment.parts, number, assignment.shares)
+            return rows.piece(batch, index, assignment.parts)
 
         numbered = (dataset.repeat() if repeats else dataset).enumerate()
         if not assignment.skips_batches:
             return map_elements(numbered, lambda pair: own(*check(*pair)))
-        is_mine = no_autograph(lambda number, _: assignment.piece_of(number) < assignment.pieces)
+        is_mine = no_autograph(lambda number, _: assignment.part_of(number) < assignment.parts)
         mine = numbered.map(no_autograph(check)).filter(is_mine)
         return self._with_ratio(mine, per_piece=1).map(no_autograph(own))
 
@@ -220,8 +220,8 @@ class _Divider:
         assignment = self._assignment
         if assignment.turns is not None:
             return node
-        common = math.gcd(assignment.num_workers, assignment.pieces)
-        batches, steps = assignment.num_workers // common, assignment.pieces // common
+        common = math.gcd(assignment.num_workers, assignment.parts)
+        batches, steps = assignment.num_workers // common, assignment.parts // common
         return with_ratio(node, batches, steps * per_piece)
 
     def _select_rows(self, batching: nodes.Batching, repeats: bool) -> tf.data.Dataset | None:
@@ -233,7 +233,7 @@ class _Divider:
         assignment = self._assignment
         sizes = assignment.sizes([batching.size])
         # Through rounding, a piece of a smaller batch can be larger than that of a full one.
-        smallest = max(1, batching.size - max(assignment.pieces, sum(assignment.shares)))
+        smallest = max(1, batching.size - max(assignment.parts, sum(assignment.shares)))
         last_sizes = range(smallest, smallest if batching.drops_remainder else batching.size)
         # Every full batch yields this many rows, so that `batch` finds the same boundaries.
         group_size = max(1, *sizes, *assignment.sizes(last_sizes))
@@ -290,13 +290,13 @@ class _Divider:
         total = tf.nest.flatten(window)[0].cardinality()
         if probe is not None:
             total = after(total, probe(number, *samplers(examples, deferred)))
-        index = assignment.piece_of(number)
-        start, stop = bounds(index, assignment.pieces, total, assignment.shares)
+        index = assignment.part_of(number)
+        start, stop = bounds(index, assignment.parts, total, assignment.shares)
         # A worker without rows takes one that does not count.
         count = tf.maximum(stop - start, 1)
         taken = tf.where((total < batch_size) & (not pads), count, group_size)
         if assignment.skips_batches:
-            taken = tf.where(index < assignment.pieces, taken, 0)
+            taken = tf.where(index < assignment.parts, taken, 0)
         if self._skip_control is not None:
             taken = tf.where(number >= self._skip_control.emit_first_needed(), taken, 0)
         positions = tf.data.Dataset.from_tensors(tf.stack([stop - start, total, number])).repeat()

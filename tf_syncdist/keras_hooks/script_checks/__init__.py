@@ -1,1 +1,1 @@
-"""Checks at run time for differences from one process that the loss analysis cannot see."""
+"""Warnings about a script's settings and callbacks."""

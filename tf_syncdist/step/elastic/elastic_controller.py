@@ -80,7 +80,9 @@ class Pieces:
         own = [piece for piece in self.mine if piece < self._usual]
         self.expected = (own[0], own[-1] + 1, self._usual) if own else (0, 0, self._usual)
 
-    def give(self, pieces: Iterable[int], seconds: float, waited: float = 0.0) -> np.ndarray:
+    def encode_progress(
+        self, pieces: Iterable[int], seconds: float, waited: float = 0.0
+    ) -> np.ndarray:
         """Returns this worker's finished batch parts and speed, encoded for the all-reduce.
 
         It first updates the speed estimate. The record is sent with the gradients.
@@ -108,7 +110,7 @@ class Pieces:
         record[3 * self._num_workers :][done] = 1
         return record
 
-    def take(self, record: np.ndarray, is_even: bool = True) -> float:
+    def apply_progress(self, record: np.ndarray, is_even: bool = True) -> float:
         """Marks the pieces in an all-reduce result as done, and reassigns the missing ones.
 
         Args:
@@ -196,16 +198,16 @@ class ElasticController(RunController):
         Blocks until the job has started.
         """
         self._session.wait_started()
-        return self._has_just_come and not traced_step.synchronized
+        return self._has_just_joined and not traced_step.synchronized
 
     @property
-    def _has_just_come(self) -> bool:
+    def _has_just_joined(self) -> bool:
         started = self._session.started
         return self._is_new and started is not None and started.in_progress
 
     def expected(self) -> tuple[int, int, int]:
         """Returns which parts of an upcoming global batch this worker should prefetch."""
-        if self._has_just_come or self.replays(self.run + _READ_AHEAD):
+        if self._has_just_joined or self.replays(self.run + _READ_AHEAD):
             return 0, 0, 1
         self._prepared_until = self.run + _READ_AHEAD
         return self._pieces.expected
@@ -240,7 +242,7 @@ class ElasticController(RunController):
         with remember_first_error(self):
             seconds = 0.0 if self._since is None else max(self._clock() - self._since, 1e-6)
             waited = self.input.times.last_seconds if self.run <= self._prepared_until else 0.0
-            record = self._pieces.give(self._computes, seconds, waited)
+            record = self._pieces.encode_progress(self._computes, seconds, waited)
             specs, parts = stage_sums.by_tensor([*sums, record], tables)
             plan = self.plan(specs)
             sent = [part for bucket in plan.buckets for t in bucket.tensors for part in parts[t]]
@@ -256,7 +258,7 @@ class ElasticController(RunController):
     def _add(self, results: Sequence[np.ndarray], tables: stage_sums.Tables) -> None:
         """Adds an all-reduce result to the running totals, bit-identically on all workers."""
         *sums, record = results
-        factor = self._pieces.take(record, self._session.exchanges.is_even)
+        factor = self._pieces.apply_progress(record, self._session.exchanges.is_even)
         wide = [np.asarray(s, np.float32 if s.dtype.itemsize == 2 else s.dtype) for s in sums]
         if self._exchanges.lost:
             # The values do not matter: this worker will restore its training state from a peer.

@@ -172,7 +172,7 @@ class CenterClient(SessionPart):
             if shard in self._there:
                 # On a new stream nothing is known of the memory of the one before.
                 is_known = memory is self._link.shards[shard].memory
-                self._link.shards[shard].post(message if is_known else again)
+                self._link.shards[shard].send_encoded(message if is_known else again)
 
     def _request(
         self, part: Slice, action: pb.CenterAction, version: int, serial: int = 0
@@ -194,7 +194,7 @@ class CenterClient(SessionPart):
         plan = self._plan
         opened = pb.CenterOpen(num_slices=plan.num_slices[shard], nbytes=plan.nbytes[shard])
         opened.MergeFrom(self._about)
-        self._link.shards[shard].tell(pb.ToAggregator(center_open=opened))
+        self._link.shards[shard].send(pb.ToAggregator(center_open=opened))
 
     def add_to_snapshot(self, shard: ShardLink, snapshot: pb.WorkerSnapshot) -> None:
         if self._plan is not None and self._has_center(shard.index):
@@ -237,7 +237,7 @@ class CenterClient(SessionPart):
             self._there.add(shard)
             for (owner, _), (_, again) in self._asked.items():
                 if owner == shard:
-                    sender.post(again)
+                    sender.send_encoded(again)
         if self._wanted and self._there.issuperset(range(1, len(self._link.shards))):
             self._wanted = False
             self._give_center(0)
@@ -259,7 +259,7 @@ class CenterClient(SessionPart):
             if part.shard == shard:
                 version, values = self._newest[shard, part.index]
                 request = self._request(part, pb.CENTER_GIVE, version)
-                self._link.shards[shard].post(messages.Parts(request, values))
+                self._link.shards[shard].send_encoded(messages.Parts(request, values))
 
     def _on_center_value(
         self, shard: ShardLink, message: pb.CenterValue, payload: memoryview

@@ -64,7 +64,7 @@ class InputReports(SessionPart):
 
     def send_means(self, means: pb.LayerMeans) -> None:
         with self._changed:
-            self._link.first.tell(pb.ToAggregator(layer_means=means))
+            self._link.first.send(pb.ToAggregator(layer_means=means))
 
     def take_error(self) -> pb.InputError | None:
         """Returns the reason why this worker must not train on its current input, if any."""
@@ -77,12 +77,12 @@ class InputReports(SessionPart):
     def _send_outline(self) -> None:
         if self._outline is not None and self._has_started:
             self._outline.joined_at = self._link.joined_at
-            self._link.first.tell(pb.ToAggregator(input_outline=self._outline))
+            self._link.first.send(pb.ToAggregator(input_outline=self._outline))
 
     def _send_batch(self, batch: pb.FirstBatch) -> None:
         batch.joined_at = self._link.joined_at if self._is_late else 0
         if self._has_started and (batch.is_positioned or not batch.joined_at):
-            self._link.first.tell(pb.ToAggregator(first_batch=batch))
+            self._link.first.send(pb.ToAggregator(first_batch=batch))
 
     def _send_all(self) -> None:
         self._send_outline()

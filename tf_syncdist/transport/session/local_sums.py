@@ -247,7 +247,7 @@ class LocalSumsClient(SessionPart):
             step=result.step, all_reduce=result.all_reduce, slice=result.slice, **what
         )
         with self._changed:
-            shard.tell_ahead(pb.ToAggregator(local_result=answer))
+            shard.send_urgent(pb.ToAggregator(local_result=answer))
 
 
 def _open(offer: bytes) -> Segment:

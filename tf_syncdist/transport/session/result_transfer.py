@@ -105,7 +105,7 @@ class ResultTransfer(SessionPart):
             self._request, self._reply = request, None
             while self._reply is None and time.monotonic() < deadline:
                 link.check()
-                link.first.tell(pb.ToAggregator(fit_result_request=request))
+                link.first.send(pb.ToAggregator(fit_result_request=request))
                 self._changed.wait_for(lambda: self._reply or link.has_failed, _REPLY_SECONDS)
             return self._reply or (pb.FitResultChunk(), b"")
 
@@ -126,5 +126,7 @@ class ResultTransfer(SessionPart):
             # In this order, because the result may be stored between the two calls.
             reply.is_pending = self.source.is_pending(request.fit)
             data, reply.total = self.source.read(request.fit, request.offset, _CHUNK_BYTES)
-        shard.post(messages.encode(pb.ToAggregator(fit_result_chunk=reply), memoryview(data)))
+        shard.send_encoded(
+            messages.encode(pb.ToAggregator(fit_result_chunk=reply), memoryview(data))
+        )
         return False

@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.transport.session.excluded_shards import ExcludedShards
 from tf_syncdist.transport.session.link import Link, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
-from tf_syncdist.transport.session.shares import SharesClient
 from tf_syncdist.transport.wire import messages
 
 # For less than this, the second comparison costs more than the scatter saves.
@@ -28,7 +28,7 @@ _STALL_SECONDS = 15.0
 class Scatter(SessionPart):
     """The source's and the receivers' side of a scatter."""
 
-    def __init__(self, link: Link, shares: SharesClient | None) -> None:
+    def __init__(self, link: Link, shares: ExcludedShards | None) -> None:
         super().__init__(link)
         link.route(scattered_chunk=self._on_chunk)
         self._shares = shares

@@ -21,6 +21,7 @@ from tf_syncdist.transport.session.center import CenterClient, Mixed
 from tf_syncdist.transport.session.collectives import Collectives
 from tf_syncdist.transport.session.commits import CommitsClient
 from tf_syncdist.transport.session.exchanges import ExchangesClient
+from tf_syncdist.transport.session.excluded_shards import ExcludedShards
 from tf_syncdist.transport.session.input_reports import InputReports
 from tf_syncdist.transport.session.link import Started
 from tf_syncdist.transport.session.local_sums import LocalSumsClient
@@ -28,7 +29,6 @@ from tf_syncdist.transport.session.reconnection import Reconnecting
 from tf_syncdist.transport.session.result_transfer import ResultTransfer
 from tf_syncdist.transport.session.scatter import Scatter
 from tf_syncdist.transport.session.shard_link import ShardLink
-from tf_syncdist.transport.session.shares import SharesClient
 from tf_syncdist.transport.session.state_transfer import GivenVariables, StateTransfer
 
 __all__ = ["GivenVariables", "Mixed", "Session", "SessionConfig"]
@@ -78,7 +78,7 @@ class Session(Reconnecting):
         self._all_gone = self._is_spread = False
         self._finished: set[int] = set()
         # On a new stream, they say again what is needed in this order.
-        self.shares = SharesClient(self) if config.can_move else None
+        self.shares = ExcludedShards(self) if config.can_move else None
         self.exchanges = exchanges = ExchangesClient(self, self.shares)
         self.neighbours = LocalSumsClient(self)
         self.center = center = CenterClient(self)

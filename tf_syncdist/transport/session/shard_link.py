@@ -39,14 +39,17 @@ class ShardLink:
         """Whether the aggregator has admitted the worker. Until then, messages are dropped."""
         return self.route.link_state is LinkState.READY
 
-    def tell(self, message: pb.ToAggregator) -> None:
-        self.post(messages.encode(message))
+    def send(self, message: pb.ToAggregator) -> None:
+        """Queues a message, or drops it unless the link `is_ready`."""
+        self.send_encoded(messages.encode(message))
 
-    def post(self, message: Outgoing) -> None:
+    def send_encoded(self, message: Outgoing) -> None:
+        """Like `send`, for a message that has been encoded."""
         if self.is_ready:
             self.connection.send(message)
 
-    def tell_ahead(self, message: pb.ToAggregator) -> None:
+    def send_urgent(self, message: pb.ToAggregator) -> None:
+        """Like `send`, but the message overtakes the queued ones."""
         if self.is_ready:
             self.connection.send_ahead(messages.encode(message))
 

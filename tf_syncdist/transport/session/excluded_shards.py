@@ -29,7 +29,7 @@ _FIRST_PAUSE_SECONDS, _MOST_PAUSE_SECONDS = 30.0, 1800.0
 _LEAVING_SECONDS, _MOST_LEAVING_SECONDS = 0.002, 10.0
 
 
-class SharesClient(SessionPart):
+class ExcludedShards(SessionPart):
     """Reports slow and vacant hosts to the coordinator, and routes gradients around idle shards.
 
     See "Lifetimes" in docs/architecture.md.
@@ -168,7 +168,7 @@ class SharesClient(SessionPart):
         terms = [shard.terms.accepted for shard in self._link.shards]
         places = pb.Places(terms=terms, thin=sorted(self._thin), vacant=self._vacant)
         places.late.extend(sorted(self._late.standbys))
-        self._link.first.tell(pb.ToAggregator(places=places))
+        self._link.first.send(pb.ToAggregator(places=places))
 
     def _look(self) -> None:
         """Probes whether slow links have recovered, since they carry no results to measure."""
