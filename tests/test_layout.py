@@ -35,8 +35,63 @@ FLOORS = [
     {"transport"},
     {"control"},
     {"cluster", "propagation", "mixing", "cutoff", "observability"},
-    {"errors", "hashing", "parsing", "proto"},
+    {"errors", "former_modules", "hashing", "parsing", "proto"},
 ]
+
+# The modules that other subpackages may import. The lists only shrink.
+ENTRIES = {
+    "strategies": """
+        async_parameter_server elastic_averaging gossip model_averaging resumable_loop
+        sync_replicas
+    """,
+    "keras_hooks": """
+        compiled_inference compiled_steps fit_hooks frame_filter keras_call legacy_keras
+        loader_shield method_hooks patches resumable_fit script_checks/layer_means
+        script_checks/task_type script_checks/training_settings
+    """,
+    "checkpoints": """
+        backup_matching backup_schedule callback_state checkpoint checkpoint_team checkpointer
+        fingerprints/call_fingerprint fingerprints/pipeline_graphs fit_results/call_identity
+        fit_results/displaced_files fit_results/log_replay fit_results/private_copies
+        fit_results/training_result input_settings model_saving/writers result_keeper
+        storage/locations trainee
+    """,
+    "worker": """
+        decisions evaluation/metric_shards evaluation/metric_states evaluation/shard_exchange
+        evaluation/validation fatal_errors fit_lifecycle fit_start joining membership
+        metrics/combining metrics/device_statistics metrics/means metrics/own_logs
+        metrics/whole_batch_metrics options peer_exits refusal result_file script_collectives
+        script_ending seeds turns worker
+    """,
+    "step": """
+        batch_statistics clipping common_variables compression/low_rank_tracer compression/savings
+        compression/settings custom_optimizers deferred_update_graph eager_steps
+        elastic/elastic_controller elastic/elastic_steps elastic/pieces partial_steps
+        runtime/controller runtime/divergence runtime/step_exchanges runtime/weight_vote
+        scaled_updates stages/segmented_call stages/update_marker step_capabilities step_graph
+        step_tracing table_rows trace_keys traced_step update
+    """,
+    "loss_weighting": """
+        counts_ahead denominators derivatives layer_test/example_mixing loss_hooks loss_warnings
+        planning probe replica_count replica_weighting weighting whole_batch
+    """,
+    "data": """
+        batches/rows call_input elastic_batches input_plan input_warnings iterators job_inputs
+        learner_input lone_input order/input_order own_batches sharding shares/shares
+        training_input validation_input
+    """,
+    "tf_internals": """
+        adapter datasets/composite_inputs datasets/eager_seeds datasets/functions
+        datasets/lifetime datasets/nodes datasets/private_caches datasets/resources devices
+        early_adapter epoch_iterators grain_datasets graph_analysis/constant_folding
+        graph_analysis/dependencies graph_analysis/graph_effects graph_analysis/log_formulas
+        graph_analysis/row_analysis graph_analysis/row_rules graph_analysis/tensor_kinds
+        graph_analysis/update_rules graph_parts guarded_calls known_code/code_objects
+        known_code/keras_code known_code/project_files known_code/reachable known_code/references
+        known_code/stock_optimizers known_code/stock_steps nested_metrics number_variables
+        op_hooks op_types patching replacing replicas subgraphs variables versions
+    """,
+}
 
 
 def imported(path: Path) -> set[Path]:
@@ -66,6 +121,22 @@ def test_rooms_use_only_what_stands_below_them() -> None:
         if room(used) != room(path) and floor[room(used)] <= floor[room(path)]
     ]
     assert not upward
+
+
+def entry_modules() -> dict[str, list[str]]:
+    """Returns the modules of each subpackage of a worker that other subpackages import."""
+    found = {name: set() for name in WORKER_PACKAGES}
+    for path in WRITTEN:
+        for used in imported(path):
+            if room(used) in found and room(used) != room(path):
+                found[room(used)].add(str(used.relative_to(PACKAGE / room(used)).with_suffix("")))
+    return {name: sorted(modules) for name, modules in found.items()}
+
+
+def test_subpackages_import_only_the_listed_modules_of_each_other() -> None:
+    """Remove a module from the list when it becomes private. Before adding one, use an entry."""
+    assert entry_modules() == {name: sorted(text.split()) for name, text in ENTRIES.items()}
+    assert len(ENTRIES["data"].split()) <= 15
 
 
 def test_no_folders_import_each_other_in_a_circle() -> None:

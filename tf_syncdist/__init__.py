@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from tf_syncdist.cluster import common_seed as _common_seed
 from tf_syncdist.cluster.operating_system import reject_windows as _reject_windows
+from tf_syncdist.former_modules import register_aliases as _register_aliases
 from tf_syncdist.observability.lines import configure_logger as _configure_logger
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
     from tf_syncdist.tf_internals.variables import variables_sha256
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "AsyncStrategy",
@@ -78,6 +79,7 @@ def _eager_generator() -> _common_seed.PythonGenerator:
 
 
 _reject_windows()
+_register_aliases()
 _common_seed.common_seed.factories["tensorflow"] = _eager_generator
 # Checkpoints identify a generator by its position, so new ones come last.
 _common_seed.common_seed.factories["torch"] = _common_seed.TorchGenerator

@@ -2,10 +2,11 @@
 
 `released/5cffa066` is the working directory of programs/released_folds.py, which ran with that
 commit on PYTHONPATH and with INTERRUPT=1. `released/7a305c9f` stems likewise from
-programs/released_stages.py.
+programs/released_stages.py, and `released/66acf5f9` from programs/released_gather.py.
 """
 
 import json
+import pickle
 import shutil
 import signal
 import subprocess
@@ -16,6 +17,8 @@ import keras
 import numpy as np
 import pytest
 import tensorflow as tf
+
+import tf_syncdist
 
 from ..multi_worker.harness import environment
 from .scripts import RESTORED
@@ -81,3 +84,33 @@ def test_fingerprints_by_the_first_rules_are_still_compared(rate, tmp_path):
     assert log.count(RESTORED) == 1 and "another run" not in log, log
     expected = "resuming in epoch 2" if rate == "0.1" else "outdated (changed: the value of `rate`"
     assert expected in log, log
+
+
+@pytest.mark.skipif(
+    sys.version_info[:2] != (3, 11) or not tf.__version__.startswith("2.22."),
+    reason="the fingerprints hash bytecode and graphs",
+)
+def test_a_backup_resumes_although_a_layer_names_a_moved_module(tmp_path):
+    shutil.copytree(HERE / "released" / "66acf5f9", tmp_path, dirs_exist_ok=True)
+    log = run(tmp_path, program="released_gather.py")
+    assert "resuming in epoch 2" in log and "outdated" not in log and "another run" not in log, log
+
+
+def test_a_saved_model_loads_although_a_layer_names_a_moved_module():
+    path = HERE / "released" / "66acf5f9" / "model.keras"
+    model = keras.saving.load_model(path, {"gather_batch": tf_syncdist.gather_batch})
+    assert model.layers[-1].function is tf_syncdist.gather_batch
+
+
+def test_pickles_of_moved_classes_and_functions_load():
+    stored = pickle.loads((HERE / "released" / "66acf5f9" / "objects.pickle").read_bytes())
+    assert len(stored["definitions"]) == 10
+    assert all(each is getattr(tf_syncdist, each.__name__) for each in stored["definitions"])
+    assert stored["compression"] == tf_syncdist.LowRankCompression(rank=4)
+    assert stored["callback"].options.keep == 3
+
+
+def test_a_pickle_can_be_the_first_to_import_the_package():
+    code = "import pickle, sys; assert pickle.loads(sys.stdin.buffer.read()).__name__ == 'run'"
+    stored = b"ctf_syncdist.functions.caller\nrun\n."
+    subprocess.run([sys.executable, "-c", code], input=stored, check=True, timeout=60)

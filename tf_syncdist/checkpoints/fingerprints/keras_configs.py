@@ -8,6 +8,8 @@ from typing import Any
 import keras
 import tensorflow as tf
 
+from tf_syncdist.former_modules import former_name
+
 NOT_SETTINGS = {"name", "verbose", "shared_object_id", "build_config", "compile_config"}
 """Keys and attributes that are numbered within a process, or do not affect training."""
 
@@ -38,6 +40,8 @@ def _cleaned(config: Any, numbers_by_name: Mapping[str, int]) -> Any:
     found = {k: _cleaned(v, numbers_by_name) for k, v in config.items() if k not in NOT_SETTINGS}
     for key in found.keys() & {"keras_history", "input_layers", "output_layers"}:
         found[key] = [numbers_by_name.get(item, item) for item in tf.nest.flatten(config[key])]
+    if isinstance(found.get("module"), str):
+        found["module"] = former_name(found["module"])
     if isinstance(found.get("batch_shape"), list):
         # Keras takes the batch size of an implicit input from this worker's examples.
         found["batch_shape"][0] = None
