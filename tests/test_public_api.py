@@ -37,8 +37,7 @@ def test_the_service_does_without_tensorflow() -> None:
 def test_each_public_name_has_an_entry_in_the_reference() -> None:
     page = (Path(__file__).parents[1] / "docs" / "api.md").read_text()
     entries = set(re.findall(r"^::: tf_syncdist\.(\w+)", page, re.MULTILINE))
-    # For the exceptions, the page refers to troubleshooting.md.
-    assert set(tf_syncdist.__all__) - entries == {"errors"}
+    assert set(tf_syncdist.__all__) <= entries
 
 
 def _ways_to_run_data(source: str) -> list[str]:

@@ -49,13 +49,16 @@ flags.DEFINE_string(
     "workers on gpu-2 and one on each other host; or a host file. Default: this machine.",
 )
 flags.DEFINE_string(
-    "hostfile", None, "File with a host on each line, such as `gpu-2 slots=4` or `gpu-2:4`."
+    "hostfile",
+    None,
+    "File with a host on each line, such as `gpu-2 slots=4` or `gpu-2:4`; # starts a comment.",
 )
 flags.DEFINE_boolean(
     "copy",
     False,
     "Whether to send the project folder to the hosts. Environments, secrets and files that Git "
-    "ignores are left out. A file that is newer on a host is kept, and nothing is deleted.",
+    "ignores are left out. A file that is newer on a host is kept, and nothing is deleted. "
+    "Modules that the script imports are always sent, but never the whole home directory.",
 )
 flags.DEFINE_string(
     "workdir", "", "Working directory on the other hosts. Default: the current directory's path."

@@ -1,4 +1,4 @@
-"""examples/finetune_text.py and the programs of docs/pretrained.md, with real models."""
+"""The examples of docs/pretrained.md, with real models."""
 
 import configparser
 import contextlib
@@ -18,8 +18,10 @@ from ..multi_worker.forked import ForkServer
 pytestmark = pytest.mark.timeout(560)
 
 ROOT = Path(__file__).parents[2]
-PROGRAMS = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "pretrained.md").read_text(), re.S)
-# Tracing takes most of the time, so the page's programs load only some blocks of their models.
+PROGRAMS = [
+    (ROOT / "examples" / name).read_text() for name in ("finetune_lora.py", "finetune_images.py")
+]
+# Tracing takes most of the time, so these programs load only some blocks of their models.
 SHORTER = {
     "model.fit(data,": "model.fit(data, steps_per_epoch=2,",
     "preprocessor=words": (

@@ -1,4 +1,4 @@
-"""The programs of docs/search.md: two workers try the same, and end with the same records."""
+"""The examples of docs/search.md: two workers try the same, and end with the same records."""
 
 import importlib.util
 import re
@@ -8,7 +8,8 @@ import pytest
 
 from ..multi_worker.harness import run_job
 
-PAGE = (Path(__file__).parents[2] / "docs" / "search.md").read_text()
+ROOT = Path(__file__).parents[2]
+EXAMPLES = {"optuna": "search_optuna.py", "keras_tuner": "search_keras_tuner.py"}
 # Library: what shows the record of a worker.
 RECORDS = {
     "optuna": "[(t.params, t.value, t.state.name, t.intermediate_values) for t in study.trials]",
@@ -40,8 +41,8 @@ def test_all_workers_search_alike(library: str, tmp_path: Path) -> None:
     needed = (library, "tensorboard") if library == "keras_tuner" else (library,)
     if missing := [name for name in needed if importlib.util.find_spec(name) is None]:
         pytest.skip(f"needs {missing}")
-    programs = re.findall(r"```python\n(.*?)```", PAGE, re.S)
-    (program,) = [p for p in programs if f"import {library}\n" in p]
+    assert f"`{EXAMPLES[library]}`" in (ROOT / "docs" / "search.md").read_text()
+    program = (ROOT / "examples" / EXAMPLES[library]).read_text()
     for pattern, shorter in SHORTER.items():
         program = re.sub(pattern, shorter, program)
     script = tmp_path / "search.py"

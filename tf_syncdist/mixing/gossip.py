@@ -1,5 +1,7 @@
 """Gossip: every worker mixes its model with those of partners that it draws at random.
 
+Neither pulling nor pushing preserves the mean of the workers' models.
+
 References:
     Jin, Yuan, Iandola, Keutzer: How to scale distributed deep learning?, arXiv 1611.04581,
     pull-gossip and push-gossip.

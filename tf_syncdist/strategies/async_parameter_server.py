@@ -35,7 +35,8 @@ class AsyncStrategy(NonblockingStrategy):
     Args:
         max_staleness: The service discards an update with a higher staleness, and the worker
             continues from the current parameters. Set it if a straggler's updates harm convergence.
-            A value below p - 1 discards updates of all workers. Default: `None` (no limit).
+            A value below p - 1 discards updates of all workers. The limit applies to each slice,
+            so an update may be applied in part. Default: `None` (no limit).
         transport: See `SyncReplicasStrategy`. The service's replies never use shared memory.
         timeout_seconds: How long to wait for the initial parameters and for each reply of the
             service. Default: 600.

@@ -61,7 +61,8 @@ class ModelAveragingStrategy(MixingStrategy):
     `evaluate`, `predict`, `save`, `get_weights` and checkpoints use the central model, with the
     optimizer state of this worker's first learner. Each learner keeps its own batch normalization
     statistics. The central model uses their mean, taken over the local learners after each step and
-    over all workers after each epoch.
+    over all workers after each epoch. With `use_ema`, `fit` ends with the mean of the learners'
+    moving averages.
 
     Every worker holds a copy of the central model and sends one sum over its learners to the
     aggregation service while they compute. By default, every step waits for all workers. A worker
@@ -85,7 +86,8 @@ class ModelAveragingStrategy(MixingStrategy):
             more overshoot. Default: `None`, which means 1 / k; with an outer optimizer, the
             learners then restart from the central model after each round.
         central_momentum: Momentum of the central model. 0 gives the least noise; 0.9 reaches a
-            given loss slightly sooner. Default: 0.9.
+            given loss slightly sooner. It compounds with the optimizer's momentum, which narrows
+            the range of stable learning rates. Default: 0.9.
         period: Learners are averaged every `period` steps. On a slow network, increase it,
             preferably to 100 or more. Default: 1.
         outer_optimizer: A `keras.optimizers.SGD` that updates the central model. Only its learning

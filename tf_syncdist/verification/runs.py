@@ -29,6 +29,9 @@ def verify(
 ) -> Findings:
     """Runs a script in plain Keras, on workers, and in plain Keras with rounding errors.
 
+    The last run measures how far rounding alone moves the model, and is repeated if a small
+    difference remains.
+
     Args:
         command: The script, or `-m` and a module, followed by its arguments.
         plan: The plan of the reference run.

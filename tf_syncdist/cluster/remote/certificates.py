@@ -1,4 +1,7 @@
-"""Certificates and a token for a single job, made by the system's `openssl`."""
+"""Certificates and a token for a single job, made by the system's `openssl`.
+
+The private key is in a temporary directory only while it is generated.
+"""
 
 import re
 import secrets
