@@ -1,4 +1,4 @@
-"""Each error is explained where its message sends the user."""
+"""Each error is explained in its docstring, which the API reference shows."""
 
 import inspect
 import re
@@ -8,9 +8,7 @@ import pytest
 
 from tf_syncdist import errors
 
-_PAGE = (Path(__file__).parents[1] / "docs" / "troubleshooting.md").read_text()
-_EXCEPTIONS = _PAGE.split("\n## Exceptions\n")[1]
-_SECTIONS = dict(re.findall(r"^### (\w+)\n(.*?)(?=^##|\Z)", _EXCEPTIONS, re.DOTALL | re.MULTILINE))
+_DOCS = Path(__file__).parents[1] / "docs"
 _CLASSES = [
     name
     for name, value in vars(errors).items()
@@ -19,12 +17,17 @@ _CLASSES = [
 
 
 @pytest.mark.parametrize("name", _CLASSES)
-def test_a_class_has_a_section_and_points_to_it(name: str) -> None:
-    assert _SECTIONS[name].strip()
-    last = inspect.getdoc(getattr(errors, name)).splitlines()[-1]
-    assert last == f"See docs/troubleshooting.md#{name.lower()}."
+def test_a_class_explains_itself_and_cites_existing_sections(name: str) -> None:
+    error = getattr(errors, name)
+    assert issubclass(error, errors.SyncDistError)
+    explanation = " ".join(error.__doc__.partition("\n\n")[2].split())
+    assert explanation
+    for section, page in re.findall(r'(?:"([^"]+)" in )?docs/(\w+\.md)', explanation):
+        headings = re.findall(r"^#+ (.*)", (_DOCS / page).read_text(), re.MULTILINE)
+        assert headings and (not section or section in headings)
 
 
-def test_the_page_explains_nothing_else() -> None:
-    assert sorted(_SECTIONS) == sorted(_CLASSES)
-    assert all(issubclass(getattr(errors, name), errors.SyncDistError) for name in _CLASSES)
+def test_the_reference_shows_all_classes() -> None:
+    section = (_DOCS / "api.md").read_text().split("\n## Exceptions\n")[1].partition("\n## ")[0]
+    entries = re.findall(r"^::: tf_syncdist\.errors\.?(\w*)", section, re.MULTILINE)
+    assert entries == [""] or sorted(entries) == sorted(_CLASSES)

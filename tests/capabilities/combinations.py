@@ -25,7 +25,8 @@ class Effect(enum.Enum):
     RAISES = "raises"
 
 
-# The columns. XLA is chosen in `compile`, so it does not limit the capabilities of the strategy.
+# The columns. "default" is for one host; several hosts defer updates, as `propagation` does.
+# XLA is chosen in `compile`, so it does not limit the capabilities of the strategy.
 XLA = "`jit_compile`"
 OPTIONS = {
     "default": StepOptions(),

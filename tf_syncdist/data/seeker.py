@@ -1,4 +1,9 @@
-"""Opens a worker's training input at a position, or starts a new pass if that takes too long."""
+"""Opens a worker's training input at a position, or starts a new pass if that takes too long.
+
+After the time limit, a resumed job starts a new pass on all workers. A rejoining worker reads a
+pass of its own, until all workers of a `fit` start a new one after the epoch. Seeded augmentation
+is repeated for the skipped examples only if that is fast; otherwise it draws other numbers.
+"""
 
 import dataclasses
 import enum

@@ -8,6 +8,38 @@ TensorFlow; a single worker gets those of `resources.py` with its strategy.
 Two other changes are not functions: `Model.stop_training` becomes a descriptor (see
 `StopTraining`), and `warnings.showwarning` is wrapped (see `common_warnings.py`). Replacements that
 last only while a step is traced are made with `replacing.replaced_here`.
+
+The lists below have all effects of the package on a process; a test compares them with a real job.
+
+Permanent:
+* `patches.py`, `Model.stop_training`: see above.
+* `logging.getLogger("tf_syncdist")`: it has a handler and does not propagate, so that each message
+  appears once.
+* `random`, `numpy.random`, `sys.meta_path`: workers share these seeds and those of TensorFlow and
+  torch; a finder seeds modules that are imported later.
+* `GRPC_ENABLE_FORK_SUPPORT`: 0 unless it is set, because gRPC would log at every fork.
+* `os.register_at_fork`: a child drops the worker's signal handlers and its link to the aggregator.
+* `atexit`: handlers leave the job, show held warnings and end input threads.
+* `TF_SYNCDIST_PARENT_WORKER`: a child that imports the script again does not join the job.
+* `TF_NUM_INTRAOP_THREADS`, `tf.config.threading`, thread spinning, visible GPUs and their memory
+  growth: workers share a machine. The script's own settings take precedence.
+* `strategy.cluster_resolver.task_type`: a subclass of `str`, which warns of a missing chief task.
+* `warnings.showwarning`: Keras' warnings appear once per job.
+* `logging.getLogger("absl")`: a filter hides the notice that the input was made deterministic.
+* `mallopt`: glibc keeps up to 1 GiB of freed memory, so that message buffers are reused.
+* `threading._register_atexit`: backups are deleted or set aside when the script ends.
+* `sys.monitoring`: from Python 3.12, a tool ID shows whether the script reaches its end.
+
+Until the strategy is closed:
+* `SIGINT`, `SIGTERM`, `SIGHUP`, `signal.set_wakeup_fd`: unless the script has its own handler, a
+  signal interrupts a blocked step or saves a checkpoint.
+
+Temporary:
+* `sys.settrace`, `os._exit`: after such a signal, its exception is raised in the script's code, and
+  the process ends after 3 s.
+* `py_dataset_adapter.get_pool_class`, `DataLoader.__iter__`: while training with backups, the
+  input's processes survive SIGTERM.
+* The garbage collector: it is off while a failure of Python 3.11's parser is retried.
 """
 
 import functools

@@ -5,6 +5,9 @@ as the one that clips, would see one replica's gradients. For such an optimizer,
 comes first, and all of `apply` then runs as it does in one process.
 
 An override of `apply` itself is a part of the step, which the loss analysis corrects.
+
+With such an early hook, gradient accumulation communicates in every step, and `partial=True`
+raises.
 """
 
 import contextlib

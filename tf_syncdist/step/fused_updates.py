@@ -3,6 +3,8 @@
 Every worker updates all weights, however small its part of the batch is. TensorFlow's fused kernels
 round differently from Keras' formulas, but identically on all workers, which a compiler would not
 guarantee across machines.
+
+Adam's kernel computes `1 - beta_2` in float32, which changes that factor by 1.3e-5 at the default.
 """
 
 import functools

@@ -1,4 +1,8 @@
-"""Fingerprints of batches, by which the aggregator finds workers that read different data."""
+"""Fingerprints of batches, by which the aggregator finds workers that read different data.
+
+A divided pipeline is compared by its raw examples, so different directory names can cause a false
+warning. Randomly augmented tensors are ignored.
+"""
 
 import collections
 import functools

@@ -3,6 +3,11 @@
 The order of a pass is a function of three things: the state of the pipeline on a reference worker
 when the `fit` began, the job's common seed, and the number of the pass. It depends neither on what
 a worker has read before or meanwhile, nor on its number of cores.
+
+Workers can still disagree, with a warning, if a `cache` was filled before training from unseeded
+random numbers, from a default `interleave` on hosts with different core counts, or by one worker
+alone. So they can if one worker alone advances a random `filter` or an in-place shuffle, or if
+several input threads draw from one global Python generator.
 """
 
 import dataclasses

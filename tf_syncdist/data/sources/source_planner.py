@@ -9,6 +9,9 @@ same examples as applying it to the whole:
 3. `take`, `skip`, `shard`, `zip` and an inner `batch` depend on positions. The first three move
    ahead of the cut, with any `shuffle` or `repeat` before them, so a split keeps its examples.
 4. The search stops at every other node.
+
+The parts may need more steps than the whole. Unequal parts and buckets add some, and up to N - 1
+are added by `drop_remainder`, a `shuffle` of batches, or a division by batches.
 """
 
 import dataclasses
