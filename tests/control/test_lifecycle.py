@@ -123,7 +123,7 @@ def test_a_recovered_coordinator_serves_in_a_term_that_no_worker_has_accepted() 
 
 @pytest.mark.parametrize("machine", [lifecycle, link_state], ids=["shard", "link"])
 def test_the_documentation_has_the_transition_table(machine: object) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "architecture.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "failover.md").read_text()
     for event, (sources, target) in machine.TRANSITIONS.items():
         names = ", ".join(source.name for source in sources)
         assert f"| `{event.name}` | {names} | {target.name} |" in page

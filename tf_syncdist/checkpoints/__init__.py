@@ -1,1 +1,1 @@
-"""Checkpoints from which a preempted job resumes; `checkpointer.py` ties the parts together."""
+"""Saves and restores progress: checkpoints, results of `fit` calls, and saved models."""

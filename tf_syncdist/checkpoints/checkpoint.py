@@ -1,4 +1,9 @@
-"""The contents of a checkpoint, and its file formats."""
+"""The contents of a checkpoint, and its file formats.
+
+A file is an .npz archive with a JSON index. Format 4 is written, and all are read. Format 3 records
+only the model's settings and a sample of the data. Formats 1 and 2 do not record their `fit` call,
+so the first call that names their directory resumes them.
+"""
 
 import dataclasses
 import io

@@ -2,6 +2,9 @@
 
 The launcher runs this module on each host; see `cluster/result_list.py`. The workers also
 call `clean_up` as they exit.
+
+The launcher's cleanup is a new process, so it lacks a storage client that the script has configured
+in Python. Such results stay set aside if the script ends with `sys.exit`.
 """
 
 import contextlib

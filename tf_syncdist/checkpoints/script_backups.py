@@ -1,4 +1,8 @@
-"""Keeps the backups of completed `fit` calls within their disk budget, until the script ends."""
+"""Keeps the backups of completed `fit` calls within their disk budget, until the script ends.
+
+Beyond the budget, the oldest backups are deleted, first those that are set aside, but never the
+latest result.
+"""
 
 import collections
 import dataclasses

@@ -2,7 +2,10 @@
 
 Shards have no connections to each other. If every worker sent every shard a separate end-of-step
 report, control messages would be as numerous as the gradient slices.
-See "Messages of a round" in docs/architecture.md.
+
+So only the coordinator gets every `StepFinished` at once. Other shards get it from the delegates
+and late workers; the rest send it with their next gradients, or before any longer wait. Likewise,
+`StepOver` normally goes only to the workers that have not contributed.
 """
 
 from collections.abc import Collection, Sequence

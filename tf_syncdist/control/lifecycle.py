@@ -1,6 +1,6 @@
 """The life cycle of a shard on one service: its phase, its term, and when it steps down.
 
-`ShardLifecycle` takes events and returns actions. docs/architecture.md lists the transitions.
+`ShardLifecycle` takes events and returns actions. docs/failover.md lists the transitions.
 """
 
 import enum

@@ -1,6 +1,6 @@
 """A worker's link to one shard: its state, and its term, which selects the standby to connect to.
 
-docs/architecture.md lists the transitions.
+docs/failover.md lists the transitions.
 """
 
 import enum

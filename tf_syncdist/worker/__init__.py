@@ -1,1 +1,1 @@
-"""A worker as a member of its job: joining, epochs, stopping."""
+"""A worker's part in a job: membership, the life cycle of `fit`, failures and combined metrics."""

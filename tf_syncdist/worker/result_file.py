@@ -1,4 +1,8 @@
-"""Keeps the results of a worker's `fit` calls on its disk, for peers that arrive later."""
+"""Keeps the results of a worker's `fit` calls on its disk, for peers that arrive later.
+
+A job that has no restarts and is not elastic keeps a result only if a worker is late for it. Under
+a scheduler that restarts no worker, `TF_SYNCDIST_RESTARTS_LEFT=0` saves that disk space.
+"""
 
 import contextlib
 import os

@@ -7,6 +7,9 @@ service asks one of them for the sum. That worker also receives the result and f
 shared memory.
 
 After any failure, the aggregator falls back to exchanging data with each worker directly.
+
+It applies only to large dense slices in fully synchronous rounds, without priorities, 16-bit
+compression or `deterministic=True`. Its segments take up to twice the size of the gradients.
 """
 
 import collections

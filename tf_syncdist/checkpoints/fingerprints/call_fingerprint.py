@@ -1,4 +1,9 @@
-"""Computes the `RunFingerprint` of a `fit` call or a custom loop."""
+"""Computes the `RunFingerprint` of a `fit` call or a custom loop.
+
+It covers the project's code and arguments, the data, the model and optimizer, callbacks that can
+change training, the Python values that these name, seeds, initial weights and earlier calls. "After
+an edit" in docs/checkpoints.md lists what it misses.
+"""
 
 import contextlib
 import functools

@@ -32,7 +32,7 @@ _LEAVING_SECONDS, _MOST_LEAVING_SECONDS = 0.002, 10.0
 class ExcludedShards(SessionPart):
     """Reports slow and vacant hosts to the coordinator, and routes gradients around idle shards.
 
-    See "Lifetimes" in docs/architecture.md.
+    See "Lifetimes" in docs/failover.md.
     """
 
     def __init__(self, link: Link) -> None:
