@@ -10,6 +10,14 @@ a job wrote with `record_trace`. A cutoff (straggler policy) decides when a step
 backup:4 does not wait for the 4 slowest workers. For each cutoff, the output shows the throughput,
 its ratio to the best possible cutoff (oracle), and how often workers were late.
 
+A policy can beat the oracle, which considers one step at a time, and also the ideal, whose steps
+all take the mean time. Network time, update time and failures are ignored, and a host that pauses
+is never excluded from aggregation; add --dedicated_aggregators for that case.
+
+Record a trace without a cutoff. Otherwise the times of late workers must be sampled, which
+underestimates a worker that is always late. A trace has the last 100,000 steps at most. It omits
+the time between steps, as in callbacks and validation, so a real job may gain less.
+
 --strategies compares synchronous and asynchronous strategies instead. --model compares FIFO and
 priority-based gradient communication over a range of bandwidths.
 """
@@ -28,9 +36,12 @@ flags.DEFINE_string(
     "law",
     None,
     f"Distribution of step times: {', '.join(laws.NAMES)}, or trace. A value may follow, such as "
-    "lognormal:0.3 or regime_switching:2.5. Default: trace if there is one, else chen2016.",
+    "lognormal:0.3 or regime_switching:2.5. Default: trace if there is one, else chen2016. "
+    "benchmarks/cutoffs/README.md defines them.",
 )
-flags.DEFINE_integer("nodes", None, "Number of nodes, for --law=regime_switching.", lower_bound=1)
+flags.DEFINE_integer(
+    "nodes", None, "Number of nodes, for --law=regime_switching. Default: 4.", lower_bound=1
+)
 flags.DEFINE_string("trace", None, "A file with recorded step times.")
 flags.DEFINE_list(
     "cutoff",

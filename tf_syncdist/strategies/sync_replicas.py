@@ -92,7 +92,8 @@ class SyncReplicasStrategy(KerasStrategy):
 
     All arguments are optional. They are listed in four groups: stragglers and fault tolerance
     (starting at `backup_workers`), communication (`transport`), security (`insecure`) and
-    monitoring (`print_report`).
+    monitoring (`print_report`). docs/options.md has settings for common situations, and shows which
+    options work together.
 
     Args:
         backup_workers: Number of stragglers that a step does not wait for. Each update uses the
@@ -106,7 +107,8 @@ class SyncReplicasStrategy(KerasStrategy):
             machines of unequal speed or memory. `[2, 1]` gives worker 0 two thirds. "auto" follows
             the speeds that it measures in each epoch, gives a lost worker's share to the others
             in the next epoch, and logs its list. The update remains that of one process.
-            See docs/cutoffs.md. Default: equal parts.
+            A list also divides validation, and a single process ignores it. See docs/cutoffs.md.
+            Default: equal parts.
         partial: Whether a straggler contributes the microbatches that it has finished. Use it if
             some batches take longer than others, such as long sequences. Requires an optimizer with
             `gradient_accumulation_steps`. Default: `False`.
@@ -195,7 +197,8 @@ class SyncReplicasStrategy(KerasStrategy):
             gradients. With "trace.json", worker 1 writes "trace.worker-1.json". Default: `None`.
         record_trace: Path of a file in which the service records the step times of all workers.
             Pass the file to `python -m tf_syncdist.simulate` to compare values of `backup_workers`
-            and `cutoff`. Default: `None`.
+            and `cutoff`. While it records, the first aggregator stays on its host even if that is
+            slow. After a restart, it writes "trace.1.npz" instead of "trace.npz". Default: `None`.
         limit_gbps: Bandwidth limit per direction in Gbit/s, to emulate a slow network. On a single
             machine, also pass `transport="tcp"`, because shared memory is not throttled. Assign to
             `strategy.limit_gbps` to change the limit during training. Default: `None`.

@@ -1,4 +1,9 @@
-"""Implements `worker_shares="auto"`: the shares follow the workers' speeds and their presence."""
+"""Implements `worker_shares="auto"`: the shares follow the workers' speeds and their presence.
+
+The first `fit` starts with equal parts, a later one with the speeds of the previous call, and a
+resumed one with the shares of its checkpoint. If all workers with a share are lost, the steps have
+no examples until the shares can change.
+"""
 
 import dataclasses
 from collections.abc import Callable, Sequence
