@@ -5,7 +5,7 @@
     python -m benchmarks.papers --quick
 
 --quick skips the six slowest; the rest takes a minute or two. `python -m benchmarks.fill
---rows=papers.json docs/papers.md benchmarks/papers/README.md` writes the tables of those pages.
+--rows=papers.json benchmarks/papers/README.md` writes the tables of that page.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ class Experiment(NamedTuple):
         name: The paper's name and an ID, such as "chen f1".
         text: The claim as the paper makes it, or the property that is checked.
         measure: Runs the experiment.
-        expected: The verdict that docs/papers.md reports.
+        expected: The verdict that benchmarks/papers/README.md reports.
         note: Limits of the comparison with the paper.
         is_quick: Whether it takes seconds and starts no processes, so that the tests run it.
     """

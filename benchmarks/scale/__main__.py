@@ -9,6 +9,13 @@
 * cpu: the CPU time of a worker and an aggregator for each step, and when they are idle.
 * simulated: the simulator of tests/simulated. Reports the probes, heartbeats and bytes of job state
   during the start and during a failover.
+
+One machine cannot run a large job, so `cpu` runs two parts of it on loopback, with the slices of
+the whole job: all workers with two shards, and all shards with four workers. One worker in 25, and
+at least one, is a backup worker. It reports the mean of five steps in large buckets, less the idle
+cost. Its shards have no standbys, so heartbeats have the rate of a job of 19 to 150 hosts. A step
+cannot be shorter than the largest reported time. Without overlap, it adds about twice that time to
+the computation.
 """
 
 from __future__ import annotations

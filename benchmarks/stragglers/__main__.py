@@ -18,8 +18,17 @@ always share one host.
 In `pauses` and `healthy`, four hosts with a limited link train an MLP instead, whose layers sleep
 in both passes. `healthy` has no delays, and compares step times.
 
-`throttled_host` and `pausing_hosts` suspend whole hosts, and measure throughput instead.
-benchmarks/README.md has the methods.
+`slow_link` compares low-rank compression of rank 8 with the default and with one worker, on a link
+of 150 Mb/s. The learning rate is tuned for none of them, and final accuracies are not compared.
+
+`throttled_host` and `pausing_hosts` need root, but no data set. They suspend all processes of a
+host, including its aggregator, for 0.4 s: one host after every 0.1 s, or all four independently,
+about every 2 s. For a seed, all systems get the same pauses. The system `ps` has a backup worker,
+and a `ps` task on a fifth host that never pauses. The result is the time per global batch of
+examples that reach an update, not convergence. A job first runs for 3 s without pauses, and gets
+15 s to exclude a throttled aggregator.
+
+benchmarks/README.md has the methods of the published scenarios.
 """
 
 import importlib.util

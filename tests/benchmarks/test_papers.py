@@ -1,4 +1,4 @@
-"""The experiments of benchmarks.papers reach the verdicts that docs/papers.md reports."""
+"""The experiments of benchmarks.papers reach the verdicts that its README.md reports."""
 
 from pathlib import Path
 
@@ -10,11 +10,11 @@ from benchmarks.papers.__main__ import EXPERIMENTS, PAPERS  # isort: skip
 from benchmarks.papers.claims import Experiment, Verdict  # isort: skip
 
 PAGE = Path(__file__).parents[2] / "docs" / "papers.md"
-CHECKS_PAGE = Path(__file__).parents[2] / "benchmarks" / "papers" / "README.md"
+RESULTS_PAGE = Path(__file__).parents[2] / "benchmarks" / "papers" / "README.md"
 
 
-def _table(name: str, page: Path = PAGE) -> dict[str, list[str]]:
-    table = page.read_text().split(f"<!-- table: {name} -->\n")[1].split("<!--")[0]
+def _table(name: str) -> dict[str, list[str]]:
+    table = RESULTS_PAGE.read_text().split(f"<!-- table: {name} -->\n")[1].split("<!--")[0]
     rows = [line[2:-2].split(" | ") for line in table.splitlines()[2:]]
     return {row[1]: [row[0], *row[2:]] for row in rows}
 
@@ -46,7 +46,7 @@ def test_the_verdict_follows_the_measurement(
 
 
 def test_the_page_lists_claims_and_checks_separately() -> None:
-    claims, checks = _table("papers"), _table("paper_checks", CHECKS_PAGE)
+    claims, checks = _table("papers"), _table("paper_checks")
     for experiment in EXPERIMENTS:
         name, figure, verdict, *note = (checks if experiment.is_check else claims)[experiment.text]
         paper = experiment.name.split()[0].capitalize()

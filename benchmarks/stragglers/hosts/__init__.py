@@ -1,1 +1,1 @@
-"""The scenarios in which whole hosts pause. benchmarks/README.md has the method."""
+"""The scenarios in which whole hosts pause. ../__main__.py has the method."""
