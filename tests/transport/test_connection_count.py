@@ -8,7 +8,6 @@ from tf_syncdist.transport.wire.connection_count import (
     TcpState,
     allowed_connections,
     disproves_pacing,
-    stripes_by_default,
     wanted_connections,
 )
 
@@ -68,6 +67,14 @@ def test_only_bytes_that_leave_faster_than_the_pacing_rate_disprove_pacing() -> 
     assert not disproves_pacing(state, state, MIN_CHUNK_BYTES, 0.0)
 
 
-def test_only_two_distant_workers_stripe_by_default():
-    cases = [(True, 2), (False, 2), (True, 3)]
-    assert [stripes_by_default(*case) for case in cases] == [True, False, False]
+def test_on_a_shared_link_a_buffer_must_be_a_lasting_limit() -> None:
+    def wanted(*states: TcpState) -> int:
+        return wanted_connections(states, BUFFER, shares_link=True)
+
+    rarely = FULL_BUFFER._replace(busy_seconds=10.0, buffer_limited_seconds=1.9)
+    early = FULL_BUFFER._replace(busy_seconds=0.5, buffer_limited_seconds=0.3)
+    assert wanted(rarely) == wanted(early) == 1
+    assert wanted(rarely._replace(buffer_limited_seconds=3.1)) == 4
+    assert wanted(LOSSY) == wanted(SLOW_RECEIVER) == 4
+    # Several connections never fill their buffers, so the kernel measures no such time.
+    assert wanted(*[FULL_BUFFER] * 4) == 6

@@ -20,7 +20,6 @@ from tf_syncdist.transport.connection.further_connections import (
 )
 from tf_syncdist.transport.connection.socket_reader import SocketReader
 from tf_syncdist.transport.wire import messages
-from tf_syncdist.transport.wire.connection_count import stripes_by_default
 from tf_syncdist.transport.wire.message_socket import (
     DIRECTIONS,
     SMALL_BYTES,
@@ -371,7 +370,7 @@ class Connection:
             return
         sockets: _Sockets = made[0], made[1]
         fixed = self._fixed_connections
-        is_striped = fixed > 1 if fixed else stripes_by_default(is_far, self._config.num_workers)
+        is_striped = fixed > 1 if fixed else is_far
         if is_striped:
             further = FurtherConnections(host, offer, tls, self._config, fixed, self._warn_once)
             sockets = further.stripe(*made)

@@ -4,6 +4,7 @@ A connection sends at most one window per round trip. More connections help only
 not the path, limits the rate. A full path shows itself by a queue, which lengthens the round trip.
 """
 
+import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -19,8 +20,11 @@ _CHUNKS_PER_WINDOW = 4
 _FAR_SECONDS = 0.002
 # Packets are queueing if the round-trip time exceeds its minimum by this factor.
 _QUEUEING = 1.25
-# A receiver's window starts small, so it counts as a limit only after this many round trips.
+# Buffers start small, so they count as a lasting limit only after this many round trips.
 _RAMP_ROUND_TRIPS = 20
+# A send buffer is a lasting limit if it is full for this fraction of the time. The last round trip
+# of each transfer never counts as limited.
+_BUFFER_LIMITED_FRACTION = 0.25
 # Even with pacing, this much can leave at once.
 _PACED_BURST_BYTES = 2**17
 # New connections need several round trips to reach their rate, so the first increase is large.
@@ -36,6 +40,7 @@ class TcpState(NamedTuple):
         has_backed_off: Whether packet loss has ended the window's exponential growth.
         busy_seconds: For how long the connection has had data to deliver.
         receiver_limited_seconds: The part of that time in which the receiver's window was full.
+        buffer_limited_seconds: The part of that time in which the send buffer was full.
     """
 
     rtt_seconds: float = 0.0
@@ -49,6 +54,7 @@ class TcpState(NamedTuple):
     has_backed_off: bool = False
     busy_seconds: float = 0.0
     receiver_limited_seconds: float = 0.0
+    buffer_limited_seconds: float = 0.0
 
     @property
     def is_far(self) -> bool:
@@ -67,13 +73,20 @@ class TcpState(NamedTuple):
             min(room, self.window_bytes // _CHUNKS_PER_WINDOW, MAX_CHUNK_BYTES), MIN_CHUNK_BYTES
         )
 
+    @property
+    def _observed_seconds(self) -> float:
+        return max(self.busy_seconds, _RAMP_ROUND_TRIPS * self.min_rtt_seconds)
+
+    @property
+    def is_often_buffer_limited(self) -> bool:
+        return self.buffer_limited_seconds > _BUFFER_LIMITED_FRACTION * self._observed_seconds
+
     def is_window_limited(self, max_buffer_bytes: int) -> bool:
         """Whether a buffer or packet loss keeps the connection below the rate of its path."""
         if not self.is_far or self.rtt_seconds > _QUEUEING * self.min_rtt_seconds:
             return False
         is_buffer_full = 2 * self.in_flight_bytes > max_buffer_bytes
-        ramp_seconds = _RAMP_ROUND_TRIPS * self.min_rtt_seconds
-        is_receiver_full = 2 * self.receiver_limited_seconds > max(self.busy_seconds, ramp_seconds)
+        is_receiver_full = 2 * self.receiver_limited_seconds > self._observed_seconds
         is_lossy = self.has_backed_off and self.in_flight_bytes >= self.window_bytes
         return is_buffer_full or is_receiver_full or is_lossy
 
@@ -88,19 +101,20 @@ def disproves_pacing(before: TcpState, after: TcpState, nbytes: int, seconds: fl
     return sent_bytes > _PACED_BURST_BYTES + 1.5 * rate * seconds
 
 
-def stripes_by_default(is_far: bool, num_workers: int) -> bool:
-    """Returns whether a stream may get more connections although the user has set no number.
-
-    In a larger job, several streams share each host's link, and more connections can slow it down.
-    """
-    return is_far and num_workers <= 2
-
-
-def wanted_connections(states: Sequence[TcpState], max_buffer_bytes: int) -> int:
+def wanted_connections(
+    states: Sequence[TcpState], max_buffer_bytes: int, shares_link: bool = False
+) -> int:
     """Returns how many connections a sender needs, given those that it has; never fewer.
 
-    `max_buffer_bytes` is the size up to which the kernel grows a send buffer.
+    Args:
+        states: One for each connection.
+        max_buffer_bytes: The size up to which the kernel grows a send buffer.
+        shares_link: Whether the host also sends to other hosts. Those streams fill the link
+            together although each buffer is full now and then. More connections would then only
+            spread the bytes over more windows, which Linux shrinks between two steps.
     """
+    if shares_link and len(states) == 1 and not states[0].is_often_buffer_limited:
+        max_buffer_bytes = sys.maxsize
     if 2 * sum(state.is_window_limited(max_buffer_bytes) for state in states) <= len(states):
         return len(states)
     return min(max(_FIRST_INCREASE, 3 * len(states) // 2), MAX_CONNECTIONS)

@@ -8,6 +8,7 @@ from tf_syncdist.transport.wire import tcp_info
 from tf_syncdist.transport.wire.connection_count import (
     MAX_CHUNK_BYTES,
     MIN_CHUNK_BYTES,
+    TcpState,
     disproves_pacing,
     wanted_connections,
 )
@@ -45,12 +46,14 @@ class StripedSender(StripedSocket):
         self._turns = [first]
         self._may_be_paced, self._first_probes = True, _FIRST_PROBES
         self._max_buffer_bytes = tcp_info.max_buffer_bytes()
+        self._shares_link = False
         # What `send_now` has left: a connection with the rest of a chunk, and then further bytes.
         self._unfinished: MessageSocket | None = None
         self._left = b""
 
     def share_link(self, connections: int) -> None:
-        """Does nothing: the kernel sizes the windows of a long link; see `send_window.py`."""
+        """Records how many streams share the link. On a long one, the kernel sizes the windows."""
+        self._shares_link = connections > 1
 
     def limit_unsent(self) -> None:
         """See `MessageSocket.limit_unsent`. With several connections, there always is a limit."""
@@ -97,7 +100,7 @@ class StripedSender(StripedSocket):
         """Returns the connection for the next chunk, if one is writable, and the chunk's size."""
         if len(self._turns) == 1:
             if is_large:
-                self._want(wanted_connections([self._turns[0].measure()], self._max_buffer_bytes))
+                self._reconsider([self._turns[0].measure()])
             return self._turns[0], MAX_CHUNK_BYTES
         # The receiver sends nothing, so a readable connection has ended.
         ready = self._poll(self._turns, select.POLLOUT | select.POLLIN, seconds)
@@ -116,9 +119,12 @@ class StripedSender(StripedSocket):
             self._poll(draining, select.POLLOUT, min(seconds, _DRAIN_SECONDS))
             return None, 0
         if len(states) >= self._wanted:
-            self._want(wanted_connections(states, self._max_buffer_bytes))
+            self._reconsider(states)
         # All windows are full. A small chunk that waits makes the kernel enlarge its window.
         return next(iter(ready)), MIN_CHUNK_BYTES
+
+    def _reconsider(self, states: list[TcpState]) -> None:
+        self._want(wanted_connections(states, self._max_buffer_bytes, self._shares_link))
 
     def _write(self, connected: MessageSocket, chunk: list[memoryview], nbytes: int) -> None:
         """Writes a chunk, and waits until it has left, unless the connections may be paced.

@@ -8,7 +8,7 @@ import struct
 from tf_syncdist.transport.wire.connection_count import TcpState
 
 # Fields of Linux's `struct tcp_info`, in the order in which `measure` unpacks them.
-_INFO = struct.Struct("=8xI4xI4xI16xI20xI4xII16xIQ32xII16xQQ44xI")
+_INFO = struct.Struct("=8xI4xI4xI16xI20xI4xII16xIQ32xII16xQQQ36xI")
 _MICROSECOND = 1e-6
 _INITIAL_WINDOW_PACKETS = 10
 _DEFAULT_MAX_BUFFER_BYTES = 4 * 2**20
@@ -26,7 +26,7 @@ def measure(connected: socket.socket) -> TcpState:
     info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
     fields = _INFO.unpack(info.ljust(_INFO.size, b"\0"))
     timeout, mss, unacked, idle_ms, rtt, threshold, window, retransmitted = fields[:8]
-    pacing_rate, unsent, min_rtt, busy, limited, receiver_window = fields[8:]
+    pacing_rate, unsent, min_rtt, busy, limited, buffer_limited, receiver_window = fields[8:]
     if not unacked and 1000 * idle_ms > timeout:
         # Linux shrinks the window of an idle connection, but only at the next write.
         window = min(window, _INITIAL_WINDOW_PACKETS)
@@ -43,4 +43,5 @@ def measure(connected: socket.socket) -> TcpState:
         has_backed_off=retransmitted > 0 and window >= threshold,
         busy_seconds=busy * _MICROSECOND,
         receiver_limited_seconds=limited * _MICROSECOND,
+        buffer_limited_seconds=buffer_limited * _MICROSECOND,
     )
