@@ -50,6 +50,11 @@ def test_all_streams_of_a_process_fit_into_its_limit() -> None:
         assert 0 <= further * max(workers, shards) <= MAX_FURTHER_CONNECTIONS
 
 
+def test_only_a_large_window_on_a_long_path_is_kept_open() -> None:
+    states = IDLE, IDLE._replace(min_rtt_seconds=0.001), IDLE._replace(window_bytes=90_000)
+    assert [state.has_large_window for state in states] == [True, False, False]
+
+
 def test_a_chunk_fits_into_every_window() -> None:
     assert IDLE.chunk_bytes == MIB // 2
     assert IDLE._replace(in_flight_bytes=MIB, unsent_bytes=3 * MIB // 4).chunk_bytes == MIB // 4

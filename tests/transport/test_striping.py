@@ -24,14 +24,14 @@ from tf_syncdist.transport.connection.bandwidth_limit import Limiter
 from tf_syncdist.transport.connection.connection import Connection, SliceMessage
 from tf_syncdist.transport.connection.further_connections import VARIABLE, fixed_connections
 from tf_syncdist.transport.session.session import Session, SessionConfig
-from tf_syncdist.transport.wire import message_socket, messages
+from tf_syncdist.transport.wire import connection_count, message_socket, messages, window_keeper
 from tf_syncdist.transport.wire.connection_count import MAX_CONNECTIONS, MAX_FURTHER_CONNECTIONS
 from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials
 from tf_syncdist.transport.wire.message_socket import KEY_BYTES, MessageSocket
 from tf_syncdist.transport.wire.socket_port import STRANGER
 from tf_syncdist.transport.wire.striped_receiver import StripedReceiver
 from tf_syncdist.transport.wire.striped_sender import StripedSender
-from tf_syncdist.transport.wire.striped_socket import HEADER
+from tf_syncdist.transport.wire.striped_socket import FILLER, HEADER
 
 from ..hosts import Hosts, why_not
 from .conftest import Service, Worker
@@ -89,6 +89,42 @@ def test_messages_arrive_in_order_while_connections_are_added(credentials: Crede
         assert len(stream.sender) == len(stream.receiver) == 4
 
 
+@pytest.mark.parametrize("credentials", [NO_CREDENTIALS, TLS], ids=["plain", "tls"])
+def test_fillers_keep_connections_busy_for_a_limited_time(
+    credentials: Credentials, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_count, "_FAR_SECONDS", 0.0)
+    monkeypatch.setattr(connection_count, "_LARGE_WINDOW_BYTES", 0)
+    frame = messages.encode(PART, bytes(range(256)) * 2**12)
+    with Stream(3, credentials) as stream:
+
+        def transfer() -> None:
+            _, received = Service.together(
+                lambda: stream.sender.send(frame), stream.receiver.receive
+            )
+            assert bytes(received) == frame
+
+        for _ in range(2):
+            transfer()
+            Service.until(lambda: all(one.wait(0) for one in stream.receiver._connections))
+            assert not stream.receiver.wait(0)
+        monkeypatch.setattr(window_keeper, "_MAX_PAUSE_SECONDS", 0.0)
+        transfer()
+        Service.until(lambda: not stream.sender._keeper._thread.is_alive())
+        stream.sender.end()
+        assert stream.receiver.receive() is None
+
+
+def test_a_chunk_that_arrives_together_with_fillers_is_received() -> None:
+    frame = messages.encode(PART, b"x")
+    with Stream(2) as stream:
+        chunks = (HEADER.pack(number, len(frame), 0) + frame + FILLER for number in range(2))
+        stream.sender._connections[1].send(2 * FILLER + b"".join(chunks))
+        for _ in range(2):
+            assert stream.receiver.wait(30) and bytes(stream.receiver.receive()) == frame
+        assert not stream.receiver.wait(0)
+
+
 def test_what_full_connections_do_not_take_is_sent_later() -> None:
     frames = (messages.encode(PART, bytes([n % 256]) * 100_000) for n in itertools.count())
     with Stream(3, TLS) as stream:
@@ -108,7 +144,7 @@ def test_what_full_connections_do_not_take_is_sent_later() -> None:
     [
         ([HEADER.pack(1, 1, 0) + b"x", b""], ConnectionResetError),
         ([HEADER.pack(1, 1, 0) + b"x"] * 2, messages.WireError),
-        ([HEADER.pack(0, 0, 0), b""], messages.WireError),
+        ([HEADER.pack(1, 0, 0), b""], messages.WireError),
         ([HEADER.pack(0, 100, 0) + b"x", b""], ConnectionResetError),
     ],
     ids=["missing", "repeated", "empty", "truncated"],

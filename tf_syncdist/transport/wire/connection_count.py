@@ -27,6 +27,8 @@ _RAMP_ROUND_TRIPS = 20
 _BUFFER_LIMITED_FRACTION = 0.25
 # Even with pacing, this much can leave at once.
 _PACED_BURST_BYTES = 2**17
+# A smaller window opens again too quickly to be worth the CPU time of keeping it open.
+_LARGE_WINDOW_BYTES = 2**18
 # New connections need several round trips to reach their rate, so the first increase is large.
 _FIRST_INCREASE = 4
 
@@ -60,6 +62,11 @@ class TcpState(NamedTuple):
     def is_far(self) -> bool:
         """Whether the round trip is long enough for a window to limit the rate."""
         return self.min_rtt_seconds >= _FAR_SECONDS
+
+    @property
+    def has_large_window(self) -> bool:
+        """Whether the window should be kept open between steps; see `window_keeper.py`."""
+        return self.is_far and self.window_bytes >= _LARGE_WINDOW_BYTES
 
     @property
     def chunk_bytes(self) -> int:
@@ -111,7 +118,7 @@ def wanted_connections(
         max_buffer_bytes: The size up to which the kernel grows a send buffer.
         shares_link: Whether the host also sends to other hosts. Those streams fill the link
             together although each buffer is full now and then. More connections would then only
-            spread the bytes over more windows, which Linux shrinks between two steps.
+            cost CPU time.
     """
     if shares_link and len(states) == 1 and not states[0].is_often_buffer_limited:
         max_buffer_bytes = sys.maxsize

@@ -10,7 +10,13 @@ from tf_syncdist.transport.wire import message_socket
 from tf_syncdist.transport.wire.frame_reader import FrameReader
 from tf_syncdist.transport.wire.message_socket import MessageSocket
 from tf_syncdist.transport.wire.messages import WireError
-from tf_syncdist.transport.wire.striped_socket import HEADER, POLL_SECONDS, StripedSocket, prefix
+from tf_syncdist.transport.wire.striped_socket import (
+    FILLER,
+    HEADER,
+    POLL_SECONDS,
+    StripedSocket,
+    prefix,
+)
 
 # How much is read together with the header of a frame; a payload's part of it is copied.
 _READ_AHEAD_BYTES = 2**14
@@ -96,11 +102,16 @@ class StripedReceiver(StripedSocket, FrameReader):
     def _read_header(self, connected: MessageSocket) -> None:
         try:
             header = connected.read(HEADER.size)
+            # Polling would not notice the bytes that have been read together with a filler.
+            while header == FILLER and connected.has_buffered:
+                header = connected.read(HEADER.size)
         except OSError as error:
             # The chunks that have arrived in order are still delivered.
             header, self._error = None, error
         if header is None:
             self._ended.add(connected)
+            return
+        if header == FILLER:
             return
         number, nbytes, wanted = HEADER.unpack(header)
         if number < self._number or number in self._arrived or not nbytes:

@@ -1,8 +1,9 @@
 """The sending end of a striped stream; see `striped_socket.py`."""
 
 import select
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from tf_syncdist.transport.wire import tcp_info
 from tf_syncdist.transport.wire.connection_count import (
@@ -15,7 +16,14 @@ from tf_syncdist.transport.wire.connection_count import (
 from tf_syncdist.transport.wire.frame_reader import skip
 from tf_syncdist.transport.wire.message_socket import MessageSocket, buffers_of
 from tf_syncdist.transport.wire.messages import Sent
-from tf_syncdist.transport.wire.striped_socket import HEADER, POLL_SECONDS, StripedSocket, prefix
+from tf_syncdist.transport.wire.striped_socket import (
+    FILLER,
+    HEADER,
+    POLL_SECONDS,
+    StripedSocket,
+    prefix,
+)
+from tf_syncdist.transport.wire.window_keeper import WindowKeeper
 
 # With several connections, each takes more data only while less than this is unsent. The rest stays
 # in the sender's queue, where urgent messages can overtake it, and where a slow connection does not
@@ -41,8 +49,8 @@ class StripedSender(StripedSocket):
         on_wanted: Callable[[StripedSocket, int], None] = lambda striped, wanted: None,
     ) -> None:
         super().__init__(first, on_wanted)
-        # The connections, the least recently used first. They take turns, because Linux shrinks a
-        # window that is not used.
+        # The connections, the least recently used first. They take turns, because Linux enlarges
+        # only a window that is used.
         self._turns = [first]
         self._may_be_paced, self._first_probes = True, _FIRST_PROBES
         self._max_buffer_bytes = tcp_info.max_buffer_bytes()
@@ -50,6 +58,9 @@ class StripedSender(StripedSocket):
         # What `send_now` has left: a connection with the rest of a chunk, and then further bytes.
         self._unfinished: MessageSocket | None = None
         self._left = b""
+        # The keeper's thread skips the connections that have been used since its last turn.
+        self._keeper, self._used = WindowKeeper(self._fill_pause), set[MessageSocket]()
+        self._writing, self._has_ended = threading.Lock(), False
 
     def share_link(self, connections: int) -> None:
         """Records how many streams share the link. On a long one, the kernel sizes the windows."""
@@ -61,6 +72,10 @@ class StripedSender(StripedSocket):
 
     def send(self, *given: Sent) -> None:
         """Sends messages after what `send_now` has left; returns when the kernel has taken all."""
+        with self._writing:
+            self._send(given)
+
+    def _send(self, given: Sequence[Sent]) -> None:
         buffers = [memoryview(one) for one in (self._left, *buffers_of(given)) if len(one)]
         unfinished, self._unfinished, self._left = self._unfinished, None, b""
         if unfinished is not None:
@@ -77,6 +92,10 @@ class StripedSender(StripedSocket):
 
     def send_now(self, *given: Sent) -> bool:
         """Sends what the kernel takes at once; if that is not all (`False`), call `send` soon."""
+        with self._writing:
+            return self._send_now(given)
+
+    def _send_now(self, given: Sequence[Sent]) -> bool:
         data = b"".join([self._left, *buffers_of(given)])
         try:
             is_behind, is_large = self._left or self._unfinished, len(data) > MIN_CHUNK_BYTES
@@ -93,14 +112,43 @@ class StripedSender(StripedSocket):
 
     def end(self) -> None:
         """Tells the peer that nothing more is sent."""
+        with self._writing:
+            self._has_ended = True
         for connected in self._connections:
             connected.end()
+
+    def _fill_pause(self) -> bool:
+        """Sends a filler on each idle connection; returns whether the stream is still open."""
+        if not self._writing.acquire(blocking=False):
+            return True
+        try:
+            if self._has_ended or self.is_closed:
+                return False
+            idle = [one for one in self._turns if one not in (*self._used, self._unfinished)]
+            self._used.clear()
+            for connected in idle:
+                state = connected.measure()
+                if state.has_large_window and not state.unsent_bytes:
+                    connected.send_now(FILLER)
+                    self._used.add(connected)
+            return True
+        except OSError:
+            self.close()
+            return False
+        finally:
+            self._writing.release()
+
+    def _measure(self, connected: MessageSocket) -> TcpState:
+        state = connected.measure()
+        if state.has_large_window:
+            self._keeper.extend()
+        return state
 
     def _choose(self, seconds: float, is_large: bool) -> tuple[MessageSocket | None, int]:
         """Returns the connection for the next chunk, if one is writable, and the chunk's size."""
         if len(self._turns) == 1:
             if is_large:
-                self._reconsider([self._turns[0].measure()])
+                self._reconsider([self._measure(self._turns[0])])
             return self._turns[0], MAX_CHUNK_BYTES
         # The receiver sends nothing, so a readable connection has ended.
         ready = self._poll(self._turns, select.POLLOUT | select.POLLIN, seconds)
@@ -110,7 +158,7 @@ class StripedSender(StripedSocket):
             return None, 0
         states, draining = [], []
         for connected in self._turns:
-            states.append(connected.measure())
+            states.append(self._measure(connected))
             if nbytes := states[-1].chunk_bytes:
                 if connected in ready:
                     return connected, nbytes
@@ -159,5 +207,6 @@ class StripedSender(StripedSocket):
         if nbytes >= MIN_CHUNK_BYTES:
             self._turns.remove(connected)
             self._turns.append(connected)
+        self._used.add(connected)
         self._number += 1
         return HEADER.pack(self._number - 1, nbytes, self._wanted)

@@ -19,6 +19,8 @@ HANDSHAKE_SECONDS = 10.0
 
 # A chunk's number, its size, and how many connections the sender wants; 0 before any large message.
 HEADER = struct.Struct("<QII")
+# A header without a chunk, which only keeps its connection from being idle.
+FILLER = HEADER.pack(0, 0, 0)
 
 # Polling may miss that another thread has closed the socket, so it is repeated at this interval.
 POLL_SECONDS = 1.0
