@@ -55,6 +55,7 @@ nav:
       - Elastic training: elastic.md
       - Hyperparameter search: search.md
   - "How-to: speed up":
+      - Choosing options: options.md
       - From symptom to option: scaling.md
       - Stragglers: cutoffs.md
       - Slow networks: networks.md
@@ -79,3 +80,4 @@ nav:
       - Papers and simulations: papers.md
   - "For contributors":
       - Architecture: architecture.md
+      - Failover: failover.md

@@ -72,7 +72,7 @@ def papers(directory: Path, output: str) -> None:
     """The page has the claims that were measured."""
     assert "claims: 1 number reproduced, 2 trend only, 1 not reproduced" in output
     assert "implementation checks: 2 passed" in output
-    assert "| P3 | P3 speeds up ResNet-50" in (directory / "docs" / "papers.md").read_text()
+    assert "| P3 | P3 speeds up ResNet-50" in (directory / "claims.md").read_text()
 
 
 def training(directory: Path, output: str) -> None:

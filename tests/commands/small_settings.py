@@ -76,6 +76,9 @@ PLACEHOLDERS = {
     "--hosts=10.0.0.1,10.0.0.2,10.0.0.3": "--hosts=localhost:3",
     # Reordered so that OBSTACLES does not skip README.md's block.
     "--hosts=node1,node2 --copy train.py": "--copy --hosts=localhost:2 hello.py",
+    "--hosts=node1,node2,node3,node4 --copy --max_restarts=10 train.py": (
+        "--copy --max_restarts=10 --hosts=localhost:2 hello.py"
+    ),
     "--hosts=10.0.0.1,10.0.0.2:4": "--hosts=localhost:2",
     '["10.0.0.1:5000", "10.0.0.2:5000", "10.0.0.3:5000"]': '["127.0.0.1:5000"]',
     # The program that --quick trains needs no checkout.
@@ -88,7 +91,13 @@ PLACEHOLDERS = {
 }
 
 # What is typed after the blocks of a page, to see that they were of use.
-AFTERWARDS = {"docs/security.md": "python -m tf_syncdist.launch --num_workers=2 script.py"}
+AFTERWARDS = {
+    "docs/security.md": "python -m tf_syncdist.launch --num_workers=2 script.py",
+    "benchmarks/papers/README.md": (
+        "cp benchmarks/papers/README.md claims.md\n"
+        "python -m benchmarks.fill --rows=papers.json claims.md"
+    ),
+}
 
 
 def small(command: str) -> str | None:

@@ -1,6 +1,6 @@
 """Jobs that would split or stand still without one part of the rule about members.
 
-docs/architecture.md has it ("Members"). Each test has the smallest schedule that was found for it.
+docs/failover.md has it ("Members"). Each test has the smallest schedule that was found for it.
 """
 
 from collections.abc import Callable

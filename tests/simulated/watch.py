@@ -1,7 +1,7 @@
 """Compares what a service believes with what is so, which only a simulated world knows.
 
 A job splits only if several things go wrong at once, so that is too rare to wait for. These checks
-end it as soon as a rule in docs/architecture.md ("Members", "Leftover workers") is broken.
+end it as soon as a rule in docs/failover.md ("Members", "Leftover workers") is broken.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
 """Derives from a strategy's options what a training step may do, with a reason for each "no".
 
 Code that depends on an option asks for the capability instead, and quotes the reason when it warns
-or raises. `combinations.py` lists what each missing capability means for the user.
+or raises. docs/differences.md lists what each missing capability means for the user.
 """
 
 import dataclasses

@@ -29,9 +29,8 @@ from tf_syncdist.transport.connection.scout import Scout
 from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.worker.fatal_errors import ExitCause, cause_of
 
-# How long a worker that is done stays for those that are behind it; see "Replays" in
-# docs/semantics.md. Worker 0 stays longer where the service is its child, since the others cannot
-# do without it.
+# How long a worker that is done stays for those that are behind it. Worker 0 stays longer where
+# the service is its child, since the others cannot do without it.
 _STAY_SECONDS = 60.0
 
 # For so long a worker waits for the service that it starts before it joins. Most often that is

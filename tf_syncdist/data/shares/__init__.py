@@ -1,1 +1,1 @@
-"""Measures the workers' speeds, and divides work in proportion to them."""
+"""Divides work in proportion to the workers' speeds."""

@@ -1,6 +1,6 @@
 """Builds the graph of an elastic step, in which a worker computes a varying part of the batch.
 
-The step function is traced for one piece (per-replica batch) and split into stages (`cutting/`).
+The step function is traced for one piece (per-replica batch) and split into stages (`stages/`).
 Each per-piece stage becomes a loop that repeats until all pieces are aggregated:
 
 1. Compute each piece that is assigned to this worker.

@@ -1,1 +1,1 @@
-"""Sharded evaluation: the mechanism that validation in `fit` and `inference/` share."""
+"""Sharded evaluation: what validation in `fit` and `strategies/inference/` share."""
