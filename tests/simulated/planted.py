@@ -32,7 +32,7 @@ BUGS = (
     Bug(
         "half of the members are a majority, whichever half",
         "control/quorum.py",
-        "return min(members) in present if half is None else half",
+        "return min(members) in present if wins_tie is None else wins_tie",
         "return True",
     ),
     Bug(
