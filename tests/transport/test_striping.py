@@ -9,6 +9,7 @@ import socket
 import ssl
 import struct
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -408,3 +409,18 @@ def test_both_directions_of_a_long_link_get_more_connections(tmp_path: Path) -> 
         assert min(map(bulk_senders, range(2))) >= 8
         running.end()
         assert running.done(0) == running.done(1)
+
+
+@pytest.mark.timeout(200)
+def test_packet_loss_adds_connections_although_each_message_is_a_single_chunk() -> None:
+    if reason := why_not():
+        pytest.skip(reason)
+    program = [sys.executable, str(Path(__file__).parent / "programs" / "single_chunks.py")]
+    with Hosts(2, apart=False, rtt_ms=60, loss=0.03) as hosts:
+        receive = [*hosts.prefix(1), *program, "receive", hosts.addresses[1]]
+        # Closing the hosts ends the receiver.
+        receiver = subprocess.Popen(receive, stdout=subprocess.PIPE)
+        assert receiver.stdout.readline()
+        send = [*hosts.prefix(0), *program, "send", hosts.addresses[1]]
+        assert int(subprocess.check_output(send, timeout=150)) > 1
+    receiver.communicate(timeout=30)

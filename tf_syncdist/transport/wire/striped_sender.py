@@ -89,6 +89,9 @@ class StripedSender(StripedSocket):
             nbytes = sum(map(len, chunk))
             self._write(connected, chunk, nbytes)
             skip(buffers, nbytes)
+            if is_large and len(self._turns) == 1:
+                # A message of a single chunk finds its connection idle, and shows a limit only now.
+                self._reconsider([self._measure(connected)])
 
     def send_now(self, *given: Sent) -> bool:
         """Sends what the kernel takes at once; if that is not all (`False`), call `send` soon."""
