@@ -2,6 +2,7 @@
 
 import ast
 import collections
+import functools
 import graphlib
 import re
 from pathlib import Path
@@ -94,6 +95,7 @@ ENTRIES = {
 }
 
 
+@functools.cache
 def imported(path: Path) -> set[Path]:
     """Returns the modules of this package that a file imports, wherever in it."""
     found = set()
