@@ -94,7 +94,7 @@ def worker_input(data, worker, whole=True, backup=0, key=0, fit=None, **parts):
     pieces = WORKERS - backup
     layout = ReplicaLayout(pieces, ("/CPU:0",), whole_batches=whole, waits_for_all=not backup)
     assignment = Assignment(pieces, worker, WORKERS, **parts)
-    return ReplicaInput(data, order, fit or FitInput(), QuietJob(), layout, assignment, None)
+    return ReplicaInput(data, order, fit or FitInput(), QuietJob(), layout, assignment)
 
 
 def read(divided, passes=1, steps=None, start=None):
