@@ -1,6 +1,7 @@
 """Counts the traces of a training step, and the operations that its update adds to the graph."""
 
 import collections
+from unittest import mock
 
 import keras
 import numpy as np
@@ -14,7 +15,9 @@ if task.ARGUMENTS.get("hosts"):
     # Loopback addresses count as one host.
     replica_options.spans_hosts = lambda role: True
 # The job's own choice depends on the machine's speed.
-AutoShares.agree = lambda self, epoch, *_, **__: ((), (3, 1), (1, 3))[epoch]
+choose_shares = mock.patch.object(
+    AutoShares, "begin_epoch", side_effect=lambda epoch, *_: ((), (3, 1), (1, 3))[epoch]
+).start()
 strategy = task.sync_replicas(**task.ARGUMENTS.get("options", {}), bucket_bytes=None)
 
 LAST_LAYERS = {
@@ -56,6 +59,7 @@ task.write(
     {
         **task.hashes(model),
         "traces": len(traces),
+        "share_choices": choose_shares.call_count,
         "variables": len(model.trainable_variables),
         "kernels": kinds["ResourceApplyAdam"],
         "decays": kinds["AssignSubVariableOp"],
