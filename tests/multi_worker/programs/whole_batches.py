@@ -156,6 +156,9 @@ def train(case):
     more = {}
     if case == "cache":
         more = {"validation_data": load(np.arange(21)), "steps_per_epoch": BATCHES}
+    elif case == "reordered":
+        # A shuffle may put batch 0 last, where all workers read it and so keep the same order.
+        more = {"shuffle": False}
     loaded.clear()
     history = model.fit(data, epochs=EPOCHS, callbacks=[watch], verbose=0, **more)
     uses = model.uses.numpy()
