@@ -217,9 +217,12 @@ class SshHosts:
         return set(self.hosts.pids(host)) - self._idle_pids[host]
 
     def kill_started_processes(self, host: int) -> None:
-        for pid in self.started_pids(host):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        """Kills them as a power failure would: none of them can report another one's death."""
+        pids = self.started_pids(host)
+        for signum in (signal.SIGSTOP, signal.SIGKILL):
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signum)
 
     def reset(self) -> None:
         """Undoes what a test has done to links, processes and ssh's configuration."""

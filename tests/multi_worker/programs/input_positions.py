@@ -169,6 +169,10 @@ class Faults(keras.callbacks.Callback):
             while self.epochs_alone == 3 and not self.restarted.exists():
                 assert time.monotonic() < deadline, "worker 1 was not restarted"
                 time.sleep(0.05)
+            # If the job finished before the refused worker's exit, the launcher would stop it.
+            while is_refused and "not restarting" not in (DIRECTORY / "job.log").read_text():
+                assert time.monotonic() < deadline, "the launcher has not reported the refusal"
+                time.sleep(0.05)
 
 
 def train(case, interrupts=()):
