@@ -93,7 +93,7 @@ class BackupSearch:
         call: The `fit` call that is starting. The first worker's counts.
         history: What this process knows of the directory.
         follows_outdated: See `MatchContext`.
-        by_first_rules: Computes the fingerprint with which older backups are compared.
+        by_older_rules: Computes the fingerprint by an earlier version of the hashing rules.
 
     Attributes:
         call: The call as the first worker describes it.
@@ -116,13 +116,13 @@ class BackupSearch:
         call: BackupOwner,
         history: DirectoryHistory,
         follows_outdated: bool = False,
-        by_first_rules: Callable[[], RunFingerprint] | None = None,
+        by_older_rules: Callable[[int], RunFingerprint] | None = None,
     ) -> None:
         self.call, self.match = call, BackupMatch()
         self.set_aside: set[int] = set()
         self.of_other_calls: dict[int, tuple[BackupName, BackupOwner]] = {}
         self._history, self._follows_outdated = history, follows_outdated
-        self._accepts, self._by_first_rules = accepts_outdated(), by_first_rules
+        self._accepts, self._by_older_rules = accepts_outdated(), by_older_rules
         # The files that were read for their owners: the last valid one, and all others.
         self._reads: dict[BackupName, _Read] = {}
         self.can_write = True
@@ -206,12 +206,14 @@ class BackupSearch:
         new = self.call.fingerprint
         if not older or new is None or new.rules < RULES:
             return stored
-        compute = self._by_first_rules if self._worker == first_worker else None
-        if (received := self._team.broadcast(compute() if compute else None)) is None:
+        compute = self._by_older_rules if self._worker == first_worker else None
+        versions = {theirs.rules for _, theirs in older.values()}
+        received = self._team.broadcast({v: compute(v) for v in versions} if compute else None)
+        if received is None:
             raise _lost_error(first_worker)
-        old = RunFingerprint.parse(received)
+        old = {version: RunFingerprint.parse(fields) for version, fields in received.items()}
         return stored | {
-            t: owner._replace(fingerprint=theirs.migrated(old, new))
+            t: owner._replace(fingerprint=theirs.migrated(old[theirs.rules], new))
             for t, (owner, theirs) in older.items()
         }
 

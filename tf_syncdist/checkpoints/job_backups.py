@@ -111,7 +111,7 @@ class JobBackups:
         team: Team,
         follows_outdated: bool = False,
         is_catching_up: bool = False,
-        by_first_rules: Callable[[], RunFingerprint] | None = None,
+        by_older_rules: Callable[[int], RunFingerprint] | None = None,
     ) -> FoundBackup | None:
         """Returns the checkpoint to resume from, if there is one. All of `team` must call it.
 
@@ -119,7 +119,7 @@ class JobBackups:
             team: The workers.
             follows_outdated: See `MatchContext`.
             is_catching_up: See `RosterEntry`.
-            by_first_rules: See `BackupSearch`.
+            by_older_rules: See `BackupSearch`.
 
         Raises:
             BackupError: On all workers; see `BackupSearch.run`.
@@ -138,7 +138,7 @@ class JobBackups:
             self.owner,
             self._history,
             follows_outdated,
-            by_first_rules,
+            by_older_rules,
         )
         try:
             found = search.run()

@@ -26,7 +26,7 @@ class FingerprintSource(Protocol):
 
     def fingerprint(self) -> RunFingerprint: ...
 
-    def fingerprint_by_first_rules(self) -> RunFingerprint: ...
+    def fingerprint_by_older_rules(self, version: int) -> RunFingerprint: ...
 
     def random_inputs(self) -> list[str]: ...
 
@@ -67,9 +67,9 @@ class ResultKeeper:
         """Returns the checkpoint to resume from; see `JobBackups.start`."""
         if self._inputs is None:
             return self._backups.start(team, is_catching_up=is_catching_up)
-        by_first_rules = self._inputs.fingerprint_by_first_rules
+        by_older_rules = self._inputs.fingerprint_by_older_rules
         return self._backups.start(
-            team, script_backups.has_outdated, is_catching_up, by_first_rules
+            team, script_backups.has_outdated, is_catching_up, by_older_rules
         )
 
     def after_search(self, restored: Checkpoint | None) -> None:

@@ -9,8 +9,8 @@ from typing import NamedTuple
 from tf_syncdist.checkpoints.run_id import RunId
 from tf_syncdist.hashing import stable_hash
 
-RULES = 2
-"""The version of the hashing rules. `fingerprints/first_rules.py` has version 1."""
+RULES = 3
+"""The version of the hashing rules. `fingerprints/older_rules.py` has the earlier ones."""
 
 COMMAND_LINE = "the command-line arguments"
 DATA = "the training data"
@@ -18,6 +18,9 @@ VALIDATION_DATA = "the validation data"
 INITIAL_WEIGHTS = "the initial weights"
 DATASET_SEED = "the seed of dataset"
 EARLIER_CALL = "an earlier `fit` call"
+
+# An input up to version 2.
+_MODEL_AS_DATA = "the argument `self`"
 
 # Initializers may round differently on another machine. Relative to a variable's norm.
 _WEIGHT_TOLERANCE = 1e-4
@@ -77,7 +80,11 @@ class RunFingerprint(NamedTuple):
         """
         return self._replace(
             sources=_migrated(self.sources, old.sources, new.sources),
-            inputs=_migrated(self.inputs, old.inputs, new.inputs),
+            inputs=_migrated(
+                {name: value for name, value in self.inputs.items() if name != _MODEL_AS_DATA},
+                old.inputs,
+                new.inputs,
+            ),
             values=_migrated(self.values, old.values, new.values),
             earlier_calls=[
                 *self.earlier_calls,

@@ -24,7 +24,7 @@ from tf_syncdist.checkpoints.fingerprints import (
     restart_hazards,
     script_sources,
 )
-from tf_syncdist.checkpoints.fingerprints.first_rules import FirstRulesWalk
+from tf_syncdist.checkpoints.fingerprints.older_rules import WALKS_BY_VERSION
 from tf_syncdist.checkpoints.fingerprints.python_values import ValueWalk
 from tf_syncdist.checkpoints.fit_results import call_identity
 from tf_syncdist.checkpoints.run_fingerprint import (
@@ -105,9 +105,10 @@ class CallInputs:
             locations=sorted(self._at_start.locations),
         )
 
-    def fingerprint_by_first_rules(self) -> RunFingerprint:
+    def fingerprint_by_older_rules(self, version: int) -> RunFingerprint:
         """Hashes the same call for `RunFingerprint.migrated`."""
-        return self._fingerprint(self._describe(self._arguments, FirstRulesWalk), FirstRulesWalk)
+        walk_type = WALKS_BY_VERSION[version]
+        return self._fingerprint(self._describe(self._arguments, walk_type), walk_type)
 
     def random_inputs(self) -> list[str]:
         """Describes what the next start may draw differently; call `fingerprint` first."""
@@ -186,7 +187,7 @@ class CallInputs:
     def _describe(self, arguments: Mapping[str, Any], walk_type: type[ValueWalk]) -> _Description:
         data, model = walk_type(is_data=True), walk_type()
         inputs: dict[str, int] = {}
-        for name in sorted(arguments):
+        for name in sorted(arguments.keys() - walk_type.skipped_arguments):
             phrase = _DATA_ARGUMENTS.get(name, f"the argument `{name}`")
             if arguments[name] is not None:
                 data.is_trained_on = phrase != VALIDATION_DATA

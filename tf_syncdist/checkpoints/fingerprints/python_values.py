@@ -77,7 +77,10 @@ class ValueWalk:
         has_varying_files: Whether the file names of a dataset contain such a text.
         shuffles: The shuffles whose order was left out, for each dataset.
         is_trained_on: See `DirectoryShuffles`. The caller may change it between calls of `digest`.
+        skipped_arguments: The arguments of `fit` that are not data. `self` is the model.
     """
+
+    skipped_arguments: Collection[str] = ("self",)
 
     def __init__(self, is_data: bool = False, skips_layers: bool = False) -> None:
         self.names: set[str] = set()
@@ -244,7 +247,7 @@ class ValueWalk:
         attributes = attributes_of(value)
         is_read = is_of_project(type(value).__module__) or isinstance(value, _NAMESPACES)
         read = _named(attributes, own_names) if is_read else {}
-        parameters = _named(attributes, self._parameters_that_count(value))
+        parameters = _named(attributes, self._parameters_that_count(value) - self._drawn(value))
         for name in getattr(type(value), "__dataclass_fields__", ()):
             if isinstance(read.get(name), str | os.PathLike) and name not in parameters:
                 # The constructor holds the field's default.
@@ -254,6 +257,10 @@ class ValueWalk:
         settings = {k: v for k, v in (parameters | read).items() if k not in outputs}
         self._record(type(value).__name__, settings, own_names)
         return code, self._of_configured(value, attributes)
+
+    def _drawn(self, value: Any) -> set[str]:
+        """Keras draws an initializer's seed unless its configuration has one."""
+        return {"seed"} if isinstance(value, keras.Initializer) else set()
 
     def _output_arguments(self, value: Any) -> set[str]:
         if not isinstance(value, keras.callbacks.Callback):

@@ -1,4 +1,4 @@
-"""The first version of the hashing rules, used only to check the backups that it has described."""
+"""Earlier versions of the hashing rules, used only to check the backups that they described."""
 
 import re
 from typing import Any
@@ -11,7 +11,16 @@ from tf_syncdist.checkpoints.fingerprints.python_values import ValueWalk
 _IGNORED_TEXT = re.compile(r"/|[_-]\d+$|^(?=.*\d).{13}")
 
 
-class FirstRulesWalk(ValueWalk):
+class _SecondRulesWalk(ValueWalk):
+    """Also hashes the model as if it were data, with the seeds that Keras has drawn."""
+
+    skipped_arguments = ()
+
+    def _drawn(self, value: Any) -> set[str]:
+        return set()
+
+
+class _FirstRulesWalk(_SecondRulesWalk):
     """Ignores strings by form instead of by role, and hashes shuffled lists as they are."""
 
     def _of_text(self, text: str) -> str | None:
@@ -25,3 +34,6 @@ class FirstRulesWalk(ValueWalk):
 
     def _unread_text_fields(self) -> set[str]:
         return set()
+
+
+WALKS_BY_VERSION: dict[int, type[ValueWalk]] = {1: _FirstRulesWalk, 2: _SecondRulesWalk}
