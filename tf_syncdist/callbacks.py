@@ -23,11 +23,12 @@ class BackupAndRestore(BackupCallback):
     the directory, and otherwise on every host. A restarted job restores the newest valid backup of
     any host. On SIGTERM, the job completes its current step, saves a backup, and exits.
 
-    A backup holds the variables, the position in the input, the random generators of all workers,
-    the metrics of the unfinished epoch, the history, and the state of `EarlyStopping`,
-    `ReduceLROnPlateau`, `ModelCheckpoint` (with its best model) and `SwapEMAWeights`. To include a
-    callback of your own, give it the methods `get_backup_state()` and `set_backup_state(state)`.
-    Nothing in a backup is unpickled.
+    A backup holds the variables that the step uses, the position in the input, the random
+    generators of all workers, the metrics of the unfinished epoch, the history, the state of
+    `EarlyStopping`, `ReduceLROnPlateau`, `ModelCheckpoint` (with its best model) and
+    `SwapEMAWeights`, and the attributes that training has changed in your own callbacks. To choose
+    a callback's state yourself, give it the methods `get_backup_state()` and
+    `set_backup_state(state)`. Nothing in a backup is pickled.
 
     A `fit` that an earlier run has completed restores its result, unless the script, its arguments,
     the data or the settings have changed. Then it trains again, and sets the old backups aside.
@@ -91,7 +92,7 @@ class BackupAndRestore(BackupCallback):
             hooks = hooks_of(self.model.distribute_strategy)
             setting = Setting(writes=hooks is None or hooks.worker.is_chief)
             fit = self._standalone = ResumableFit(self.options, setting, self.model)
-        fit.restore(self.params)
+        fit.prepare(self.params)
         self._standalone.on_train_begin(logs)
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:

@@ -23,15 +23,15 @@ def has_state(callbacks: Iterable[Any]) -> bool:
     return any(stateful(callbacks))
 
 
-def read_states(callbacks: Iterable[Any]) -> dict[str, Any]:
-    """Returns a snapshot of the state of each stateful callback."""
+def read_states(callbacks: Iterable[Any], includes_keras: bool = True) -> dict[str, Any]:
+    """Returns a snapshot of `get_backup_state`, and optionally of what Keras' callbacks keep."""
     states = {}
     for key, callback in stateful(callbacks):
         # Keras replaces the best weights instead of changing them, so they need no copy.
         attributes = {
             name: value if name == "best_weights" else copy.deepcopy(value)
             for name, value in vars(callback).items()
-            if name in _attributes_of(callback)
+            if includes_keras and name in _attributes_of(callback)
         }
         states[key] = {"attributes": attributes}
         if hasattr(callback, "get_backup_state"):

@@ -1,8 +1,9 @@
 """The contents of a checkpoint, and its file formats.
 
-A file is an .npz archive with a JSON index. Format 4 is written, and all are read. Format 3 records
-only the model's settings and a sample of the data. Formats 1 and 2 do not record their `fit` call,
-so the first call that names their directory resumes them.
+A file is an .npz archive with a JSON index. Format 5 is written, and all are read. Format 4 lacks
+the attributes of callbacks and the variables outside of the model. Format 3 records only the
+model's settings and a sample of the data. Formats 1 and 2 do not record their `fit` call, so the
+first call that names their directory resumes them.
 """
 
 import dataclasses
@@ -16,7 +17,7 @@ from tf_syncdist import parsing
 from tf_syncdist.checkpoints import state_tree
 from tf_syncdist.propagation.variable_names import unnumbered
 
-_FORMAT_1, *_LATER_FORMATS = (f"tf_syncdist backup {number}" for number in (1, 2, 3, 4))
+_FORMAT_1, *_LATER_FORMATS = (f"tf_syncdist backup {number}" for number in range(1, 6))
 
 
 @dataclasses.dataclass
@@ -34,7 +35,7 @@ class Checkpoint:
         python_states: The states of the global random generators between passes over the input.
         optimizers: For a model's further optimizers, the indices of the variables they train.
         rates: The learning rates.
-        callbacks: The state of each stateful callback, or of the objects of a custom loop.
+        script: The fields of the `ScriptState`. Before format 5, only `callbacks`.
         logs: The logs of the last step.
         metrics: By key, each metric variable combined over all workers, and whether it is a sum.
         num_workers: The size of the job.
@@ -46,6 +47,7 @@ class Checkpoint:
             after the last epoch, but a call with more epochs continues from `variables`.
         saves: The last save of each `ModelCheckpoint`. This and the fingerprint in `owner` are new
             in format 4.
+        is_after_steps: Whether it was taken after the epoch's last batch hook. New in format 5.
     """
 
     epoch: int
@@ -58,7 +60,7 @@ class Checkpoint:
     python_states: dict[tuple, list] = dataclasses.field(default_factory=dict)
     optimizers: dict[str, list[int]] = dataclasses.field(default_factory=dict)
     rates: list[np.ndarray] = dataclasses.field(default_factory=list)
-    callbacks: dict[str, Any] = dataclasses.field(default_factory=dict)
+    script: dict[str, Any] = dataclasses.field(default_factory=dict)
     logs: dict[str, Any] = dataclasses.field(default_factory=dict)
     metrics: dict[str, tuple[np.ndarray, bool]] = dataclasses.field(default_factory=dict)
     num_workers: int = 1
@@ -68,6 +70,12 @@ class Checkpoint:
     earlier: list[tuple[str, Any]] = dataclasses.field(default_factory=list)
     result: dict[str, Any] | None = None
     saves: dict[str, tuple | None] = dataclasses.field(default_factory=dict)
+    is_after_steps: bool = False
+
+    @property
+    def has_script_state(self) -> bool:
+        """Whether its format has the attributes of callbacks and the outside variables."""
+        return "attributes" in self.script
 
     def with_result(self, result: dict[str, Any]) -> "Checkpoint":
         """Returns a copy with a result, in which unchanged variables take no further space."""
@@ -113,6 +121,8 @@ class Checkpoint:
         fields = state_tree.read(archive) if "dict" in document else {}
         if fields.pop("format", None) not in _LATER_FORMATS:
             raise ValueError("it has an unknown format")
+        if "callbacks" in fields:
+            fields["script"] = {"callbacks": fields.pop("callbacks")}
         return cls(**fields)
 
     def difference_from(self, variables: Sequence[Any]) -> str:

@@ -26,7 +26,8 @@ from tf_syncdist.checkpoints.resumer import Resumer
 from tf_syncdist.checkpoints.save_effects import Logs, SaveEffects
 from tf_syncdist.checkpoints.save_machine import SaveMachine, SavePhase, SavePolicy
 from tf_syncdist.checkpoints.snapshot_taker import SnapshotTaker
-from tf_syncdist.checkpoints.trainee import SavedResult, Setting, Trainee, TrainingInput
+from tf_syncdist.checkpoints.state.training_state import TrainingState as TrainingState
+from tf_syncdist.checkpoints.trainee import SavedResult, Setting, TrainingInput
 from tf_syncdist.data.order.input_order import StoredOrder
 from tf_syncdist.worker.decisions import LocalDecisions
 from tf_syncdist.worker.fit_lifecycle import Fit, FitResult
@@ -39,7 +40,7 @@ class Checkpointer:
     Args:
         options: The user's arguments.
         setting: How the strategy trains.
-        trainee: What is trained.
+        state: What is trained, and what training changes besides.
         call: Describes the call.
         fit: Its place in the life cycle; `None` without a strategy of this package.
         result: Captures its result; `None` likewise.
@@ -49,12 +50,12 @@ class Checkpointer:
         self,
         options: BackupOptions,
         setting: Setting,
-        trainee: Trainee,
+        state: TrainingState,
         call: CallDescription,
         fit: Fit | None,
         result: SavedResult | None,
     ) -> None:
-        self._trainee, self._fit, self._result = trainee, fit, result
+        self._trainee, self._fit, self._result = state.trainee, fit, result
         self._participant = participant = choose_participant(setting, fit)
         self._store: CheckpointStore = CheckpointStore(
             options,
@@ -63,8 +64,8 @@ class Checkpointer:
             is_ending=lambda: self._machine.is_ending,
             is_signaled=lambda: self._machine.is_signaled,
         )
-        self._resumer = Resumer(setting, participant, trainee, self._store)
-        self._snapshots = SnapshotTaker(setting, participant, trainee, self._store, result)
+        self._resumer = Resumer(setting, participant, state, self._store)
+        self._snapshots = SnapshotTaker(setting, participant, state, self._store, result)
         self._grace = GracePeriod(options.grace_seconds, participant)
         policy = SavePolicy(
             options,
@@ -95,6 +96,12 @@ class Checkpointer:
         """Returns the result in the loaded checkpoint, if a call with `epochs` has completed."""
         loaded = self._resumer.checkpoint
         return loaded.result if loaded is not None and loaded.epoch == epochs else None
+
+    @property
+    def has_older_format(self) -> bool:
+        """Whether the loaded checkpoint lacks the attributes of callbacks."""
+        loaded = self._resumer.checkpoint
+        return loaded is not None and not loaded.has_script_state
 
     def stored_order(self, settings: Settings) -> StoredOrder:
         """Returns the input order and position in the loaded checkpoint, for this run's input."""

@@ -91,7 +91,10 @@ class Participant:
         """Logs a notice once per job; without a strategy of this package, not at all."""
 
     def worker_state(
-        self, trainee: Trainee, optimizers: Mapping[str, Sequence[int]]
+        self,
+        trainee: Trainee,
+        optimizers: Mapping[str, Sequence[int]],
+        outside: Mapping[str, tf.Variable],
     ) -> WorkerState | None:
         """Returns the values that differ between workers; `None` if checkpoints omit them."""
         return None
@@ -170,7 +173,10 @@ class _WorkerParticipant(Participant):
         self._worker.say_once(text)
 
     def worker_state(
-        self, trainee: Trainee, optimizers: Mapping[str, Sequence[int]]
+        self,
+        trainee: Trainee,
+        optimizers: Mapping[str, Sequence[int]],
+        outside: Mapping[str, tf.Variable],
     ) -> WorkerState | None:
         if not self._setting.is_data_parallel:
             return None
@@ -179,6 +185,7 @@ class _WorkerParticipant(Participant):
             trainee.variables(optimizers),
             trainee.metric_variables(),
             trainee.recurrent_states(),
+            outside,
             self._setting.is_elastic,
             trainee.gradient_scale(),
         )

@@ -7,11 +7,14 @@ metrics when an epoch begins. Each stage follows one such reset.
 import dataclasses
 from typing import Any
 
-from tf_syncdist.checkpoints import callback_state, input_settings, resume_messages
+from tf_syncdist.checkpoints import input_settings, resume_messages
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.checkpoint_store import CheckpointStore
 from tf_syncdist.checkpoints.participants import Participant
-from tf_syncdist.checkpoints.trainee import SavedResult, Setting, Trainee, TrainingInput
+from tf_syncdist.checkpoints.state.training_state import ScriptState, TrainingState
+from tf_syncdist.checkpoints.trainee import SavedResult, Setting, TrainingInput
+from tf_syncdist.checkpoints.worker_state import WorkerState
+from tf_syncdist.tf_internals import variables
 from tf_syncdist.worker.membership import say
 
 
@@ -23,11 +26,15 @@ class Resumer:
     """
 
     def __init__(
-        self, setting: Setting, participant: Participant, trainee: Trainee, store: CheckpointStore
+        self,
+        setting: Setting,
+        participant: Participant,
+        state: TrainingState,
+        store: CheckpointStore,
     ) -> None:
         self.checkpoint: Checkpoint | None = None
         self._setting, self._participant = setting, participant
-        self._trainee, self._store = trainee, store
+        self._state, self._trainee, self._store = state, state.trainee, store
         self._place = ""
         self._is_within_epoch = False
 
@@ -58,7 +65,14 @@ class Resumer:
     def restore_callbacks(self, result: SavedResult | None) -> None:
         if self.checkpoint is None:
             return
-        callback_state.restore_states(self._trainee.callbacks(), self.checkpoint.callbacks)
+        stored = ScriptState(**self.checkpoint.script)
+        gaps = self._state.restore(stored)
+        gaps.variables.extend(stored.lost_variables)
+        if gaps and self._participant.is_chief and (result is None or result.is_training):
+            say(
+                "the result may differ from that of an uninterrupted training, because the backup "
+                f"does not restore {gaps.describe()}"
+            )
         if result is not None and result.is_training:
             result.resume_saves(self.checkpoint.saves)
 
@@ -70,9 +84,11 @@ class Resumer:
         self._is_within_epoch = is_within_epoch
         if checkpoint.step:
             # The program has already handled the beginning of this epoch before the interruption.
+            if self._setting.is_data_parallel:
+                self._assign_variables(checkpoint)
             self._assign_rates(checkpoint)
-            callback_state.restore_states(self._trainee.callbacks(), checkpoint.callbacks)
-        state = self._participant.worker_state(self._trainee, checkpoint.optimizers)
+            self._state.restore(ScriptState(**checkpoint.script))
+        state = self._worker_state(checkpoint)
         if state is not None:
             self._participant.keep_own(state.restore(checkpoint, is_within_epoch))
 
@@ -89,13 +105,21 @@ class Resumer:
         checkpoint = self.checkpoint
         if checkpoint is None or not self._is_within_epoch:
             return None
-        state = self._participant.worker_state(self._trainee, checkpoint.optimizers)
+        script, state = ScriptState(**checkpoint.script), self._worker_state(checkpoint)
+        # Keras finds the end of an input of unknown length only after `on_train_batch_begin`.
+        rates = checkpoint.rates
+        if checkpoint.is_after_steps:
+            self._state.restore(script)
+        else:
+            rates = variables.read(self._trainee.learning_rates())
         if state is not None:
             if self._participant.peers:
                 # Without a step, nothing combines the workers' own values at the end of the epoch.
                 self._assign_variables(checkpoint)
+                self._state.restore_variables(script)
                 state.restore(checkpoint, is_within_epoch=False)
-            state.restore_metrics(checkpoint, holds_sums=True)
+            state.restore_epoch_totals(checkpoint)
+        self._assign_rates(dataclasses.replace(checkpoint, rates=rates))
         self.finish()
         return checkpoint.logs
 
@@ -104,9 +128,13 @@ class Resumer:
         checkpoint, self.checkpoint = self.checkpoint, None
         if checkpoint is None:
             return
-        state = self._participant.worker_state(self._trainee, checkpoint.optimizers)
+        state = self._worker_state(checkpoint)
         if state is not None:
             state.restore(checkpoint, is_within_epoch=False)
+
+    def _worker_state(self, checkpoint: Checkpoint) -> WorkerState | None:
+        outside = self._state.outside_variables
+        return self._participant.worker_state(self._trainee, checkpoint.optimizers, outside)
 
     def _why_not_usable(self, checkpoint: Checkpoint, data: TrainingInput) -> str:
         try:
@@ -130,8 +158,8 @@ class Resumer:
         return ""
 
     def _assign_variables(self, checkpoint: Checkpoint) -> None:
-        variables = self._trainee.variables(checkpoint.optimizers)
-        for variable, (_, value) in zip(variables, checkpoint.variables, strict=True):
+        trained = self._trainee.variables(checkpoint.optimizers)
+        for variable, (_, value) in zip(trained, checkpoint.variables, strict=True):
             variable.assign(value)
         self._participant.separate_seeds()
 

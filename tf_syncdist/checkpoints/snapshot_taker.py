@@ -12,9 +12,11 @@ from tf_syncdist.checkpoints.job_backups import TeamOfOne
 from tf_syncdist.checkpoints.participants import Participant
 from tf_syncdist.checkpoints.save_effects import SavePoint, SnapshotRequest, Taken
 from tf_syncdist.checkpoints.script_backups import script_backups
-from tf_syncdist.checkpoints.trainee import SavedResult, Setting, Trainee, TrainingInput
+from tf_syncdist.checkpoints.state.training_state import TrainingState
+from tf_syncdist.checkpoints.trainee import SavedResult, Setting, TrainingInput
 from tf_syncdist.checkpoints.worker_state import Snapshot
 from tf_syncdist.tf_internals.variables import read
+from tf_syncdist.worker.membership import say
 
 
 class SnapshotTaker:
@@ -24,14 +26,16 @@ class SnapshotTaker:
         self,
         setting: Setting,
         participant: Participant,
-        trainee: Trainee,
+        state: TrainingState,
         store: CheckpointStore,
         result: SavedResult | None,
     ) -> None:
         self._setting, self._participant = setting, participant
-        self._trainee, self._store, self._result = trainee, store, result
+        self._state, self._trainee = state, state.trainee
+        self._store, self._result = store, result
         self._index = participant.access.worker_index
         self._data = TrainingInput()
+        self._has_warned = False
 
     def describe_input(self, data: TrainingInput) -> None:
         """Records `data` in all later checkpoints."""
@@ -52,8 +56,8 @@ class SnapshotTaker:
         if team is not None and request.is_final:
             self._store.keeper.share(team)
         optimizers = self._trainee.further_optimizers()
-        state = participant.worker_state(self._trainee, optimizers)
-        snapshot = Snapshot() if state is None else state.collect(team)
+        own = participant.worker_state(self._trainee, optimizers, self._state.outside_variables)
+        snapshot = Snapshot() if own is None else own.collect(team)
         checkpoint = self._assemble(request, snapshot, optimizers) if writes else None
         if team is not None and len(plan.writers) > 1:
             checkpoint = self._as_on_first_writer(checkpoint, plan, team)
@@ -78,7 +82,7 @@ class SnapshotTaker:
             python_states={} if data.order is None else data.order.python_states(),
             optimizers=optimizers,
             rates=[rate.numpy() for rate in trainee.learning_rates()],
-            callbacks=callback_state.read_states(trainee.callbacks()),
+            script=self._read_script(request, snapshot),
             logs=callback_state.storable(request.logs),
             metrics=snapshot.metrics,
             num_workers=self._participant.num_workers,
@@ -87,7 +91,17 @@ class SnapshotTaker:
             script_steps=self._participant.script_steps(),
             earlier=script_backups.kept,
             saves={} if self._result is None else self._result.read_saves(),
+            is_after_steps=request.point is SavePoint.LAST_STEP,
         )
+
+    def _read_script(self, request: SnapshotRequest, snapshot: Snapshot) -> dict[str, Any]:
+        # A `fit` that continues a completed one must not be stopped again by the same cause.
+        script = self._state.read(includes_stoppers=not request.is_final)
+        if script.gaps and self._participant.is_chief and not self._has_warned:
+            self._has_warned = True
+            say(f"backups cannot hold all that training has changed: {script.gaps.describe()}")
+        referenced = {**(script.referenced or {}), **snapshot.combined_outside}
+        return script._replace(referenced=referenced)._asdict()
 
     def _read(self, variable: Any) -> Any:
         if self._setting.is_data_parallel:

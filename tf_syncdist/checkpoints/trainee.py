@@ -18,6 +18,12 @@ class Trainee(Protocol):
     def variables(self, optimizers: Mapping[str, Sequence[int]]) -> list[Any]:
         """Returns the variables to checkpoint, first building any additional `optimizers`."""
 
+    def existing_variables(self) -> list[Any]:
+        """Returns those of the variables to checkpoint that exist, without building anything."""
+
+    def roots(self) -> list[Any]:
+        """Returns the objects whose code the step executes."""
+
     def further_optimizers(self) -> dict[str, list[int]]:
         """Returns the indices of the variables that each additional optimizer trains."""
 

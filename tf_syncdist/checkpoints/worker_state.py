@@ -22,6 +22,8 @@ from tf_syncdist.worker.worker import Worker
 
 # A checkpoint holds the workers' own values up to this total size; else only their combination.
 _MAX_LOCAL_BYTES = 16 * 2**20
+# Begins the keys of the variables outside of the model.
+_OUTSIDE = "outside "
 
 
 @dataclasses.dataclass
@@ -30,13 +32,21 @@ class Snapshot:
 
     Attributes:
         combined: By index, the variables whose value in one process is not the chief's.
+        combined_outside: The same for the outside variables, by their keys.
         metrics: See `Checkpoint`.
         local: See `Checkpoint`.
     """
 
     combined: dict[int, np.ndarray] = dataclasses.field(default_factory=dict)
+    combined_outside: dict[str, np.ndarray] = dataclasses.field(default_factory=dict)
     metrics: dict[str, tuple[np.ndarray, bool]] = dataclasses.field(default_factory=dict)
     local: dict[int, dict[str, np.ndarray]] = dataclasses.field(default_factory=dict)
+
+    def add_combined(self, key: str, value: np.ndarray) -> None:
+        if key.startswith(_OUTSIDE):
+            self.combined_outside[key.removeprefix(_OUTSIDE)] = value
+        else:
+            self.combined[int(key.split()[1])] = value
 
 
 class WorkerState:
@@ -47,6 +57,7 @@ class WorkerState:
         variables: The Keras variables of the model and its optimizers.
         metrics: The Keras variables of the metrics.
         recurrent_states: The states of stateful recurrent layers.
+        outside: By key, the other variables that the model's code refers to.
         is_elastic: Whether all workers accumulate the same, already summed, gradients.
         gradient_scale: By which factor the replicas' accumulated gradients, added up, exceed those
             of one process.
@@ -58,6 +69,7 @@ class WorkerState:
         variables: Sequence[Any],
         metrics: Sequence[Any],
         recurrent_states: Sequence[tf.Variable],
+        outside: Mapping[str, tf.Variable],
         is_elastic: bool,
         gradient_scale: int,
     ) -> None:
@@ -67,6 +79,9 @@ class WorkerState:
         self._worker = worker
         self._variables = {f"variable {i}": v.value for i, v in enumerate(variables)}
         self._metrics = {f"metric {i}": v.value for i, v in enumerate(metrics)}
+        for key, variable in outside.items():
+            kind = self._metrics if adapter.is_sync_on_read(variable) else self._variables
+            kind[_OUTSIDE + key] = variable
         self._recurrent = {f"recurrent {i}": v for i, v in enumerate(recurrent_states)}
         self._generators = {k: v for k, v in self._variables.items() if is_random_state(v)}
         self._accumulators = {
@@ -98,7 +113,7 @@ class WorkerState:
             if key in self._metrics:
                 snapshot.metrics[key] = (total, combination is Combination.SUM)
             else:
-                snapshot.combined[_index(key)] = total
+                snapshot.add_combined(key, total)
             # A counter's own value is meaningless without the common value that it started from.
             if combination is not Combination.INCREASES:
                 local[key] = variable
@@ -121,7 +136,7 @@ class WorkerState:
         own = _copies(self._generators | self._recurrent | self._metrics)
         snapshot = Snapshot(local={0: own})
         for key, variable in self._accumulators.items() if self._gradient_scale != 1 else ():
-            snapshot.combined[_index(key)] = (variable.read_value() / self._gradient_scale).numpy()
+            snapshot.add_combined(key, (variable.read_value() / self._gradient_scale).numpy())
         for key, variable in self._metrics.items():
             is_sum = combining.of_metric(variable, None) is not Combination.MEAN
             snapshot.metrics[key] = (variable.numpy(), is_sum)
@@ -142,7 +157,7 @@ class WorkerState:
                 snapshot.local.setdefault(worker, {}).update(values)
             sums = {key: np.sum([v[key][0] for v in by_worker.values()], axis=0) for key in own}
         for key, total in sums.items():
-            snapshot.combined[_index(key)] = np.asarray(total / self._gradient_scale, total.dtype)
+            snapshot.add_combined(key, np.asarray(total / self._gradient_scale, total.dtype))
 
     def restore(self, checkpoint: Checkpoint, is_within_epoch: bool) -> list[tf.Variable]:
         """Restores this worker's local state; the chief must already hold the model's variables.
@@ -152,9 +167,13 @@ class WorkerState:
         """
         role = self._worker.role
         is_first = role.task_index == 0
-        known = self._generators | self._accumulators | self._recurrent
+        # Keras resets only the model's own metrics when an epoch begins.
+        metrics = {
+            k: v for k, v in self._metrics.items() if is_within_epoch or k.startswith(_OUTSIDE)
+        }
+        known = self._generators | self._accumulators | self._recurrent | metrics
         if is_within_epoch:
-            known |= self._variables | self._metrics
+            known |= self._variables
         own = checkpoint.local.get(role.task_index, {})
         own = {key: value for key, value in own.items() if key in known}
         is_same_job = len(checkpoint.local) == checkpoint.num_workers == role.num_workers
@@ -168,27 +187,34 @@ class WorkerState:
             # Unless workers get their own values back, the first one holds those of all.
             value = variable.read_value()
             assign([variable], [value * self._gradient_scale if is_first else tf.zeros_like(value)])
-        if is_within_epoch:
-            self.restore_metrics(checkpoint, holds_sums=is_first)
+        _restore_totals(metrics, checkpoint, holds_sums=is_first)
         for key, values in own.items():
             for component, value in zip(adapter.components(known[key]), values, strict=True):
                 component.assign(value)
         self._worker.seeds.accept(known[key] for key in own)
         return [known[key] for key in own] if is_within_epoch else []
 
-    def restore_metrics(self, checkpoint: Checkpoint, holds_sums: bool) -> None:
-        """Restores the metric variables from their job-wide values in a checkpoint.
+    def restore_epoch_totals(self, checkpoint: Checkpoint) -> None:
+        """Gives the model's metrics the values of the whole job, for an epoch without steps."""
+        own = {k: v for k, v in self._metrics.items() if not k.startswith(_OUTSIDE)}
+        _restore_totals(own, checkpoint, holds_sums=True)
 
-        A sum goes to only one replica, and only if this worker `holds_sums`.
-        """
-        for key, (total, is_sum) in checkpoint.metrics.items():
-            variable = self._metrics.get(key)
-            if variable is None or variable.shape != np.shape(total):
-                continue
-            for number, component in enumerate(adapter.components(variable)):
-                is_holder = not is_sum or (holds_sums and number == 0)
-                start = np.broadcast_to(getattr(variable, "start", 0), variable.shape)
-                component.assign(np.asarray(total if is_holder else start, total.dtype))
+
+def _restore_totals(
+    metrics: Mapping[str, tf.Variable], checkpoint: Checkpoint, holds_sums: bool
+) -> None:
+    """Restores metric variables from their job-wide values in a checkpoint.
+
+    A sum goes to only one replica, and only if this worker `holds_sums`.
+    """
+    for key, (total, is_sum) in checkpoint.metrics.items():
+        variable = metrics.get(key)
+        if variable is None or variable.shape != np.shape(total):
+            continue
+        for number, component in enumerate(adapter.components(variable)):
+            is_holder = not is_sum or (holds_sums and number == 0)
+            start = np.broadcast_to(getattr(variable, "start", 0), variable.shape)
+            component.assign(np.asarray(total if is_holder else start, total.dtype))
 
 
 def _copies(variables: Mapping[str, tf.Variable]) -> dict[str, np.ndarray]:
@@ -198,7 +224,3 @@ def _copies(variables: Mapping[str, tf.Variable]) -> dict[str, np.ndarray]:
 
 def _fits(variable: tf.Variable, copies: np.ndarray) -> bool:
     return copies.shape == (len(adapter.components(variable)), *variable.shape)
-
-
-def _index(key: str) -> int:
-    return int(key.split()[1])

@@ -23,7 +23,11 @@ class FitEvents(Protocol):
 
     def after_epoch_begin(self, epoch: int) -> None: ...
 
+    def before_batch_begin(self) -> None: ...
+
     def after_batch_begin(self) -> None: ...
+
+    def before_batch_end(self) -> None: ...
 
     def after_batch(self, batch: int) -> None: ...
 
@@ -45,6 +49,12 @@ class FirstCallback(_ForwardsEvents):
 
     def on_epoch_begin(self, epoch: int, logs: dict | None = None) -> None:
         self._events.before_epoch_begin(epoch)
+
+    def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
+        self._events.before_batch_begin()
+
+    def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
+        self._events.before_batch_end()
 
     def on_epoch_end(self, epoch: int, logs: dict | None = None) -> None:
         self._events.before_epoch_end(epoch, logs)

@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Protocol
 
 import keras
@@ -26,6 +26,7 @@ from tf_syncdist.keras_hooks import (
     shared_files,
 )
 from tf_syncdist.keras_hooks.fit_position import FitPosition
+from tf_syncdist.keras_hooks.hook_tracker import HookTracker
 from tf_syncdist.keras_hooks.job_files import use_files_of_job
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.keras_result import KerasResult, LegacyResult
@@ -90,6 +91,7 @@ class FitDriver:
 
     _fit: Fit
     _position: FitPosition
+    _tracker: HookTracker
 
     def __init__(self, hooks: StrategyHooks, call: KerasCall) -> None:
         self.validation: Validation | None = None
@@ -102,7 +104,6 @@ class FitDriver:
         # The callbacks that a late worker skips, and what undoes that after an epoch.
         self._skippable = [c for c in self._given if not isinstance(c, BackupCallback)]
         self._unskip = call.cleanup.enter_context(contextlib.ExitStack())
-        self._restore_rates: Callable[[], None] = lambda: None
         self._has_trained = self._has_narrowed_input = False
 
     @contextlib.contextmanager
@@ -151,7 +152,13 @@ class FitDriver:
             self._position = FitPosition(worker, call, fit)
             worker.check_code()
             self._result.is_training = fit.start.kind is not StartKind.COMPLETED
-            self._result.callbacks.lacks_state = fit.start.is_late and not call.is_legacy
+            self._result.callbacks.lacks_state = False
+            if fit.start.is_late and not call.is_legacy:
+                self._result.callbacks.begin_late()
+            self._tracker = HookTracker(worker, call.model, fit.decisions)
+            stack.enter_context(
+                self._tracker.sharing(None if call.is_legacy else self._result.callbacks)
+            )
             private_copies.begin_fit(is_with_worker_0=fit.leader == 0 and not fit.start.is_late)
             if fit.start.is_late:
                 self._hooks.on_rejoin(call, fit.start)
@@ -297,6 +304,10 @@ class FitDriver:
         worker, call, fit = self._worker, self._call, self._fit
         # Keras has created the metrics in the meantime.
         own_logs.take_in(call.model, worker.registry.knows)
+        if not call.is_legacy:
+            self._result.state.begin()
+        if self.resumable is not None:
+            self.resumable.restore()
         if fit.start.kind is StartKind.COMPLETED:
             return max(0, epochs - 1) if self._only_fetches_model else epochs
         if worker.member is not None and not worker.is_synchronous:
@@ -384,15 +395,11 @@ class FitDriver:
         self._unskip.close()
         self._result.end_epoch = epoch + 1
         worker.lifecycle.begin_epoch(self._fit, epoch)
-        # The state of a later step contains the effect of a scheduler already.
-        is_ahead = worker.has_rounds and worker.controller.is_ahead
-        rates = variables.learning_rates(self._call.model) if is_ahead else []
-        values = variables.read(rates)
-        self._restore_rates = lambda: variables.assign(rates, values)
+        self._tracker.before_epoch_begin(epoch)
 
     def after_epoch_begin(self, epoch: int) -> None:
         worker, call = self._worker, self._call
-        self._restore_rates()
+        self._tracker.after_hook()
         if self.validation is not None:
             self.validation.epoch = epoch - call.first_epoch
         if worker.has_rounds:
@@ -403,10 +410,18 @@ class FitDriver:
         # The hooks may have divided the input again.
         self._position.begin_epoch(epoch, self._hooks.batches_per_step)
 
+    def before_batch_begin(self) -> None:
+        self._tracker.before_batch_begin()
+
     def after_batch_begin(self) -> None:
+        self._tracker.after_hook()
         peer_exits.check(self._worker, self._fit.number)
 
+    def before_batch_end(self) -> None:
+        self._tracker.before_batch_end()
+
     def after_batch(self, batch: int) -> None:
+        self._tracker.after_hook()
         self._has_trained = True
         self._worker.check_code()
         self._worker.check_input()
@@ -434,6 +449,7 @@ class FitDriver:
         worker.epochs.synchronize()
         # The coordinator has seen this epoch's batches by now.
         worker.check_input()
+        self._tracker.before_epoch_end()
         if self._call.is_legacy:
             return
         if worker.epochs.any_lacks_callback_state:
@@ -443,6 +459,7 @@ class FitDriver:
         callbacks.record_epoch(epoch, logs)
 
     def after_epoch_end(self, epoch: int, logs: dict | None) -> None:
+        self._tracker.after_hook()
         self._result.callbacks.record_epoch(epoch, logs)
         if not self._worker.has_rounds:
             return
@@ -452,7 +469,11 @@ class FitDriver:
             self._result.callbacks.saves.write_numbered()
         warnings, rates = self._hooks.warnings, self._worker.rates
         with self._position.ending_epoch(epoch):
-            of_lowest = self._fit.decisions.after_epoch([warnings.shown, rates.at_epoch_end()])
+            of_lowest = self._fit.decisions.after_epoch(
+                [warnings.shown, rates.at_epoch_end()],
+                is_reliable=self._worker.controller.is_reliable
+                and not self._result.has_missed_epochs,
+            )
         if of_lowest is not None:
             shown, values = of_lowest
             warnings.release(shown)

@@ -13,7 +13,7 @@ from tf_syncdist.checkpoints import input_settings
 from tf_syncdist.checkpoints.backup_matching import CallIdentity
 from tf_syncdist.checkpoints.backup_schedule import BackupOptions
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
-from tf_syncdist.checkpoints.checkpointer import Checkpointer
+from tf_syncdist.checkpoints.checkpointer import Checkpointer, TrainingState
 from tf_syncdist.checkpoints.fingerprints.call_fingerprint import CallInputs
 from tf_syncdist.checkpoints.fit_results import call_identity, log_replay
 from tf_syncdist.checkpoints.fit_results.training_result import TrainingResult
@@ -68,6 +68,17 @@ class TrainedModel:
                 with model.distribute_strategy.scope():
                     optimizer.build(own)
         return [*weights, *(v for optimizer, _ in trained for v in optimizer.variables)]
+
+    def existing_variables(self) -> list[Any]:
+        model, further = self._model, self.further_optimizers()
+        optimizers = variables.optimizers_of(model)
+        saved = [
+            one for name, one in optimizers.items() if one is model.optimizer or name in further
+        ]
+        return [*model.variables, *(v for optimizer in saved for v in optimizer.variables)]
+
+    def roots(self) -> list[Any]:
+        return [self._model.train_step, self._model]
 
     def further_optimizers(self) -> dict[str, list[int]]:
         model, found = self._model, {}
@@ -126,9 +137,11 @@ class ResumableFit(keras.callbacks.Callback):
         trainee, arguments = TrainedModel(model, call), {} if call is None else call.arguments
         inputs = CallInputs([model], arguments, trainee.callbacks())
         described = CallDescription(_identity_of(model, call), arguments.get("epochs", 1), inputs)
-        self.checkpointer = Checkpointer(options, setting, trainee, described, fit, result)
+        self._state = TrainingState(setting, trainee) if result is None else result.state
+        self.checkpointer = Checkpointer(options, setting, self._state, described, fit, result)
         self._setting, self._call, self._fit = setting, call, fit
         self._steps_at_end = 0
+        self._has_restored = False
         self.checkpointer.load()
 
     def saves(self, optimizer: Any, trained: Sequence[Any]) -> bool:
@@ -137,26 +150,42 @@ class ResumableFit(keras.callbacks.Callback):
         is_known = any(
             optimizer in (each, getattr(each, "inner_optimizer", None)) for each in known
         )
-        saved = {
-            id(form) for variable in self.model.variables for form in (variable, variable.value)
-        }
-        return is_known and saved.issuperset(map(id, trained))
+        own = {id(variable.value) for variable in self.model.variables}
+        saved = own | set(map(id, self._state.outside_variables.values()))
+        values = {id(v.value if isinstance(v, keras.Variable) else v) for v in trained}
+        if is_known and values <= own:
+            return True
+        has_slots = optimizer.built and all(id(v.value) in saved for v in optimizer.variables)
+        return values <= saved and (has_slots or optimizer is self.model.optimizer)
 
     def stored_order(self) -> StoredOrder:
         assert self._call is not None
         return self.checkpointer.stored_order(_settings_of(self._call))
 
-    def restore(self, params: Mapping[str, Any]) -> None:
-        """Restores the variables, and tells Keras the first epoch."""
+    def prepare(self, params: Mapping[str, Any]) -> None:
+        """Handles `on_train_begin` at the place of `BackupAndRestore` among the callbacks.
+
+        The driver calls `restore` only after the script's callbacks, which thus begin with the same
+        values in every start. With an older checkpoint, they may need the restored ones instead.
+        """
         self.set_params(params)
-        model, call = self.model, self._call
-        if not model.built:
+        if not self.model.built:
             raise ValueError(
                 "`BackupAndRestore` needs a model whose variables exist. Received: "
-                f"{model.name!r}, which is not built. Give it a `keras.Input`, or call it on a "
-                "batch before `fit`."
+                f"{self.model.name!r}, which is not built. Give it a `keras.Input`, or call it on "
+                "a batch before `fit`."
             )
-        data = self._describe_input(params.get("steps"))
+        if self._fit is None or self.checkpointer.has_older_format:
+            self.restore()
+
+    def restore(self) -> None:
+        """Restores the variables, and tells Keras the first epoch. Later calls do nothing."""
+        if self._has_restored:
+            return
+        self._has_restored, model, call = True, self.model, self._call
+        if call is None:
+            self._state.begin()
+        data = self._describe_input(self.params.get("steps"))
         restored = self.checkpointer.restore(self._epochs, data)
         # Keras would otherwise keep the epoch of an earlier `fit`.
         epoch_iterators.set_initial_epoch(model, restored and restored.epoch or None)
@@ -172,7 +201,7 @@ class ResumableFit(keras.callbacks.Callback):
             if worker is not None and self._setting.has_learners:
                 say(_LEARNERS_RESTART if worker.is_synchronous else _WORKERS_RESTART)
             if restored.epoch > first_epoch:
-                self._warn_of_unsaved_callbacks()
+                self._warn_of_unsaved_callbacks(restored)
 
     def _describe_input(self, steps: int | None) -> TrainingInput:
         call, settings = self._call, {input_settings.STEPS: steps}
@@ -185,9 +214,16 @@ class ResumableFit(keras.callbacks.Callback):
             order=call.order if self._setting.is_data_parallel else None,
         )
 
-    def _warn_of_unsaved_callbacks(self) -> None:
+    def _warn_of_unsaved_callbacks(self, restored: Checkpoint) -> None:
+        """Names the callbacks that may keep their state where the checkpoint has not looked."""
         callbacks = each_callback(self._call and self._call.arguments.get("callbacks"))
-        if names := {type(c).__name__ for c in callbacks if log_replay.handles_epochs(c)}:
+        may_have_state = (
+            log_replay.handles_epochs if restored.has_script_state else log_replay.has_hooks
+        )
+        stored = {
+            name for (name, _), change in restored.script.get("attributes", {}).items() if change
+        }
+        if names := {type(c).__name__ for c in callbacks if may_have_state(c)} - stored:
             say(
                 f"these callbacks see only the remaining epochs: {', '.join(sorted(names))}. That "
                 "is harmless unless one needs the earlier epochs; if so, give it "

@@ -151,6 +151,7 @@ class CommonState:
         if traced_step.written is not None:
             scalars = [variable for variable in used if not variable.shape.rank]
             written = self._registry.containers(traced_step.written)
+            written += [v for v in traced_step.written if not self._registry.knows(v)]
             self.changed_in_fit.update({id(v): v for v in (*written, *scalars)})
         return True
 

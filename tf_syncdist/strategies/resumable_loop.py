@@ -55,6 +55,12 @@ class _TrackedObjects:
         found = [*(v for owner in owners for v in owner.variables), *self._of_type(keras.Variable)]
         return list({id(variable): variable for variable in found}.values())
 
+    def existing_variables(self) -> list[Any]:
+        return self.variables({})
+
+    def roots(self) -> list[Any]:
+        return self._of_type(keras.Layer | keras.optimizers.Optimizer)
+
     def further_optimizers(self) -> dict[str, list[int]]:
         return {}
 
@@ -151,12 +157,14 @@ class ResumableLoop:
         lifecycle, setting = self._worker.lifecycle, self._strategy._hooks.setting
         result, identity = TrainingResult(setting, self._tracked), self._identity(dataset, count)
         with lifecycle.fitting(result, lambda: call_identity.label_of(identity.model)) as fit:
-            has_state = callback_state.has_state(self._tracked.callbacks())
-            result.callbacks.lacks_state = fit.start.is_late and has_state
+            result.state.begin()
+            result.callbacks.lacks_state = False
+            if fit.start.is_late and callback_state.has_state(self._tracked.callbacks()):
+                result.callbacks.begin_late()
             arguments = {"x": dataset, "epochs": count}
             inputs = CallInputs(self._tracked.callbacks(), arguments, unchecked=[_LOOP_BODY])
             call = CallDescription(identity, count, inputs)
-            checkpointer = Checkpointer(self._options, setting, self._tracked, call, fit, result)
+            checkpointer = Checkpointer(self._options, setting, result.state, call, fit, result)
             with (
                 shielding_loaders(self._options.grace_seconds > 0),
                 contextlib.closing(checkpointer),

@@ -32,6 +32,11 @@ class LocalDecisions:
         """Whether this worker has reached the step at which `fit` stops."""
         return self._wants_stop
 
+    @property
+    def wants_stop(self) -> bool:
+        """Whether the script on this worker has requested a stop."""
+        return self._wants_stop
+
     def request_stop(self, stops: bool) -> None:
         """Records an assignment to `model.stop_training`, on any thread."""
         self._wants_stop = bool(stops)
@@ -42,8 +47,8 @@ class LocalDecisions:
     def after_step(self) -> None:
         """Sends any stop request, and waits for the coordinator's reply."""
 
-    def after_epoch(self, attachment: Any = None) -> Any:
-        """Agrees on whether `fit` stops; returns the lowest worker's `attachment`, or `None`."""
+    def after_epoch(self, attachment: Any = None, is_reliable: bool = True) -> Any:
+        """Agrees on whether `fit` stops; returns the lowest reliable worker's `attachment`."""
 
     def is_checkpoint_due(self, wants: bool, is_urgent: bool) -> bool:
         """Returns whether all workers take a checkpoint now. Call it once after each step.
@@ -86,7 +91,7 @@ class JobDecisions(LocalDecisions):
         # Waiting avoids an extra update if all workers make the same request.
         self._send_stop(waits=True)
 
-    def after_epoch(self, attachment: Any = None) -> Any:
+    def after_epoch(self, attachment: Any = None, is_reliable: bool = True) -> Any:
         step, self.starts_new_pass = self._controller.run, False
         if step == self._last_epoch_end:
             # Nothing was trained, so workers need not agree.
@@ -105,7 +110,7 @@ class JobDecisions(LocalDecisions):
             (Combination.LARGEST, restarts),
             (Combination.ONE, attachment),
         ]
-        reduced = self._session.collectives.reduce(_EPOCH_END.at(step), terms)
+        reduced = self._session.collectives.reduce(_EPOCH_END.at(step), terms, float(is_reliable))
         any_stops, any_restarts, attachment = reduced.values
         self._stops_after_epoch, self.starts_new_pass = bool(any_stops), bool(any_restarts)
         return attachment

@@ -25,11 +25,11 @@ class CommonRates:
     Callbacks see the logs of the local batch only, so they may set different rates on different
     workers. Each worker therefore reports a hash of its rates with every step. If the hashes
     differ, the aggregator picks a step that no worker can have passed. Starting at that step, all
-    workers copy worker 0's rates after every batch.
+    workers copy the rates of the lowest worker that has its callbacks' state, after every batch.
 
     Args:
-        agree: Copies worker 0's rates. Takes the rate variables, and whether workers have trained
-            with different rates since the last comparison.
+        agree: Copies that worker's rates. Takes the rate variables, and whether workers have
+            trained with different rates since the last comparison.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class CommonRates:
         self._session.rates = 0
 
     def after_batch(self) -> None:
-        """Hashes changed learning rates to detect divergence; once diverged, copies worker 0's.
+        """Hashes changed learning rates to detect divergence; once diverged, copies them.
 
         Call it after all callbacks.
         """
@@ -86,7 +86,7 @@ def copy_rates(
     rates: list[Any],
     compares: bool,
 ) -> None:
-    """Assigns worker 0's learning rates. All workers must call this after the same step.
+    """Assigns the lowest reliable worker's learning rates. All must call it after the same step.
 
     With `compares`, it also resyncs this worker if its weights have diverged.
     """
@@ -95,7 +95,9 @@ def copy_rates(
     weights = epochs.fingerprints(excluded=rates) if compares else epochs.no_fingerprints()
     own = read(rates)
     terms = [(Combination.ONE, own), *weights.terms]
-    reduced = session.collectives.reduce(_RATES.at(controller.run), terms)
+    reduced = session.collectives.reduce(
+        _RATES.at(controller.run), terms, weight=float(controller.is_reliable)
+    )
     for variable, value, before in zip(rates, reduced.values[0], own, strict=True):
         if value != before:
             variable.assign(value)

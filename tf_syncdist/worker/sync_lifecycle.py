@@ -130,6 +130,7 @@ class SyncLifecycle(JobLifecycle):
     def _settle(self) -> None:
         self.recover()
         self._controller.settle()
+        self._state.before_meeting()
 
     def _next_number(self, label: Callable[[], int]) -> int:
         """Also recognizes a restarted script that skips calls, such as its finished folds."""

@@ -1,7 +1,8 @@
 """Keeps the callbacks of a late worker from pairing one epoch's logs with another's weights.
 
-A worker that has restored a later state skips steps, and with them `on_epoch_end`. Once it has
-caught up, it receives the state of a peer's callbacks, and writes the files that it owes.
+A worker that has restored a later state skips steps, and with them `on_epoch_end`. The state of the
+script's own callbacks arrives with the variables. Once the worker has caught up, it also receives
+the logs and the state of Keras' callbacks, and writes the files that it owes.
 """
 
 import contextlib
@@ -15,9 +16,8 @@ import tensorflow as tf
 from tf_syncdist.checkpoints import callback_state
 from tf_syncdist.checkpoints.checkpoint_team import CheckpointTeam
 from tf_syncdist.checkpoints.fit_results import log_replay
-from tf_syncdist.checkpoints.fit_results.callback_attributes import CallbackAttributes
 from tf_syncdist.checkpoints.fit_results.model_saves import ModelSaves
-from tf_syncdist.checkpoints.trainee import Trainee
+from tf_syncdist.checkpoints.state.training_state import Gaps, ScriptState, TrainingState
 from tf_syncdist.errors import ResultUnavailableError
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.worker.membership import say
@@ -37,11 +37,12 @@ class LateCallbacks:
         replays_logs: Whether the script's callbacks get the logs that they have missed.
     """
 
-    def __init__(self, worker: Worker, trainee: Trainee) -> None:
-        self.saves = ModelSaves(trainee)
+    def __init__(self, worker: Worker, state: TrainingState) -> None:
+        self.saves = ModelSaves(state.trainee)
         self.logs: dict[int, dict[str, Any]] = {}
-        self._worker, self._trainee = worker, trainee
-        self._attributes = CallbackAttributes(trainee.callbacks())
+        self._worker, self._state, self._trainee = worker, state, state.trainee
+        # Whether this process has missed steps of this `fit`, or lacks state from an earlier one.
+        self._is_restarted = self._has_earlier_gaps = False
         self.replays_logs = True
         self._columns: dict[str, list[str]] = {}
         # The epochs that Keras' stateful callbacks have skipped, and those that the others saw.
@@ -58,6 +59,47 @@ class LateCallbacks:
     def lacks_state(self, lacks: bool) -> None:
         if self._worker.has_rounds:
             self._worker.epochs.lacks_callback_state = lacks
+
+    def begin_late(self) -> None:
+        """Records that the job has begun this `fit` without this process."""
+        self.lacks_state = self._is_restarted = True
+        if self._worker.has_rounds:
+            sync = self._worker.controller.state
+            self._has_earlier_gaps, sync.lacks_script_state = sync.lacks_script_state, True
+
+    # `ScriptStore`.
+
+    def read_for_peer(self) -> dict[str, Any] | None:
+        try:
+            # The transfer of the variables includes those that only the traced step reveals.
+            return self._state.read(includes_keras=False)._replace(traced=())._asdict()
+        except Exception as error:  # noqa: BLE001 - this worker's own training must not suffer
+            self._worker.say_once(
+                f"the state of the callbacks cannot be read ({error}). Training is not affected, "
+                "but a restarted worker will lack that state"
+            )
+            return None
+
+    def restore_from_peer(self, state: Mapping[str, Any]) -> None:
+        self._adopt(ScriptState(**state))
+
+    def _adopt(self, script: ScriptState) -> Gaps:
+        gaps = self._state.restore(script)
+        if not (self._is_restarted and self._worker.has_rounds):
+            return gaps
+        gaps.attributes.update(self._state.unknown_writers(script))
+        affects_training = self._state.affects_training(gaps)
+        self._worker.controller.state.lacks_script_state = (
+            self._has_earlier_gaps or affects_training
+        )
+        if gaps:
+            follows = ", and follows the other workers' learning rate" if affects_training else ""
+            self._worker.say_once(
+                f"worker {self._worker.role.task_index} has rejoined the job{follows}, but could "
+                f"not restore {gaps.describe()}",
+                is_common=False,
+            )
+        return gaps
 
     @contextlib.contextmanager
     def ending_epoch(self, epoch: int, callbacks: Sequence[Any]) -> Iterator[None]:
@@ -110,15 +152,14 @@ class LateCallbacks:
 
     def read(self) -> dict[str, Any]:
         return {
-            "states": callback_state.read_states(self._trainee.callbacks()),
-            "attributes": self._attributes.read(),
+            "script": self._state.read()._asdict(),
             "saves": self.saves.read(),
             "logs": dict(self.logs),
             "columns": dict(self._columns),
         }
 
-    def restore(self, received: Mapping[str, Any], is_training: bool) -> None:
-        """Adopts the result of a peer's `read`.
+    def restore(self, received: Mapping[str, Any], is_training: bool) -> Gaps:
+        """Adopts the result of a peer's `read`, and returns the values that it has not restored.
 
         Args:
             received: That result.
@@ -130,15 +171,16 @@ class LateCallbacks:
         self._columns |= received["columns"]
         if self.replays_logs:
             self._replay_logs({e: logs for e, logs in missed.items() if e not in self._seen})
-        self._attributes.restore(received["attributes"])
-        callback_state.restore_states(callbacks, received["states"])
+        script = ScriptState(**received["script"])
+        gaps = self._adopt(script)
         self.saves.restore(received["saves"])
         for key, callback in callback_state.stateful(callbacks):
-            if key not in received["states"] and isinstance(callback, _KEEPS_BEST):
+            if key not in script.callbacks and isinstance(callback, _KEEPS_BEST):
                 self._replay_decisions(key, callback, missed)
         if is_training and missed:
             self.complete_logs(replaces_chief=False)
         self.lacks_state = False
+        return gaps
 
     def _replay_logs(self, logs: Mapping[int, Any]) -> None:
         for name in log_replay.replay(self._trainee.callbacks(), logs):

@@ -6,7 +6,7 @@ The weights of those epochs are gone, so a callback that could read the model is
 
 import contextlib
 import types
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import keras
@@ -55,9 +55,14 @@ def replay(callbacks: Sequence[Any], logs: Mapping[int, Mapping[str, Any]]) -> l
 
 def handles_epochs(callback: Any) -> bool:
     """Returns whether a callback of the script has `on_epoch_end`, but no `get_backup_state`."""
-    is_callback = isinstance(callback, keras.callbacks.Callback)
-    has_own_state = hasattr(callback, "get_backup_state")
-    return is_callback and not has_own_state and _is_of_script(callback.on_epoch_end)
+    return has_hooks(callback, ["on_epoch_end"])
+
+
+def has_hooks(callback: Any, names: Iterable[str] = ("on_epoch_end", *_OTHER_HOOKS)) -> bool:
+    """The same for any of the hooks that are called during training."""
+    if not isinstance(callback, keras.callbacks.Callback) or hasattr(callback, "get_backup_state"):
+        return False
+    return any(_is_of_script(getattr(callback, name)) for name in names)
 
 
 def _is_of_script(hook: Any) -> bool:

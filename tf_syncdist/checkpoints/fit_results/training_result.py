@@ -10,6 +10,7 @@ from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.checkpoint_team import CheckpointTeam
 from tf_syncdist.checkpoints.fit_results.late_callbacks import LateCallbacks
 from tf_syncdist.checkpoints.script_backups import script_backups
+from tf_syncdist.checkpoints.state.training_state import ScriptState, TrainingState
 from tf_syncdist.checkpoints.trainee import Setting, Trainee
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.data.order.input_order import InputOrder
@@ -18,15 +19,13 @@ from tf_syncdist.hashing import stable_hash
 from tf_syncdist.tf_internals import adapter, variables
 from tf_syncdist.worker.fit_lifecycle import FitResult
 
-# Marks the variables of this package, which a step creates when it needs them.
-_PRIVATE = "tf_syncdist"
-
 
 class TrainingResult:
     """Implements `ResultOwner` for a `Trainee`. Create it before the input is read.
 
     Attributes:
-        callbacks: The state of the callbacks.
+        state: What training changes. The caller must call its `begin`.
+        callbacks: Passes the state and the output of the callbacks to late workers.
         order: The order of the input, which the caller sets.
         backup: The name of the final checkpoint, if the script must delete that when it ends.
         earlier_backups: Those of the earlier calls, if the result has been restored.
@@ -35,7 +34,8 @@ class TrainingResult:
 
     def __init__(self, setting: Setting, trainee: Trainee) -> None:
         assert setting.worker is not None
-        self.callbacks = LateCallbacks(setting.worker, trainee)
+        self.state = TrainingState(setting, trainee)
+        self.callbacks = LateCallbacks(setting.worker, self.state)
         self.order: InputOrder | None = None
         self.backup: tuple[int, int] | None = None
         self.earlier_backups: list[tuple[str, Any]] = []
@@ -62,7 +62,6 @@ class TrainingResult:
         return {
             "variables": [(v.path, self._value_of(v)) for v in trained],
             "optimizers": optimizers,
-            "other_variables": self._read_others(trained),
             "metrics": [self._total_of(v.value) for v in self._trainee.metric_variables()],
             "callbacks": self.callbacks.read(),
             "shuffles": [] if self.order is None else self.order.progress(),
@@ -87,22 +86,6 @@ class TrainingResult:
             return np.stack([total.numpy(), *map(np.zeros_like, copies[1:])])
         return np.stack(copies)
 
-    def _candidates(self, trained: list[Any]) -> list[tf.Variable]:
-        """Returns the variables of the strategy's scope that do not belong to the trainee."""
-        own = {id(variable.value) for variable in trained}
-        alive = variables.synchronized(self._worker.registry.alive())
-        return [v for v in alive if id(v) not in own and not variables.is_recurrent_state(v)]
-
-    def _read_others(self, trained: list[Any]) -> list[tuple[str, np.ndarray]]:
-        """Reads what training has changed besides, such as a global counter or a loss weight."""
-        if not (self._worker.has_rounds and self._setting.is_data_parallel):
-            return []
-        changed = self._worker.common_state.changed_in_fit
-        others = [
-            v for v in self._candidates(trained) if id(v) in changed and _PRIVATE not in v.name
-        ]
-        return [(v.name, value) for v, value in zip(others, variables.read(others), strict=True)]
-
     def restore(self, result: FitResult) -> None:
         trained = self._trainee.variables(result["optimizers"])
         if difference := Checkpoint(0, variables=result["variables"]).difference_from(trained):
@@ -111,14 +94,13 @@ class TrainingResult:
                 f"{difference}. A restarted worker must make the same calls as the others."
             )
         self._restore_variables(trained, [value for _, value in result["variables"]])
-        self._restore_others(trained, result["other_variables"])
         for metric, copies in zip(
             self._trainee.metric_variables(), result["metrics"], strict=False
         ):
             for copy, value in zip(adapter.components(metric.value), copies, strict=False):
                 if copy.shape == value.shape:
                     copy.assign(value)
-        self.callbacks.restore(result["callbacks"], self.is_training)
+        self._restore_callbacks(result)
         if self.order is not None:
             self.order.skip(result["shuffles"])
         ends = zip(self._generators, result["generators"], strict=False)
@@ -131,6 +113,19 @@ class TrainingResult:
         # Results of format 3 do not record the script's calls.
         script_backups.calls.update(result.get("calls", ()))
 
+    def _restore_callbacks(self, result: FitResult) -> None:
+        received = result["callbacks"]
+        if "script" not in received:
+            received = received | {"script": ScriptState.of_old_result(result)._asdict()}
+        gaps = self.callbacks.restore(received, self.is_training)
+        if gaps.variables:
+            raise ResultUnavailableError(
+                f"The result of `fit` call {self._worker.fit} cannot be restored. Training has "
+                f"changed the variable {gaps.variables[0]!r}, which is not part of the model, and "
+                "this process cannot identify it. Make it, or its optimizer, an attribute of the "
+                "model, or give it a unique name."
+            )
+
     def _restore_variables(self, trained: list[Any], values: list[np.ndarray]) -> None:
         if self._worker.has_rounds:
             self._worker.seeds.fold()
@@ -142,17 +137,3 @@ class TrainingResult:
                     copy.assign([copy.numpy()[0], *value[1:]])
             else:
                 variable.assign(value)
-
-    def _restore_others(self, trained: list[Any], stored: list[tuple[str, np.ndarray]]) -> None:
-        candidates = self._candidates(trained) if stored else []
-        for name, shape in {(name, value.shape) for name, value in stored}:
-            values = [value for other, value in stored if (other, value.shape) == (name, shape)]
-            own = [v for v in candidates if v.name == name and v.shape == shape]
-            if len(own) != len(values):
-                raise ResultUnavailableError(
-                    f"The result of `fit` call {self._worker.fit} cannot be restored. Training has "
-                    f"changed the variable {name!r}, which is not part of the model, and this "
-                    f"process has {len(own)} such variable(s) instead of {len(values)}. Make it, "
-                    "or its optimizer, an attribute of the model, or give it a unique name."
-                )
-            variables.assign(own, values)

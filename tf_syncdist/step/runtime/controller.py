@@ -16,7 +16,9 @@ from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.common_notices import CommonNotices
 from tf_syncdist.step.runtime.hidden_waits import HiddenWaits
+from tf_syncdist.step.runtime.hook_position import Hook as Hook
 from tf_syncdist.step.runtime.input_passes import InputPasses
+from tf_syncdist.step.runtime.interfaces import ScriptStore as ScriptStore
 from tf_syncdist.step.runtime.interfaces import StepRecord, VariableStore
 from tf_syncdist.step.runtime.outside_reads import OutsideReads
 from tf_syncdist.step.runtime.speed_meter import SpeedMeter
@@ -422,7 +424,12 @@ class RunController:
     @property
     def is_ahead(self) -> bool:
         """Whether this worker's variables are not those of its step, so that it skips steps."""
-        return self.state.skips_step or self.state.lacks_state
+        return self.state.skips_step or self.state.lacks_state or self.state.skips_hooks
+
+    @property
+    def is_reliable(self) -> bool:
+        """Whether other workers may copy what this worker's callbacks have assigned."""
+        return not (self.is_ahead or self.state.lacks_script_state)
 
     def replays(self, run: int) -> bool:
         """Returns whether a coming run is surely not going to be computed."""

@@ -107,12 +107,12 @@ class WeightFingerprints:
         vote = dataclasses.replace(vote, among=among, patience_seconds=seconds, yields=after.yields)
         own = None
         if self._own and not self._controller.is_ahead:
-            own = self._rows, self._assigned, self._has_nan()
+            own = self._rows, self._assigned, self._has_nan(), not self._controller.is_reliable
         ballots = {}
         for worker, value in self._session.collectives.all_gather(vote, own).values.items():
             if value is not None:
-                rows, assigned, has_nan = value
-                ballots[worker] = Ballot(dict(rows.tolist()), assigned.tolist(), has_nan)
+                rows, assigned, *flags = value
+                ballots[worker] = Ballot(dict(rows.tolist()), assigned.tolist(), *flags)
         return ballots
 
     def _compare(self, source: int, expected: Mapping[int, int]) -> Divergence:

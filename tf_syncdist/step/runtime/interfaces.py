@@ -32,6 +32,16 @@ class StepRecord(Protocol):
         """Returns the name of the variable that a tensor of an exchange belongs to, if known."""
 
 
+class ScriptStore(Protocol):
+    """The part of the training state that the script's callbacks and outside variables hold."""
+
+    def read_for_peer(self) -> Any:
+        """Returns a copy of it, as a tree of values."""
+
+    def restore_from_peer(self, state: Any) -> None:
+        """Adopts the result of a peer's `read_for_peer`."""
+
+
 class VariableStore(Protocol):
     """A worker's synchronized variables, and the new ones that await their initial broadcast."""
 

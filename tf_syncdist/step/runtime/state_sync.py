@@ -1,14 +1,23 @@
 """Keeps a worker's variables equal to its peers': the initial broadcast, and state transfers."""
 
+import contextlib
 import weakref
-from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.step.runtime.interfaces import StepRecord, VariableSpec, VariableStore
+from tf_syncdist.step.runtime.hook_position import Hook, HookPosition
+from tf_syncdist.step.runtime.interfaces import (
+    ScriptStore,
+    StepRecord,
+    VariableSpec,
+    VariableStore,
+)
+from tf_syncdist.transport.collectives import value_trees
 from tf_syncdist.transport.session.session import Session
+from tf_syncdist.transport.session.state_transfer import GivenVariables
 
 
 class _Steps(Protocol):
@@ -22,9 +31,21 @@ class _Steps(Protocol):
 
 
 class _State(NamedTuple):
+    """A training state. Outside of a `fit`, it has only variables."""
+
     values: list[np.ndarray]
     specs: list[VariableSpec]
     last_sections: list[int]
+    position: HookPosition | None = None
+    script: Any = None
+
+
+class _Awaited(NamedTuple):
+    """A peer's state, from a position among the hooks that this worker has yet to reach."""
+
+    values: list[np.ndarray | None]
+    position: HookPosition
+    script: Any
 
 
 class StateSync:
@@ -35,17 +56,22 @@ class StateSync:
         resume_at: The step before which the restored state was taken. Earlier steps are skipped.
         lacks_state: Whether this worker must restore the job's state before it computes a step.
         is_overtaken: Whether the job has completed `fit` before this worker could do that.
+        lacks_script_state: Whether its callbacks may assign other values than its peers' do,
+            because it was restarted and has not restored all of their state.
     """
 
     def __init__(
         self, session: Session, store: VariableStore, steps: _Steps, warn: Callable[[str], None]
     ) -> None:
         self.fit = self.resume_at = 0
-        self.lacks_state = self.is_overtaken = False
+        self.lacks_state = self.is_overtaken = self.lacks_script_state = False
         self._session, self._store, self._steps, self._warn = session, store, steps, warn
         self._worker = session.config.worker
         self._synchronized: weakref.WeakSet[StepRecord] = weakref.WeakSet()
         self._frozen: _State | None = None
+        self._script: ScriptStore | None = None
+        self._position: HookPosition | None = None
+        self._awaited: _Awaited | None = None
         self._has_replaced_worker_0 = False
         self._catch_ups = 0
 
@@ -55,7 +81,52 @@ class StateSync:
 
     def enter(self, fit: int) -> None:
         """Records the start of a `fit`, or with 0 its end."""
-        self.fit, self.is_overtaken = fit, False
+        self.fit, self.is_overtaken, self._awaited = fit, False, None
+
+    # Around the script's callbacks.
+
+    @contextlib.contextmanager
+    def including(self, script: ScriptStore | None) -> Iterator[None]:
+        """Returns a context for one `fit`, in which transfers include the script's state."""
+        outer = self._script, self._position
+        self._script, self._position = script, None
+        try:
+            yield
+        finally:
+            self._script, self._position = outer
+
+    @property
+    def skips_hooks(self) -> bool:
+        """Whether the restored state already contains the effects of the next hooks."""
+        return self._awaited is not None
+
+    def before_hook(self, hook: Hook, epoch: int) -> None:
+        self._move_to(HookPosition(self.fit, epoch, self._steps.run, hook))
+
+    def before_meeting(self) -> None:
+        """Records that the script is about to wait for its peers, perhaps in a callback."""
+        if self._position is not None:
+            self._move_to(self._position.after_meeting())
+
+    def after_hook(self) -> None:
+        if self._position is not None:
+            self._move_to(self._position.after_return())
+
+    def _move_to(self, position: HookPosition) -> None:
+        self._position, awaited = position, self._awaited
+        if awaited is None or (position < awaited.position and position.step <= self.resume_at):
+            return
+        self._awaited = None
+        if self.lacks_state:
+            return
+        self._restore_script(awaited.script)
+        if position.step <= self.resume_at:
+            # The hooks of the skipped steps may have assigned a learning rate or weights.
+            self._store.assign(awaited.values)
+
+    def _restore_script(self, state: Any) -> None:
+        if self._script is not None and state is not None:
+            self._script.restore_from_peer(state)
 
     # Before a step.
 
@@ -78,6 +149,7 @@ class StateSync:
         if specs:
             has_missed = self.lacks_state or not self._broadcast(specs)
             self._store.commit()
+            self._awaited = None
         traced_step.synchronized = True
         self._synchronized.add(traced_step)
         if has_missed:
@@ -135,7 +207,7 @@ class StateSync:
         """Makes the next step broadcast all its variables again. All workers must call it."""
         for traced_step in self._synchronized:
             traced_step.synchronized = False
-        self._frozen = None
+        self._frozen = self._awaited = None
         self._store.reset()
         self._session.states.hold_all()
 
@@ -189,11 +261,22 @@ class StateSync:
         assert state is not None and state.told is not None
         if not state.told.keep:
             self._steps.drop_deferred_update()
-            self._frozen, self.resume_at = None, state.run
+            self._frozen, self._awaited, self.resume_at = None, None, state.run
             self.lacks_state = self.is_overtaken = state.told.is_overtaken
             if not self.is_overtaken:
                 store.assign(state.values)
+                self._receive_script(state)
         self._resume(state.told)
+
+    def _receive_script(self, state: GivenVariables) -> None:
+        if not state.attachment or self._position is None:
+            return
+        fields, script = value_trees.from_buffer(memoryview(state.attachment))
+        position = HookPosition(*fields)
+        if position == self._position:
+            self._restore_script(script)
+        elif position > self._position and position.fit == self.fit:
+            self._awaited = _Awaited(state.values, position, script)
 
     def _resume(self, manifest: pb.StateManifest, is_level: bool = False) -> None:
         missed = max(0, manifest.rounds - self.rounds)
@@ -212,19 +295,43 @@ class StateSync:
         A callback may change the weights on this worker alone. A receiver that has the same
         callback has yet to call it.
         """
+        if freezes:
+            self.before_meeting()
         self._frozen = self._read() if freezes else None
 
     def serve(self) -> None:
         """Sends this worker's state to the workers that have requested it. Not during a step."""
-        session = self._session
         if self.lacks_state or not self._store.specs():
             return
+        position = self._position
+        if not (position is None or position.is_exact or self._frozen or self._awaited):
+            # No wait in the middle of a hook depends on the receiver, so a later one serves it.
+            return
         self._steps.settle()
+        state = self._frozen or self._read()
+        # On the input's thread, the callbacks may have run while it was reading.
+        if self._position is position:
+            self._send(state)
+
+    def _send(self, state: _State) -> None:
+        session = self._session
+        attachment = b""
+        if state.position is not None:
+            attachment = b"".join(value_trees.to_buffers((state.position, state.script)))
         for request in () if self.lacks_state else session.take_state_requests():
-            step = max(self._steps.run, self.resume_at)
-            values, specs, last_sections = self._frozen or self._read()
-            session.give_variables(request, step, values, specs, self.rounds, last_sections)
+            step, sections = max(self._steps.run, self.resume_at), state.last_sections
+            session.give_variables(
+                request, step, state.values, state.specs, self.rounds, sections, attachment
+            )
 
     def _read(self) -> _State:
         # The values come first: a variable that is freed meanwhile then has no name.
-        return _State(self._store.read(), self._store.specs(), self._store.last_sections())
+        values, store, awaited = self._store.read(), self._store, self._awaited
+        position, script = self._position, None
+        if awaited is not None:
+            pairs = zip(values, awaited.values, strict=True)
+            values = [own if restored is None else restored for own, restored in pairs]
+            position, script = awaited.position, awaited.script
+        elif position is not None and self._script is not None:
+            script = self._script.read_for_peer()
+        return _State(values, store.specs(), store.last_sections(), position, script)

@@ -12,11 +12,13 @@ class Ballot(NamedTuple):
         fingerprints: A hash of each variable's value.
         assigned: The variables that its script has assigned since the workers last agreed.
         has_nan: Whether any variable contains NaN.
+        lacks_state: Whether it was restarted, and its callbacks may have assigned wrong values.
     """
 
     fingerprints: Mapping[int, int]
     assigned: Collection[int] = ()
     has_nan: bool = False
+    lacks_state: bool = False
 
 
 class Election(NamedTuple):
@@ -30,8 +32,9 @@ def elect(ballots: Mapping[int, Ballot]) -> Election:
     """Chooses the largest group of workers with equal weights, preferably one without NaN.
 
     If the script has caused the difference, as by loading weights on the chief alone, the lowest
-    worker wins instead.
+    worker wins instead. A worker that lacks state has no vote, unless all do.
     """
+    ballots = {worker: one for worker, one in ballots.items() if not one.lacks_state} or ballots
     # A restarted worker lacks the variables of earlier models.
     common = sorted(set.intersection(*(set(one.fingerprints) for one in ballots.values())))
     by_values: dict[tuple[int, ...], list[int]] = collections.defaultdict(list)

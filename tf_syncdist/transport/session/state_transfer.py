@@ -50,6 +50,7 @@ class GivenVariables(NamedTuple):
         rounds: How many rounds the other worker has taken part in; 0 at the start of a job.
         names: At the start, the source's names of the variables.
         told: What the other worker has said of them, but at the start.
+        attachment: The further state that the other worker has sent along.
     """
 
     run: int
@@ -57,6 +58,7 @@ class GivenVariables(NamedTuple):
     rounds: int = 0
     names: Sequence[str] = ()
     told: pb.StateManifest | None = None
+    attachment: bytes | bytearray = b""
 
 
 class _Incoming:
@@ -241,6 +243,7 @@ class StateTransfer(SessionPart):
         variables: Sequence[Spec] = (),
         rounds: int = 0,
         last_sections: Sequence[int] = (),
+        attachment: bytes = b"",
     ) -> None:
         """Sends this worker's variables as they are before run `run`.
 
@@ -250,7 +253,10 @@ class StateTransfer(SessionPart):
                 another order; not said at the start.
             rounds: How many rounds this worker has taken part in, one way or another.
             last_sections: The latest section that used each one; see `variable_matching.py`.
+            attachment: Further state. It is sent like one more variable, which has no spec.
         """
+        if attachment:
+            values = [*values, np.frombuffer(attachment, np.uint8)]
         if not request:
             values = [values[number] for number in self._differing]
         stream = self._asked_by or self._link.first.connection
@@ -318,7 +324,8 @@ class StateTransfer(SessionPart):
                 values = (
                     self._pick(state, _with_sections(specs, last_sections)) if has_values else []
                 )
-                return GivenVariables(state.run, values, told.rounds, (), told)
+                attachment = state.buffers.get(len(told.variables), b"") if told.variables else b""
+                return GivenVariables(state.run, values, told.rounds, (), told, attachment)
             self.hold(start)
         for position, number in enumerate(self._differing):
             given[number] = state.value(position, specs[number])

@@ -1,0 +1,185 @@
+"""Reads and writes the named parts of a callback and of the script's objects that it holds.
+
+It executes none of the script's code.
+"""
+
+import argparse
+import dis
+import enum
+import functools
+import types
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any, NamedTuple
+
+import keras
+import tensorflow as tf
+
+from tf_syncdist.checkpoints.state.encoding import PLAIN
+from tf_syncdist.tf_internals.known_code import code_objects
+from tf_syncdist.tf_internals.known_code.project_files import is_of_project
+
+# A longer container counts as one value.
+_MAX_FIELDS = 1000
+_CLASS = "__class__"
+_HOLDS_VARIABLES = (keras.Layer, keras.Metric, keras.Optimizer, tf.Module)
+_NAMESPACES = (argparse.Namespace, types.SimpleNamespace)
+_NOT_NAMESPACES = (enum.Enum, list, tuple, keras.Variable, tf.Variable)
+
+
+class Fields(NamedTuple):
+    """Divides values into their fields.
+
+    Attributes:
+        restored_elsewhere: The IDs of the objects that must be left alone, such as the weights.
+        follows_code: Whether the closures and global variables of functions count as fields.
+    """
+
+    restored_elsewhere: Collection[int]
+    follows_code: bool
+
+    def is_restored_elsewhere(self, value: Any) -> bool:
+        if isinstance(value, _HOLDS_VARIABLES):
+            return all(map(self.is_restored_elsewhere, value.variables))
+        if isinstance(value, list | tuple) and 0 < len(value) <= _MAX_FIELDS:
+            return all(map(self.is_restored_elsewhere, value))
+        inner = value.value if isinstance(value, keras.Variable) else value
+        # A resumed input repeats its own epoch hooks.
+        return id(inner) in self.restored_elsewhere or _is_input(value)
+
+    def of(self, value: Any) -> dict[Any, Any] | None:
+        """Returns the fields of a value; `None` if it can only be stored as a whole."""
+        if isinstance(value, dict):
+            is_short = len(value) <= _MAX_FIELDS and {*map(type, value)} <= PLAIN
+            return dict(value) if is_short else None
+        if isinstance(value, list | tuple):
+            has_objects = len(value) <= _MAX_FIELDS and any(map(_is_object, value))
+            return dict(enumerate(value)) if has_objects else None
+        if isinstance(value, _HOLDS_VARIABLES):
+            return dict(enumerate(value.variables))
+        if isinstance(value, types.FunctionType):
+            is_followed = self.follows_code and is_of_project(value.__module__)
+            return _variables_of(value) if is_followed else {}
+        if isinstance(value, types.MethodType):
+            return {"__self__": value.__self__, "__func__": value.__func__}
+        if isinstance(value, functools.partial):
+            return {"func": value.func, "args": value.args, "keywords": value.keywords}
+        if isinstance(value, types.ModuleType):
+            members = vars(value) if is_of_project(value.__name__) else {}
+            return {k: v for k, v in members.items() if type(v) in PLAIN and k[0] != "_"}
+        if isinstance(value, type):
+            return _members_of(value)
+        return _attributes_of(value) if _is_namespace(value) else None
+
+    def functions_in(self, root: Any) -> Iterator[types.FunctionType]:
+        """Yields the script's functions that are among the fields of `root`, at any depth."""
+        pending, seen = [root], {id(root): root}
+        while pending:
+            value = pending.pop()
+            if isinstance(value, types.FunctionType) and is_of_project(value.__module__):
+                yield value
+            for field in (self.of(value) or {}).values():
+                if id(field) not in seen and not self.is_restored_elsewhere(field):
+                    seen[id(field)] = field
+                    pending.append(field)
+
+
+def accepts_values(owner: Any) -> bool:
+    """Returns whether `write` can add a field to an object, or replace one."""
+    is_function = isinstance(owner, types.FunctionType)
+    return is_function or isinstance(owner, dict | type | types.ModuleType) or _is_namespace(owner)
+
+
+def write(owner: Any, key: Any, value: Any) -> None:
+    """Adds or replaces a field."""
+    if isinstance(owner, dict):
+        owner[key] = value
+    elif not isinstance(owner, types.FunctionType):
+        setattr(owner, key, value)
+    elif key in owner.__code__.co_freevars:
+        assert owner.__closure__ is not None
+        owner.__closure__[owner.__code__.co_freevars.index(key)].cell_contents = value
+    else:
+        owner.__globals__[key] = value
+
+
+def remove(owner: Any, key: Any) -> None:
+    """Deletes a field of a dict or an attribute of an instance, if it exists."""
+    if isinstance(owner, dict):
+        owner.pop(key, None)
+    elif _is_namespace(owner):
+        getattr(owner, "__dict__", {}).pop(key, None)
+
+
+def name_of(owner: Any, path: str, key: Any) -> str:
+    """Returns how a message calls a field, given what it calls the owner."""
+    if isinstance(owner, types.FunctionType):
+        return str(key)
+    if isinstance(owner, dict) or not isinstance(key, str):
+        return f"{path}[{key!r}]"
+    return path if key.startswith("__") else f"{path}.{key}"
+
+
+def assigned_attributes(functions: Iterable[types.FunctionType]) -> set[str]:
+    """Returns the names of the attributes that some functions assign, on any object."""
+    return set().union(*(_arguments_of(each.__code__, ("STORE_ATTR",)) for each in functions))
+
+
+def _is_namespace(value: Any) -> bool:
+    if isinstance(value, (*_NOT_NAMESPACES, *_HOLDS_VARIABLES)):
+        return False
+    is_callback = isinstance(value, keras.callbacks.Callback)
+    return is_callback or isinstance(value, _NAMESPACES) or is_of_project(type(value).__module__)
+
+
+def _is_object(value: Any) -> bool:
+    """Returns whether a value has an identity that a restored sequence must keep."""
+    if type(value) in PLAIN:
+        return False
+    return callable(value) or isinstance(value, _HOLDS_VARIABLES) or _is_namespace(value)
+
+
+def _is_input(value: Any) -> bool:
+    is_of_torch = any(
+        base.__module__.startswith("torch.utils.data") for base in type(value).__mro__
+    )
+    return is_of_torch or isinstance(value, keras.utils.PyDataset | tf.data.Dataset)
+
+
+def _attributes_of(value: Any) -> dict[str, Any]:
+    kind: type = type(value)
+    of_keras = _assigned_by_keras(kind)
+    found = {k: v for k, v in code_objects.attributes_of(value).items() if k not in of_keras}
+    return found | {_CLASS: kind}
+
+
+@functools.cache
+def _assigned_by_keras(kind: type) -> set[str]:
+    """Returns the attributes that `callback_state` restores, or that belong to one process."""
+    if not issubclass(kind, keras.callbacks.Callback):
+        return set()
+    bases = (base for base in kind.__mro__ if base.__module__.startswith("keras."))
+    members = (code_objects.function_in(m) for base in bases for m in vars(base).values())
+    assigned = assigned_attributes(m for m in members if isinstance(m, types.FunctionType))
+    # These hold the script's functions, in `LearningRateScheduler` and `LambdaCallback`.
+    return {name for name in assigned if name != "schedule" and not name.startswith("on_")}
+
+
+def _members_of(kind: type) -> dict[str, Any]:
+    if not is_of_project(kind.__module__) or issubclass(kind, (enum.Enum, *_HOLDS_VARIABLES)):
+        return {}
+    members = {name: code_objects.function_in(member) for name, member in vars(kind).items()}
+    own = {k: v for k, v in members.items() if k == "__call__" or not k.startswith("__")}
+    return own | {"__bases__": kind.__bases__}
+
+
+def _variables_of(function: types.FunctionType) -> dict[str, Any]:
+    outer = function.__globals__
+    names = sorted(_arguments_of(function.__code__, ("LOAD_GLOBAL", "STORE_GLOBAL")))
+    found = {name: outer[name] for name in names if name in outer}
+    return found | code_objects.closure_of(function) | {"__defaults__": function.__defaults__}
+
+
+@functools.lru_cache(maxsize=1024)
+def _arguments_of(code: types.CodeType, operations: tuple[str, ...]) -> frozenset[str]:
+    instructions = (i for part in code_objects.parts_of(code) for i in dis.get_instructions(part))
+    return frozenset(each.argval for each in instructions if each.opname in operations)

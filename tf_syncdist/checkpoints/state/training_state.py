@@ -1,0 +1,191 @@
+"""The one definition of the training state, for checkpoints, state transfers and `fit` results.
+
+    part                                      defined by
+    the model's and optimizers' variables     `Trainee.variables`
+    other variables that the step uses        `outside_variables.py`
+    Keras' callbacks, and `get_backup_state`  `callback_state.py`
+    the attributes of other callbacks         `callback_attributes.py`
+    the position in the input                 `InputOrder`
+
+The first part is large, and the last is kept by the job, so each of the three carries those in its
+own way. All three carry the rest as one `ScriptState`.
+"""
+
+import functools
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import tensorflow as tf
+
+from tf_syncdist.checkpoints import callback_state
+from tf_syncdist.checkpoints.state import callback_attributes
+from tf_syncdist.checkpoints.state.callback_attributes import CallbackAttributes, CallbackKey
+from tf_syncdist.checkpoints.state.changes import Change
+from tf_syncdist.checkpoints.state.outside_variables import (
+    ByName,
+    ReferencedVariables,
+    TracedVariables,
+)
+from tf_syncdist.checkpoints.trainee import Setting, Trainee
+from tf_syncdist.tf_internals import variables
+
+# A message lists at most this many values.
+_MAX_NAMES = 8
+_CALLBACK_REMEDY = (
+    "If a callback needs such a value, pass the callback on all workers, and give it "
+    "`get_backup_state` and `set_backup_state`"
+)
+_VARIABLE_REMEDY = "Create such a variable before `fit`, with `add_weight` in a layer of the model"
+
+
+class ScriptState(NamedTuple):
+    """The values that training has changed in the script's callbacks and outside variables.
+
+    Attributes:
+        callbacks: The result of `callback_state.read_states`.
+        attributes: For each other callback, what has changed in it.
+        referenced: The values of `ReferencedVariables`; `None` before checkpoint format 5.
+        traced: The values of `TracedVariables`.
+        lost_attributes: By callback, the names of the changed values that cannot be stored.
+        lost_variables: The names of the variables that are not restored before the first step.
+    """
+
+    callbacks: Mapping[str, Any] = {}
+    attributes: Mapping[CallbackKey, Change | None] = {}
+    referenced: Mapping[str, np.ndarray] | None = None
+    traced: ByName = ()
+    lost_attributes: Mapping[CallbackKey, list[str]] = {}
+    lost_variables: list[str] = []
+
+    @classmethod
+    def of_old_result(cls, result: Mapping[str, Any]) -> "ScriptState":
+        """Converts the result in a checkpoint of format 3 or 4."""
+        callbacks = result["callbacks"]
+        attributes = callback_attributes.from_format_4(callbacks["attributes"])
+        return cls(callbacks["states"], attributes, traced=result["other_variables"])
+
+    @property
+    def gaps(self) -> "Gaps":
+        """What no process will be able to restore."""
+        return Gaps(dict(self.lost_attributes), self.lost_variables)
+
+
+class Gaps(NamedTuple):
+    """The names of the values that are missing from a restored state."""
+
+    attributes: dict[CallbackKey, list[str]]
+    variables: list[str]
+
+    def __bool__(self) -> bool:
+        return bool(self.attributes or self.variables)
+
+    def describe(self) -> str:
+        """Returns the names and the remedies, for a message."""
+        names = sorted({f"`{name}`" for names in self.attributes.values() for name in names})
+        names += [f"the variable {name!r}" for name in sorted(set(self.variables))]
+        more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+        remedies = [_CALLBACK_REMEDY] if self.attributes else []
+        remedies += [_VARIABLE_REMEDY] if self.variables else []
+        return f"{', '.join(names[:_MAX_NAMES])}{more}. {'. '.join(remedies)}"
+
+
+class TrainingState:
+    """Reads and restores the `ScriptState` of one `fit` or custom loop.
+
+    Attributes:
+        trainee: What is trained.
+    """
+
+    def __init__(self, setting: Setting, trainee: Trainee) -> None:
+        self._setting, self.trainee = setting, trainee
+        self._attributes, self._referenced = CallbackAttributes(), ReferencedVariables()
+        self._traced: TracedVariables | None = None
+        self._has_begun = False
+
+    def begin(self) -> None:
+        """Records the values from which training starts. Later calls do nothing.
+
+        Call it after the script's `on_train_begin`, and before anything is restored.
+        """
+        if self._has_begun:
+            return
+        self._has_begun, worker = True, self._setting.worker
+        self._referenced = ReferencedVariables(self.trainee.roots(), self._own_ids())
+        self._attributes = CallbackAttributes(
+            self.trainee.callbacks(),
+            self._known_ids(),
+            functools.partial(_is_among, self.trainee.existing_variables()),
+        )
+        if worker is not None and self._setting.is_data_parallel:
+            self._traced = TracedVariables(worker)
+
+    @property
+    def outside_variables(self) -> Mapping[str, tf.Variable]:
+        """By key, the variables that the model's code refers to, other than its own."""
+        return self._referenced.by_key
+
+    def _own_ids(self) -> set[int]:
+        trainee = self.trainee
+        own = [*trainee.existing_variables(), *trainee.metric_variables()]
+        return {*(id(variable.value) for variable in own), *map(id, trainee.recurrent_states())}
+
+    def _known_ids(self) -> set[int]:
+        return self._own_ids() | set(map(id, self.outside_variables.values()))
+
+    def read(self, includes_keras: bool = True, includes_stoppers: bool = True) -> ScriptState:
+        """Returns a copy of the current state.
+
+        Args:
+            includes_keras: Whether to include the state of Keras' own callbacks.
+            includes_stoppers: Whether to include the callbacks that only stop training.
+        """
+        attributes, lost_attributes = self._attributes.read()
+        for key in () if includes_stoppers else self._attributes.stoppers:
+            attributes[key] = None
+        traced: ByName = []
+        lost_variables: list[str] = []
+        if self._traced is not None:
+            traced, lost_variables = self._traced.read(self._own_ids(), self._known_ids())
+        return ScriptState(
+            callback_state.read_states(self.trainee.callbacks(), includes_keras),
+            attributes,
+            self._referenced.read(),
+            traced,
+            lost_attributes,
+            lost_variables,
+        )
+
+    def restore(self, state: ScriptState) -> Gaps:
+        """Adopts the state of another process; returns the values that it has not restored."""
+        missing = self.restore_variables(state)
+        misfits = self._attributes.restore(state.attributes)
+        callback_state.restore_states(self.trainee.callbacks(), state.callbacks)
+        return Gaps(misfits | dict(state.lost_attributes), missing)
+
+    def restore_variables(self, state: ScriptState) -> list[str]:
+        """Assigns only the outside variables; returns the names of those that it has not found."""
+        own, missing = self._own_ids(), []
+        if state.referenced is not None:
+            missing += self._referenced.restore(state.referenced, own)
+        if self._traced is not None:
+            missing += self._traced.restore(state.traced, own)
+        return missing
+
+    def affects_training(self, gaps: Gaps) -> bool:
+        """Returns whether a process with these gaps may assign other values than its peers."""
+        return not self._attributes.writers.isdisjoint(gaps.attributes)
+
+    def unknown_writers(self, state: ScriptState) -> dict[CallbackKey, list[str]]:
+        """Returns the callbacks that assign variables, have state, and are not in `state`."""
+        absent = self._attributes.writers - state.attributes.keys()
+        changes = self._attributes.read()[0] if absent else {}
+        return {key: [key[0]] for key in absent if changes[key] is not None}
+
+
+def _is_among(weights: list[Any], array: np.ndarray) -> bool:
+    """Returns whether an array equals a weight, which an unseeded script draws in each start."""
+    if array.size < 2 or array.dtype.kind != "f" or np.all(array == array.flat[0]):
+        return False
+    alike = (weight.value for weight in weights if tuple(weight.shape) == array.shape)
+    return any(np.array_equal(array, variables.read([weight])[0]) for weight in alike)
