@@ -106,9 +106,21 @@ class Seeker:
         self._is_bounded = self.start.is_recovery and not self._is_py_dataset
         self._seconds = skip_budget.limit_seconds() if self._is_bounded else math.inf
 
+    @property
+    def discovers_length(self) -> bool:
+        """Whether Keras finds the length of a pass by reading it, and can then start another."""
+        if self.fit is None or self.fit.is_legacy or self._is_generator or self._is_py_dataset:
+            return False
+        return self.batches == UNKNOWN_LENGTH and not self.repeats
+
     def position_after(self, epochs: int) -> tuple[InputPosition, int]:
         """Returns the position after some epochs, and how many batches of its pass precede it."""
         passes, batches = position_after(epochs, self.fit, self.batches)
+        if self.fit is not None and self.fit.steps_per_epoch and self.discovers_length:
+            self._marks.refresh()
+            # Keras never ends an epoch within an execution.
+            _, steps = position_after(1, self.fit, self.batches)
+            passes, batches = self._marks.pass_end.position_after(epochs, steps)
         # In a resumed job, the `PyDataset` yields fillers up to the position, so it must skip.
         only_rejoins = self.start.is_late and not self.start.is_resumed
         if self._is_py_dataset and only_rejoins and not self.is_aligned:

@@ -415,6 +415,7 @@ class FitDriver:
 
     def after_batch_begin(self) -> None:
         self._tracker.after_hook()
+        self._position.after_batch_begin()
         peer_exits.check(self._worker, self._fit.number)
 
     def before_batch_end(self) -> None:
@@ -460,6 +461,7 @@ class FitDriver:
 
     def after_epoch_end(self, epoch: int, logs: dict | None) -> None:
         self._tracker.after_hook()
+        self._position.record_end_of_pass(epoch)
         self._result.callbacks.record_epoch(epoch, logs)
         if not self._worker.has_rounds:
             return

@@ -2,12 +2,13 @@
 
 import contextlib
 from collections.abc import Iterator
+from typing import Any
 
 import tensorflow as tf
 
 from tf_syncdist.data import input_warnings
 from tf_syncdist.data.call_input import OrderedPyDataset
-from tf_syncdist.data.order.input_order import InputMarks, InputPosition
+from tf_syncdist.data.order.input_order import InputMarks, InputPosition, PassEnd
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.worker.fit_lifecycle import Fit
@@ -39,6 +40,9 @@ class FitPosition:
             self._worker.say_once(input_warnings.ENDLESS_GENERATOR)
         if call.has_own_batches and call.epoch_iterator is not None:
             self._begin_own_batches(epoch)
+        if is_first and self._discovers_length:
+            self._marks.refresh()
+            epoch_iterators.continue_count(call.epoch_iterator, self._marks.pass_end.steps)
 
     def _begin_own_batches(self, epoch: int) -> None:
         call, say_once = self._call, self._worker.say_once
@@ -96,11 +100,35 @@ class FitPosition:
             dataset.restart_after(completed)
             epoch_iterators.replace_dataset(iterator, dataset, is_in_epoch=False)
 
-    def _position_after(self, epochs: int) -> InputPosition | None:
+    @property
+    def _seeker(self) -> Any:
         iterator = self._call.epoch_iterator
         dataset = None if iterator is None else epoch_iterators.dataset_of(iterator)
-        seeker = getattr(dataset, "seeker", None)
-        return None if seeker is None else seeker.position_after(epochs)[0]
+        return getattr(dataset, "seeker", None)
+
+    @property
+    def _discovers_length(self) -> bool:
+        return self._seeker is not None and self._seeker.discovers_length
+
+    def _position_after(self, epochs: int) -> InputPosition | None:
+        return None if self._seeker is None else self._seeker.position_after(epochs)[0]
+
+    def after_batch_begin(self) -> None:
+        if self._call.epoch_iterator is not None:
+            epoch_iterators.add_missed_steps(self._call.epoch_iterator)
+
+    def record_end_of_pass(self, epoch: int) -> None:
+        """Records where a pass of unknown length has ended, for a resumed job or a late worker."""
+        call, marks = self._call, self._marks
+        if not self._discovers_length or call.model.stop_training:
+            return
+        steps = epoch_iterators.count_of_ended_pass(call.epoch_iterator)
+        completed = epoch - call.first_epoch
+        current, following = self._position_after(completed), self._position_after(completed + 1)
+        assert current is not None
+        is_predicted = marks.pass_end.steps and following == InputPosition(current.iterator + 1)
+        if steps and not is_predicted and completed >= marks.pass_end.epochs:
+            marks.record_pass_end(PassEnd(completed + 1, current.iterator + 1, steps))
 
     def after_batch(self) -> None:
         self._marks.publish()

@@ -16,6 +16,8 @@ from tf_syncdist.tf_internals import adapter
 
 # Stands in for the strategy of an epoch iterator, which uses only this method.
 _UNDISTRIBUTED = types.SimpleNamespace(experimental_distribute_dataset=lambda dataset: dataset)
+# The attribute in which an epoch iterator waits for `add_missed_steps`.
+_MISSED_STEPS = "_tf_syncdist_missed_steps"
 
 
 class CountedBatches:
@@ -151,6 +153,29 @@ def read_until_told(iterator: Any) -> Callable[[], None]:
     return lambda: setattr(batches, "_num_batches", batches._steps_seen)
 
 
+def continue_count(iterator: Any, steps: int) -> None:
+    """Lets Keras continue with the count of a pass's steps that another process has made."""
+    if steps and iterator._num_batches is None:
+        iterator._num_batches = steps
+
+
+def add_missed_steps(iterator: Any) -> None:
+    """Adds the steps before the start of a new iterator to Keras' count of the current pass.
+
+    Keras starts that count at zero, and takes it as the length of all passes when the input ends.
+    Call it after the first `on_train_batch_begin` of an iterator.
+    """
+    iterator._steps_seen += vars(iterator).pop(_MISSED_STEPS, 0)
+
+
+def count_of_ended_pass(iterator: Any) -> int:
+    """Returns Keras' count of a pass's steps if the last epoch has ended a pass; otherwise 0."""
+    # Keras drops an exhausted iterator, and replaces one that has reached the count.
+    has_ended = iterator._current_iterator is None or not iterator._steps_seen
+    is_counted = iterator.data_adapter.num_batches is None and iterator._num_batches != sys.maxsize
+    return (iterator._num_batches or 0) if has_ended and is_counted else 0
+
+
 def dataset_of(iterator: Any) -> Any:
     """Returns the distributed dataset that a Keras iterator reads."""
     return iterator._distributed_dataset
@@ -200,3 +225,5 @@ def count_batches(original: Callable, iterator: Any, /, *args: Any, **kwargs: An
     length, batches = iterator._num_batches, weakref.proxy(iterator)
     if length and iterator.steps_per_epoch:
         dataset.shorten_pass = lambda missed: setattr(batches, "_num_batches", length - missed)
+    elif iterator.steps_per_epoch:
+        dataset.shorten_pass = lambda missed: setattr(batches, _MISSED_STEPS, missed)

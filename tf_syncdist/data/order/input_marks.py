@@ -9,9 +9,10 @@ from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.transport.session.session import Session
 
-# The index of these two holds all of their data, after the key of the input.
+# The index of these three holds all of their data, after the key of the input.
 _LENGTH = Collective("length of a pass", pb.WAIT_FOR_NONE, pinned=64)
 _ORIGIN = Collective("new pass", pb.WAIT_FOR_NONE, pinned=2)
+_PASS_END = Collective("end of a pass", pb.WAIT_FOR_NONE, pinned=2)
 _SKIPPED = Collective("skipped input")
 _ENDED = Collective("end of the resumed pass", pb.WAIT_FOR_ALL)
 
@@ -21,6 +22,32 @@ class InputPosition(NamedTuple):
 
     iterator: int = 0
     steps: int = 0
+
+
+class PassEnd(NamedTuple):
+    """Where a pass of unknown length has ended in a `fit`. The default is the start of training.
+
+    Attributes:
+        epochs: How many epochs were complete.
+        passes: How many passes were complete.
+        steps: Keras' count of the steps in a pass, at which it ends any later one; 0 if unknown.
+    """
+
+    epochs: int = 0
+    passes: int = 0
+    steps: int = 0
+
+    def position_after(self, epochs: int, steps_per_epoch: int) -> tuple[int, int]:
+        """Returns how many whole passes and further batches some epochs read.
+
+        >>> PassEnd(epochs=3, passes=1, steps=26).position_after(7, steps_per_epoch=10)
+        (2, 10)
+        """
+        if not self.steps:
+            return 0, epochs * steps_per_epoch
+        # An epoch ends early if the pass ends.
+        passes, epochs = divmod(epochs - self.epochs, -(-self.steps // steps_per_epoch))
+        return max(self.passes + passes, 0), epochs * steps_per_epoch
 
 
 class InputParts(NamedTuple):
@@ -52,12 +79,14 @@ class InputMarks:
         lengths: The measured length of each repeated dataset; see `PassLengths`.
         origin: Where the job last started a new pass instead of continuing its iterator.
         is_misaligned: Whether this worker has started such a pass alone.
+        pass_end: The latest end of a pass that the earlier ones did not predict.
     """
 
     def __init__(self) -> None:
         self.lengths: dict[int, int] = {}
         self.origin = InputPosition()
         self.is_misaligned = False
+        self.pass_end = PassEnd()
 
     def to_numbers(self) -> list[int]:
         return [*self.origin, *(number for pair in self.lengths.items() for number in pair)]
@@ -72,6 +101,9 @@ class InputMarks:
 
     def move_origin(self, origin: InputPosition) -> None:
         self.origin, self.is_misaligned = origin, False
+
+    def record_pass_end(self, end: PassEnd) -> None:
+        self.pass_end = max(self.pass_end, end)
 
     def publish(self) -> None:
         """Stores new lengths in the job state. It is cheap enough for every step."""
@@ -104,6 +136,10 @@ class JobMarks(InputMarks):
         super().move_origin(origin)
         self._session.collectives.barrier(_ORIGIN.at(None, self._key, *origin))
 
+    def record_pass_end(self, end: PassEnd) -> None:
+        super().record_pass_end(end)
+        self._session.collectives.barrier(_PASS_END.at(None, self._key, *end))
+
     def publish(self) -> None:
         while self._unpublished:
             self._session.collectives.barrier(_LENGTH.at(None, self._key, *self._unpublished.pop()))
@@ -114,6 +150,8 @@ class JobMarks(InputMarks):
         for origin in map(InputPosition._make, pinned_indices(self._session, _ORIGIN, self._key)):
             if origin > self.origin:
                 super().move_origin(origin)
+        for end in map(PassEnd._make, pinned_indices(self._session, _PASS_END, self._key)):
+            super().record_pass_end(end)
 
     def largest(self, value: int, step: int) -> int:
         return self._largest(_SKIPPED.at(step, self._key), value)

@@ -23,6 +23,7 @@ from tf_syncdist.data.order import own_data, python_code
 from tf_syncdist.data.order.input_marks import InputMarks as InputMarks
 from tf_syncdist.data.order.input_marks import InputParts as InputParts
 from tf_syncdist.data.order.input_marks import InputPosition as InputPosition
+from tf_syncdist.data.order.input_marks import PassEnd as PassEnd
 from tf_syncdist.data.order.outline import Outline
 from tf_syncdist.data.order.python_code import GlobalGenerators, derive_seed
 from tf_syncdist.data.order.randomness import Randomness
@@ -40,7 +41,7 @@ from tf_syncdist.tf_internals.grain_datasets import GrainShuffles
 # The state that determines an order, as lists of integers under keys that all workers share.
 OrderState = dict[int, list[int]]
 _SEED, _START, _MARKS = derive_seed("seed"), derive_seed("start"), derive_seed("marks")
-_PARTS = derive_seed("parts")
+_PARTS, _PASS_END = derive_seed("parts"), derive_seed("pass end")
 
 
 def key_of_fit(fit: int) -> int:
@@ -85,7 +86,7 @@ class StoredOrder:
 
     def for_resized_input(self) -> "StoredOrder":
         """Drops the position within the epoch and the measured lengths, which no longer hold."""
-        state = {key: value for key, value in self.state.items() if key != _MARKS}
+        state = {key: value for key, value in self.state.items() if key not in (_MARKS, _PASS_END)}
         return StoredOrder(state, self.epoch, 0)
 
 
@@ -209,7 +210,11 @@ class InputOrder:
         return self.state | self._progress_state()
 
     def _progress_state(self) -> OrderState:
-        return {_MARKS: self.marks.to_numbers(), _PARTS: self.parts.to_numbers()}
+        return {
+            _MARKS: self.marks.to_numbers(),
+            _PARTS: self.parts.to_numbers(),
+            _PASS_END: list(self.marks.pass_end),
+        }
 
     @property
     def stored_parts(self) -> InputParts:
@@ -256,6 +261,7 @@ class InputOrder:
         self.state = state = {key: reference.get(key, own) for key, own in self.state.items()}
         (self.seed,) = state.get(_SEED, [self.seed])
         self.marks.restore(state.get(_MARKS, []))
+        self.marks.pass_end = PassEnd(*state.get(_PASS_END, []))
         self.parts = self.stored_parts
         for place, node in enumerate(self._nodes):
             if id(node) in self._shuffles:
