@@ -12,6 +12,8 @@ from .programs.interruption_grammar import BATCH_SIZE, OBSERVERS, PASS_STEPS, Dr
 # An error of one step changes a rate by at least 1%.
 _TOLERANCE = 2e-4
 _INEXACT_POSITION = r"repeated or left out|interrupted pass stays incomplete"
+# These messages may name a callback or a variable, but do not say that its state is lost.
+_NO_EXPLANATION = r"attributes are restored|catch up more slowly|diverged from worker|\(changed: "
 _SHORT_LIST = 6
 
 
@@ -161,7 +163,8 @@ def _explanation(draw: Draw, kind: str, messages: Sequence[str]) -> str:
         **{name: [name, *rate, *averages * (draw.fits > 1)] for name in OBSERVERS},
     }
     patterns = causes.get(kind, [])
-    return next((line for line in messages if any(re.search(p, line) for p in patterns)), "")
+    lines = [line for line in messages if not re.search(_NO_EXPLANATION, line)]
+    return next((line for line in lines if any(re.search(p, line) for p in patterns)), "")
 
 
 def _rounded(value: Any) -> Any:

@@ -1,0 +1,43 @@
+"""An interrupted script ends like an uninterrupted one. Add the oracle's failing draws here."""
+
+from pathlib import Path
+
+import pytest
+
+from ..multi_worker.interruption_oracle import differences_of
+from ..multi_worker.programs.interruption_grammar import Draw
+
+pytestmark = pytest.mark.timeout(1250)
+
+DRAWS = {
+    "unseeded_subclassed_model_with_two_fits": Draw(
+        interruption="sigterm",
+        epoch=4,
+        step=3,
+        outside="model_attribute",
+        model="subclassed",
+        seeded=False,
+        fits=2,
+        shuffle=True,
+    ),
+    "records_with_steps_per_epoch_and_no_repeat": Draw(
+        interruption="sigkill", epoch=0, step=8, data="records", steps_per_epoch=12, save_freq=3
+    ),
+    "step_counter_of_a_restarted_chief": Draw(
+        interruption="restart_chief", epoch=1, step=2, rate="StepCounter", counter="class"
+    ),
+    "averaged_weights_of_a_restarted_worker": Draw(
+        interruption="restart_other",
+        epoch=1,
+        step=-1,
+        absence=3,
+        observers=("NumpyAverage", "VariableAverage"),
+        model="functional",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", DRAWS)
+def test_an_interruption_changes_nothing(name: str, tmp_path: Path) -> None:
+    differences = differences_of(DRAWS[name], tmp_path)
+    assert not differences, "\n".join(map(str, differences))
