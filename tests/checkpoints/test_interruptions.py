@@ -21,7 +21,7 @@ DRAWS = {
         shuffle=True,
     ),
     "records_with_steps_per_epoch_and_no_repeat": Draw(
-        interruption="sigkill", epoch=0, step=8, data="records", steps_per_epoch=12, save_freq=3
+        interruption="sigkill", epoch=1, step=1, data="records", steps_per_epoch=8
     ),
     "step_counter_of_a_restarted_chief": Draw(
         interruption="restart_chief", epoch=1, step=2, rate="StepCounter", counter="class"

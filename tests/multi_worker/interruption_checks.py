@@ -154,6 +154,7 @@ def _explanation(draw: Draw, kind: str, messages: Sequence[str]) -> str:
     outside = ["Annealer", r"loss_factor|\.factor\b|`factor`"] if draw.outside else []
     causes = {
         "examples": [_INEXACT_POSITION],
+        "history": ["history is incomplete"],
         "learning rate": rate,
         "outside variable": outside,
         "optimizer": rate + outside,
