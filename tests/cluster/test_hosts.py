@@ -242,13 +242,17 @@ def test_a_host_that_stays_down_is_awaited_until_no_other_worker_runs(
 
 # Each worker needs a moment after SIGTERM, and prints more than a pipe holds meanwhile.
 SAVES = """
-    import os, pathlib, signal, sys, time
+    import json, os, signal, sys, tempfile, time
+    index = json.loads(os.environ["TF_CONFIG"])["task"]["index"]
     def save(*_):
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         time.sleep(1)
+        while os.path.exists(f"hold-{index}"):
+            time.sleep(0.02)
         for _ in range(300):
             print("x" * 10_000)
-        pathlib.Path(f"saved-{os.getpid()}").touch()
+        # Process IDs are not unique across hosts.
+        tempfile.mkstemp(prefix="saved-", dir=".")
         sys.exit(143)
     signal.signal(signal.SIGTERM, save)
     print("life", os.environ["TF_SYNCDIST_RESTARTS"])
@@ -256,25 +260,39 @@ SAVES = """
 """
 
 
-def shut_down(hosts: SshHosts, host: int) -> None:
+def shut_down(hosts: SshHosts, host: int, keeps_connection: bool = False) -> None:
     """Signals the processes of a host's sessions as systemd does, their sshd first."""
     for pid in sorted(hosts.started_pids(host)):
-        for signum in (signal.SIGTERM, signal.SIGHUP):
-            with contextlib.suppress(ProcessLookupError):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if keeps_connection and Path(f"/proc/{pid}/cmdline").read_text().startswith("sshd"):
+                continue
+            for signum in (signal.SIGTERM, signal.SIGHUP):
                 os.kill(pid, signum)
 
 
-def test_workers_save_when_their_host_shuts_down(hosts: SshHosts, tmp_path: Path) -> None:
+def test_a_host_shutdown_lets_workers_save_and_costs_one_restart(
+    hosts: SshHosts, tmp_path: Path
+) -> None:
     job = SshLaunch(hosts, tmp_path, SAVES, "--max_restarts=1", "script.py")
     job.wait_for("life 0", 4)
-    shut_down(hosts, 1)
+    # Worker 2 keeps the agent alive, so the restart of worker 1 goes to a host that is going down.
+    (tmp_path / "hold-2").touch()
+    shut_down(hosts, 1, keeps_connection=True)
+    job.wait_for(r"worker 1 failed with exit code 143; restarting it in 0.5 s \(1 of 1\)")
+    shut_down(hosts, 2)
     # The launcher reconnects at once, which must not cut the saving short.
-    job.wait_for("life 1", 2)
+    job.wait_for(r"\[worker 3\] life 1")
     assert len(list(tmp_path.glob("saved-*"))) == 2
+    # Worker 1's restart was due before worker 3's, so the launcher has sent it by now.
+    (tmp_path / "hold-2").unlink()
+    (outcome,) = job.wait_for(r"worker 1 was lost with .*\n")
+    assert outcome.endswith("restarting it in 3 s (1 of 1)\n"), job.text
+    job.wait_for(r"\[worker [12]\] life 1", 2)
+    assert len(list(tmp_path.glob("saved-*"))) == 3
     shut_down(hosts, 0)
     job.wait()
     assert not hosts.leftovers()
-    assert len(list(tmp_path.glob("saved-*"))) == 6
+    assert len(list(tmp_path.glob("saved-*"))) == 7
 
 
 @pytest.mark.parametrize("is_edited", [False, True])

@@ -15,7 +15,7 @@ import pytest
 from tf_syncdist.cluster.child_process import guard
 from tf_syncdist.cluster.launcher.launcher import LaunchedJob
 from tf_syncdist.cluster.launcher.relay import Relay
-from tf_syncdist.cluster.launcher.restart_budget import RestartBudget, RestartLimit
+from tf_syncdist.cluster.launcher.restart_budget import Failure, RestartBudget, RestartLimit
 from tf_syncdist.cluster.launcher.task import RESTARTS_VARIABLE, Task
 from tf_syncdist.cluster.ports import reserve_ports
 
@@ -217,6 +217,102 @@ def test_a_window_refills_the_budget_but_ends_a_crash_loop() -> None:
     budget, limit = RestartBudget(), RestartLimit(2, window_seconds=100)
     allowed = [now for now in (0, 10, 99, 100, 105, 110) if budget.spend(now, 1.0, limit)]
     assert allowed == [0, 10, 100, 110]
+
+
+_LOGIN_SECONDS = 20.0
+
+# Each sequence is one failure of a host. Without a `host_failed_at`, the task has exited while its
+# host still worked. The first restart is due 0.5 s after the first entry, and a repeat after 3 s.
+_EXIT = Failure(0, 100)
+ONE_FAILURE = {
+    "loss noticed in the pause": [_EXIT, Failure(100.5, 101, is_unreachable=True)],
+    "loss in the pause, noticed late": [_EXIT, Failure(100.5, 152, host_failed_at=100)],
+    "loss during the start": [_EXIT, Failure(100.5, 101, host_failed_at=100.6)],
+    "loss after the start, noticed late": [
+        _EXIT,
+        Failure(100.5, 162, host_failed_at=110, launched_at=100.6),
+    ],
+    "loss noticed late, then a reboot": [
+        _EXIT,
+        Failure(100.5, 152, host_failed_at=100),
+        Failure(155, 156, is_unreachable=True),
+        Failure(159, 174, is_unreachable=True),
+    ],
+    "shutdown that waits for another task": [
+        Failure(0, 100, host_failed_at=99),
+        Failure(100.5, 129, host_failed_at=99),
+    ],
+    "shutdown that stops the restarted task": [
+        _EXIT,
+        Failure(100.5, 120, host_failed_at=102, launched_at=100.6),
+        Failure(123, 132, host_failed_at=102),
+    ],
+    "new login before the shutdown ends": [
+        Failure(0, 100, host_failed_at=99),
+        Failure(100.5, 129, host_failed_at=99),
+        Failure(132, 186, host_failed_at=134, launched_at=133),
+    ],
+    "loss while a new agent waits for the old one": [
+        Failure(0, 100, host_failed_at=99),
+        Failure(100.5, 177, host_failed_at=125),
+    ],
+    "loss just after a delayed launch": [
+        Failure(0, 100, host_failed_at=99),
+        Failure(100.5, 179, host_failed_at=127, launched_at=125),
+    ],
+}
+
+
+@pytest.mark.parametrize("name", ONE_FAILURE)
+@pytest.mark.parametrize("max_restarts", [0, 1, 5])
+def test_one_host_failure_costs_one_restart(name: str, max_restarts: int) -> None:
+    budget, limit = RestartBudget(), RestartLimit(max_restarts)
+    for failure in ONE_FAILURE[name]:
+        assert bool(budget.plan(failure, limit, _LOGIN_SECONDS)) == bool(max_restarts)
+    assert budget.used(200) == min(1, max_restarts)
+
+
+def test_a_host_failure_in_the_longest_pause_is_free() -> None:
+    for loss in (Failure(130, 181, host_failed_at=129), Failure(130, 131, is_unreachable=True)):
+        budget, limit = RestartBudget(), RestartLimit(7)
+        restarts = [budget.plan(_EXIT, limit, _LOGIN_SECONDS) for _ in range(7)]
+        assert restarts[-1] == (30, False)
+        assert budget.plan(loss, limit, _LOGIN_SECONDS) == (3, True)
+
+
+@pytest.mark.parametrize(
+    "second",
+    [
+        Failure(100.5, 100.7, launched_at=100.6),
+        Failure(100.5, 112, host_failed_at=111, launched_at=100.6),
+        Failure(100.5, 121, is_unreachable=True),
+    ],
+    ids=["crash", "later host failure", "overdue login"],
+)
+def test_a_second_failure_costs_a_second_restart(second: Failure) -> None:
+    budget, limit = RestartBudget(), RestartLimit(1)
+    assert budget.plan(_EXIT, limit, _LOGIN_SECONDS)
+    assert budget.plan(second, limit, _LOGIN_SECONDS) is None
+
+
+@pytest.mark.parametrize("uptime", [0.01, 2, 60])
+@pytest.mark.parametrize("detection_seconds", [0, 52])
+@pytest.mark.parametrize("is_launched", [False, True])
+def test_a_host_that_fails_at_every_start_uses_up_the_restarts(
+    uptime: float, detection_seconds: float, is_launched: bool
+) -> None:
+    budget, limit = RestartBudget(), RestartLimit(2)
+    started_at = 0.0
+    # The first start, and two restarts with at most four repeats each.
+    for _ in range(11):
+        failed_at = started_at + uptime
+        launched_at = started_at if is_launched else None
+        failure = Failure(started_at, failed_at + detection_seconds, failed_at, False, launched_at)
+        restart = budget.plan(failure, limit, _LOGIN_SECONDS)
+        if restart is None:
+            break
+        started_at = failure.noticed_at + restart.pause_seconds
+    assert restart is None and budget.used(started_at) == 2
 
 
 def test_a_worker_knows_when_its_budget_has_refilled(launch: Launch) -> None:

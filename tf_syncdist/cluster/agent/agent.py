@@ -80,6 +80,7 @@ class Agent:
     ) -> None:
         self._grace_seconds = grace_seconds
         self._is_shutting_down = False
+        self._has_announced_shutdown = False
         self._has_timed_out = False
         self._bootstrap = bootstrap
         self._resources = resources
@@ -127,6 +128,10 @@ class Agent:
             while True:
                 self._handle(self._received.get(timeout=wait_seconds))
                 wait_seconds = 0.0
+        # Not in `run`: a host's SIGTERM also reaches the tasks, which may have exited by now.
+        if self._is_shutting_down and not self._has_announced_shutdown:
+            self._has_announced_shutdown = True
+            self._send(protocol.ShuttingDown())
         self._tasks.report_exits()
 
     def _handle(self, message: protocol.ToAgent) -> None:

@@ -267,6 +267,13 @@ Command = (
 
 
 @dataclass(frozen=True)
+class TaskLaunched:
+    """The agent has created the process of a task."""
+
+    task: str
+
+
+@dataclass(frozen=True)
 class TaskOutput:
     """Bytes that a task has written to file descriptor `stream`."""
 
@@ -294,7 +301,13 @@ class TaskExited:
     departure: Departure | None
 
 
-TaskEvent = TaskOutput | TaskResult | TaskExited
+TaskEvent = TaskLaunched | TaskOutput | TaskResult | TaskExited
+
+
+@dataclass(frozen=True)
+class ShuttingDown:
+    """The agent is stopping its tasks and starts no others. Precedes the exits that this causes."""
+
 
 ToAgent = AgentCall | Command
-ToLauncher = AgentReply | AgentRefusal | TaskEvent
+ToLauncher = AgentReply | AgentRefusal | TaskEvent | ShuttingDown

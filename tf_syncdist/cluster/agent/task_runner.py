@@ -72,6 +72,7 @@ class TaskRunner:
             stdout, stderr = writers
             process = LocalProcess(name, command.command, env, stdout, stderr, self._watchdog)
             self._tasks[name] = _RunningTask(process, command.address, result)
+            self._send(protocol.TaskLaunched(name))
         except OSError as error:
             self._send(protocol.TaskOutput(name, STDERR, f"cannot start: {error}\n".encode()))
             self._send(protocol.TaskExited(name, _CANNOT_EXECUTE, False, None))

@@ -21,14 +21,12 @@ from tf_syncdist.cluster.departures import (
 from tf_syncdist.cluster.launcher.environment import with_threads
 from tf_syncdist.cluster.launcher.output import TERMINAL_VARIABLE
 from tf_syncdist.cluster.launcher.relay import Relay
-from tf_syncdist.cluster.launcher.restart_budget import RestartBudget, RestartLimit
+from tf_syncdist.cluster.launcher.restart_budget import Failure, RestartBudget, RestartLimit
 from tf_syncdist.cluster.ports import HOST
 from tf_syncdist.cluster.service_process import UNFINISHED_STATUS
 from tf_syncdist.cluster.terminal import STDIN
 
-# The pause between two logins to a host that is down, such as one that reboots.
-_LOGIN_PAUSE_SECONDS = 3.0
-# The same for a host that stays down for longer, such as a reclaimed spot instance.
+# The pause between two logins to a host that stays down, such as a reclaimed spot instance.
 _LONG_LOGIN_PAUSE_SECONDS = 15.0
 
 
@@ -110,6 +108,8 @@ class Task:
             process that no later one could replace.
         was_restarted_after_error: Whether such an error has ended any earlier process.
         is_unreachable: Whether its latest start has failed at the login to its host.
+        host_failed_at: When its host failed, if that has ended its latest start; see `Failure`.
+        launched_at: When its host's agent created the process of its latest start, if it did.
         awaits_host: Whether its logins have failed for longer than a reboot takes.
     """
 
@@ -130,10 +130,11 @@ class Task:
     _previous_end: tuple[int | None, str, Departure | None] = (None, "", None)
     is_abandoned: bool = False
     is_unreachable: bool = False
+    host_failed_at: float | None = None
+    launched_at: float | None = None
     awaits_host: bool = False
     has_program_error: bool = False
     was_restarted_after_error: bool = False
-    _restart_planned_at: float = -math.inf
     _started_at: float = 0.0
     _budget: RestartBudget = dataclasses.field(default_factory=RestartBudget)
 
@@ -188,7 +189,7 @@ class Task:
         """Starts the task on its host, whose cores are then shared by `workers` workers."""
         self._previous_end = (self.returncode, self.lost, self.departure)
         self.returncode, self.signalled, self.lost = None, False, ""
-        self.is_unreachable = False
+        self.is_unreachable, self.host_failed_at, self.launched_at = False, None, None
         self._started_at = now
         if self.restart_at is not None:
             self.restart_at = None
@@ -250,7 +251,7 @@ class Task:
 
     def await_host(self, now: float, login_seconds: float) -> bool:
         """Schedules another login if logins have failed for `login_seconds`; uses up no restart."""
-        if not self.is_unreachable or now - self._restart_planned_at < login_seconds:
+        if not (self.is_unreachable and self._budget.is_login_overdue(now, login_seconds)):
             return False
         self.restarts -= 1
         self.restart_at, self.awaits_host = now + _LONG_LOGIN_PAUSE_SECONDS, True
@@ -259,21 +260,18 @@ class Task:
     def plan_restart(
         self, now: float, max_restarts: int, login_seconds: float, window_seconds: float = math.inf
     ) -> str:
-        """Schedules a restart and describes it; returns "" if the task has no restarts left.
-
-        For `login_seconds`, a restart whose login fails is repeated without counting again.
-        """
+        """Schedules a restart and describes it; returns "" if the task has no restarts left."""
         self.awaits_host = False
-        pause: float | None
-        if self.is_unreachable and now - self._restart_planned_at < login_seconds:
+        failure = Failure(
+            self._started_at, now, self.host_failed_at, self.is_unreachable, self.launched_at
+        )
+        limit = RestartLimit(max_restarts, window_seconds)
+        restart = self._budget.plan(failure, limit, login_seconds)
+        if restart is None:
+            return ""
+        if restart.is_repeat:
             self.restarts -= 1
-            pause = _LOGIN_PAUSE_SECONDS
-        else:
-            limit = RestartLimit(max_restarts, window_seconds)
-            pause = self._budget.spend(now, now - self._started_at, limit)
-            if pause is None:
-                return ""
-            self._restart_planned_at = now
+        pause = restart.pause_seconds
         self.restart_at = now + pause
         window = f" within {window_seconds:g} s" if window_seconds < math.inf else ""
         return f"restarting it in {pause:g} s ({self._budget.used(now)} of {max_restarts}{window})"

@@ -51,6 +51,7 @@ class RemoteProcess:
             self.task.lost = f"was lost with the connection to {self._host_name} ({reason})"
             login = self._channel.facts
             self.task.is_unreachable = not login.done() or login.exception() is not None
+            self.task.host_failed_at = self._channel.last_working_at
             self._end(LOST_STATUS)
         return self._status
 
@@ -71,7 +72,9 @@ class RemoteProcess:
 
     def handle(self, event: protocol.TaskEvent) -> None:
         """Handles an event of this task, on the channel's thread."""
-        if isinstance(event, protocol.TaskOutput):
+        if isinstance(event, protocol.TaskLaunched):
+            self.task.launched_at = time.monotonic()
+        elif isinstance(event, protocol.TaskOutput):
             self._write(event.stream, event.data)
         elif isinstance(event, protocol.TaskResult):
             # The first part replaces the result of an earlier start.
@@ -79,6 +82,7 @@ class RemoteProcess:
                 file.write(event.data)
         else:
             self.has_joined, self.departure = event.has_joined, event.departure
+            self.task.host_failed_at = self._channel.shutdown_at
             self._end(event.status)
 
     def _write(self, stream: int, data: bytes) -> None:

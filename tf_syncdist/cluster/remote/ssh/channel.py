@@ -67,6 +67,7 @@ class Channel:
         login: The latest attempt to start the agent, or the login that has replaced it.
         reattachments: How often a new login has replaced the connection.
         lost: Why the connection has ended; "" until then. No event follows once it is set.
+        shutdown_at: When the agent announced that it is shutting down; `None` until then.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Channel:
         self.facts: Future[boot.HostFacts] = Future()
         self.login: Login | None = None
         self.lost = ""
+        self.shutdown_at: float | None = None
         self.reattachments = 0
         self.is_interactive = interactive
         self._command = command
@@ -111,6 +113,11 @@ class Channel:
         """How long the channel has been waiting for the agent's next message."""
         since = self._stream.received_at
         return 0.0 if since is None or self.lost else time.monotonic() - since
+
+    @property
+    def last_working_at(self) -> float | None:
+        """When the agent was last known to be able to run tasks; `None` if it never was."""
+        return self._stream.received_at if self.shutdown_at is None else self.shutdown_at
 
     def call(self, request: protocol.AgentRequest[protocol.ReplyT]) -> Future[protocol.ReplyT]:
         """Sends a request. The future may raise `AgentError` or `HostLostError`."""
@@ -297,6 +304,8 @@ class Channel:
         elif isinstance(message, protocol.AgentRefusal):
             error = AgentError(message.message, message.errno)
             self._pending.pop(message.number).set_exception(error)
+        elif isinstance(message, protocol.ShuttingDown):
+            self.shutdown_at = time.monotonic()
         else:
             self._on_event(message)
 
