@@ -26,8 +26,8 @@ from tf_syncdist.checkpoints.resumer import Resumer
 from tf_syncdist.checkpoints.save_effects import Logs, SaveEffects
 from tf_syncdist.checkpoints.save_machine import SaveMachine, SavePhase, SavePolicy
 from tf_syncdist.checkpoints.snapshot_taker import SnapshotTaker
-from tf_syncdist.checkpoints.state.training_state import TrainingState as TrainingState
 from tf_syncdist.checkpoints.trainee import SavedResult, Setting, TrainingInput
+from tf_syncdist.checkpoints.training_state import TrainingState as TrainingState
 from tf_syncdist.data.order.input_order import StoredOrder
 from tf_syncdist.worker.decisions import LocalDecisions
 from tf_syncdist.worker.fit_lifecycle import Fit, FitResult

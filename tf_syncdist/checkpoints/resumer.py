@@ -11,8 +11,8 @@ from tf_syncdist.checkpoints import input_settings, resume_messages
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.checkpoint_store import CheckpointStore
 from tf_syncdist.checkpoints.participants import Participant
-from tf_syncdist.checkpoints.state.training_state import ScriptState, TrainingState
 from tf_syncdist.checkpoints.trainee import SavedResult, Setting, TrainingInput
+from tf_syncdist.checkpoints.training_state import ScriptState, TrainingState
 from tf_syncdist.checkpoints.worker_state import WorkerState
 from tf_syncdist.tf_internals import variables
 from tf_syncdist.worker.membership import say

@@ -12,8 +12,8 @@ from tf_syncdist.checkpoints.job_backups import TeamOfOne
 from tf_syncdist.checkpoints.participants import Participant
 from tf_syncdist.checkpoints.save_effects import SavePoint, SnapshotRequest, Taken
 from tf_syncdist.checkpoints.script_backups import script_backups
-from tf_syncdist.checkpoints.state.training_state import TrainingState
 from tf_syncdist.checkpoints.trainee import SavedResult, Setting, TrainingInput
+from tf_syncdist.checkpoints.training_state import TrainingState
 from tf_syncdist.checkpoints.worker_state import Snapshot
 from tf_syncdist.tf_internals.variables import read
 from tf_syncdist.worker.membership import say

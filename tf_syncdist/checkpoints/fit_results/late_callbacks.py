@@ -17,7 +17,7 @@ from tf_syncdist.checkpoints import callback_state
 from tf_syncdist.checkpoints.checkpoint_team import CheckpointTeam
 from tf_syncdist.checkpoints.fit_results import log_replay
 from tf_syncdist.checkpoints.fit_results.model_saves import ModelSaves
-from tf_syncdist.checkpoints.state.training_state import Gaps, ScriptState, TrainingState
+from tf_syncdist.checkpoints.training_state import Gaps, ScriptState, TrainingState
 from tf_syncdist.errors import ResultUnavailableError
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.worker.membership import say

@@ -10,8 +10,8 @@ from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.checkpoint_team import CheckpointTeam
 from tf_syncdist.checkpoints.fit_results.late_callbacks import LateCallbacks
 from tf_syncdist.checkpoints.script_backups import script_backups
-from tf_syncdist.checkpoints.state.training_state import ScriptState, TrainingState
 from tf_syncdist.checkpoints.trainee import Setting, Trainee
+from tf_syncdist.checkpoints.training_state import ScriptState, TrainingState
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.errors import ModelMismatchError, ResultUnavailableError

@@ -19,8 +19,8 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.checkpoints.fingerprints.array_hashes import checksum
 from tf_syncdist.tf_internals import adapter, variables
+from tf_syncdist.transport.session.state_transfer import fingerprint
 
 PLAIN = frozenset({bool, bytes, float, int, str, types.NoneType})
 CLOCKS: dict[str, Callable[[], Any]] = {
@@ -121,7 +121,7 @@ class Encoder(NamedTuple):
         # Types that a library has added, such as bfloat16, are known by name only.
         dtype = array.dtype.name if array.dtype.isbuiltin == 2 else array.dtype.str
         is_omitted = self.is_summary and array.nbytes > _MAX_SUMMARY_BYTES
-        return dtype, array.shape, checksum(array) if is_omitted else array.tobytes()
+        return dtype, array.shape, fingerprint(array) if is_omitted else array.tobytes()
 
 
 def decode(tree: Any, own: Any = None) -> Any:

@@ -38,10 +38,13 @@ class Fields(NamedTuple):
     follows_code: bool
 
     def is_restored_elsewhere(self, value: Any) -> bool:
-        if isinstance(value, _HOLDS_VARIABLES):
-            return all(map(self.is_restored_elsewhere, value.variables))
         if isinstance(value, list | tuple) and 0 < len(value) <= _MAX_FIELDS:
-            return all(map(self.is_restored_elsewhere, value))
+            return all(map(self._is_excluded, value))
+        return self._is_excluded(value)
+
+    def _is_excluded(self, value: Any) -> bool:
+        if isinstance(value, _HOLDS_VARIABLES):
+            return all(map(self._is_excluded, value.variables))
         inner = value.value if isinstance(value, keras.Variable) else value
         # A resumed input repeats its own epoch hooks.
         return id(inner) in self.restored_elsewhere or _is_input(value)

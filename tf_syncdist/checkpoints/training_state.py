@@ -2,9 +2,9 @@
 
     part                                      defined by
     the model's and optimizers' variables     `Trainee.variables`
-    other variables that the step uses        `outside_variables.py`
+    other variables that the step uses        `state/outside_variables.py`
     Keras' callbacks, and `get_backup_state`  `callback_state.py`
-    the attributes of other callbacks         `callback_attributes.py`
+    the attributes of other callbacks         `state/callback_attributes.py`
     the position in the input                 `InputOrder`
 
 The first part is large, and the last is kept by the job, so each of the three carries those in its
