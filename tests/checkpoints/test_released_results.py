@@ -2,7 +2,8 @@
 
 `released/5cffa066` is the working directory of programs/released_folds.py, which ran with that
 commit on PYTHONPATH and with INTERRUPT=1. `released/7a305c9f` stems likewise from
-programs/released_stages.py, and `released/66acf5f9` from programs/released_gather.py.
+programs/released_stages.py, `released/66acf5f9` from programs/released_gather.py, and
+`released/695d19d3` from programs/released_subclassed.py.
 """
 
 import json
@@ -94,6 +95,19 @@ def test_a_backup_resumes_although_a_layer_names_a_moved_module(tmp_path):
     shutil.copytree(HERE / "released" / "66acf5f9", tmp_path, dirs_exist_ok=True)
     log = run(tmp_path, program="released_gather.py")
     assert "resuming in epoch 2" in log and "outdated" not in log and "another run" not in log, log
+
+
+@pytest.mark.skipif(
+    sys.version_info[:2] != (3, 11) or not tf.__version__.startswith("2.22."),
+    reason="the fingerprints hash bytecode and graphs",
+)
+def test_format_4_restores_an_unseeded_subclassed_model_and_its_callbacks(tmp_path):
+    shutil.copytree(HERE / "released" / "695d19d3", tmp_path, dirs_exist_ok=True)
+    log = run(tmp_path, program="released_subclassed.py")
+    assert log.count(RESTORED) == 1 and "resuming in epoch 4" in log and "outdated" not in log, log
+    assert "epochs [0, 1]" in log, log
+    # The checkpoint lacks the attributes, so `on_train_begin` still sees the restored optimizer.
+    assert "from step 9: epochs [3]" in log and "see only the remaining epochs: Counter" in log, log
 
 
 def test_a_saved_model_loads_although_a_layer_names_a_moved_module():

@@ -347,3 +347,27 @@ def test_a_fresh_copy_of_a_module_is_no_edit(edited, has_cache, tmp_path, monkey
     assert not running_code.differs_from_file(str(path), module)
     path.write_text(source.replace(edited, "9"))
     assert running_code.differs_from_file(str(path), module)
+
+
+class Subclassed(keras.Model):
+    def __init__(self, seed=None):
+        super().__init__()
+        self.dense = layers.Dense(1, kernel_initializer=keras.initializers.HeNormal(seed))
+
+    def call(self, inputs):
+        return self.dense(inputs)
+
+
+def batches_from(encoder):
+    while True:
+        yield encoder(X), X
+
+
+@pytest.mark.parametrize("place", ["model", "input"])
+def test_only_a_seed_that_the_script_has_chosen_counts(place):
+    def arguments(seed):
+        model = Subclassed(seed)
+        return {"model": model, "self": model} if place == "model" else {"x": batches_from(model)}
+
+    assert changes(arguments(None), arguments(None)) == []
+    assert changes(arguments(1), arguments(2))

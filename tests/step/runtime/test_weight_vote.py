@@ -7,8 +7,8 @@ from tf_syncdist.step.runtime.weight_vote import Ballot, Election, elect, elect_
 KERNEL, RATE, OLD = range(3)
 
 
-def ballot(kernel, *assigned, has_nan=False):
-    return Ballot({KERNEL: kernel, RATE: 0}, assigned, has_nan)
+def ballot(kernel, *assigned, has_nan=False, lacks_state=False):
+    return Ballot({KERNEL: kernel, RATE: 0}, assigned, has_nan, lacks_state)
 
 
 CASES = {
@@ -25,6 +25,9 @@ CASES = {
     "chief sets the rate": ([ballot(9, RATE), ballot(1), ballot(1)], Election(0)),
     "all set the rate": ([ballot(9, RATE), *[ballot(1, RATE)] * 2], Election(1)),
     "a restarted peer": ([ballot(9, RATE), ballot(1), ballot(1, RATE)], Election(1)),
+    "chief lacks state": ([ballot(9, RATE, lacks_state=True), ballot(1)], Election(1)),
+    "majority lacks state": ([*[ballot(9, lacks_state=True)] * 2, ballot(1)], Election(2)),
+    "all lack state": ([ballot(n, lacks_state=True) for n in (9, 1, 1)], Election(1)),
     "an older model": ([ballot(9), Ballot({KERNEL: 1, RATE: 0, OLD: 5}), ballot(1)], Election(1)),
 }
 
