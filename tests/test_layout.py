@@ -59,8 +59,8 @@ ENTRIES = {
     """,
     "worker": """
         decisions evaluation/metric_shards evaluation/metric_states evaluation/shard_exchange
-        evaluation/validation fatal_errors fit_lifecycle fit_start joining membership
-        metrics/combining metrics/device_statistics metrics/means metrics/own_logs
+        evaluation/validation fatal_errors fit_lifecycle fit_start hook_tracker joining
+        membership metrics/combining metrics/device_statistics metrics/means metrics/own_logs
         metrics/whole_batch_metrics options peer_exits refusal result_file script_collectives
         script_ending seeds turns worker
     """,

@@ -265,6 +265,30 @@ def test_the_list_of_a_callback_that_only_reports_belongs_to_its_process():
     assert not begin(recorder(rates)).restore(stored(state)) and rates == []
 
 
+class Curriculum(keras.utils.PyDataset):
+    def __init__(self):
+        super().__init__()
+        self.level = self.epochs = 0
+
+    def raise_level(self):
+        self.level += 1
+
+    def on_epoch_end(self):
+        self.epochs += 1
+
+
+def test_a_dataset_gets_only_the_attributes_that_a_callback_assigns():
+    def teacher(data):
+        return keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch: data.raise_level())
+
+    data, resumed = Curriculum(), Curriculum()
+    state = begin(original := teacher(data))
+    train(original, 2)
+    data.on_epoch_end()
+    begin(teacher(resumed)).restore(stored(state))
+    assert (resumed.level, resumed.epochs) == (2, 0)
+
+
 class Saved(WarmUp):
     def get_backup_state(self):
         return self.step

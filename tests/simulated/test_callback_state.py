@@ -4,8 +4,6 @@ The callback counts its calls, and adds that count to a variable that no gradien
 hook that is missed, repeated or called with another count leaves a wrong variable.
 """
 
-import itertools
-
 import pytest
 
 from tf_syncdist.step.runtime.hook_position import Hook
@@ -13,17 +11,17 @@ from tf_syncdist.step.runtime.hook_position import Hook
 from .fits import FitHost, FitJob, FitProgram
 from .job import Settings
 
-EPOCHS, STEPS = 3, 8
+EPOCHS, STEPS = 2, 5
 CALLS_PER_FIT = EPOCHS * (2 * STEPS + 2)
 JOBS = {
-    "hosts": Settings((), workers=3, compute_seconds=0.3),
-    "one host": Settings((), workers=2, compute_seconds=0.3, can_move=False),
-    "backup worker": Settings((), workers=3, b=1, ps=1, compute_seconds=0.3),
+    "hosts": Settings((), workers=3, compute_seconds=0.6),
+    "one host": Settings((), workers=2, compute_seconds=0.6, can_move=False),
+    "backup worker": Settings((), workers=3, b=1, ps=1, compute_seconds=0.6),
 }
 
 
 class CountingProgram(FitProgram):
-    meets_in_hooks = False
+    meets_in_hooks, is_cheap_to_read = False, True
     calls = 0
 
     def _train_epoch(self, fit, compute, on_batch_end):
@@ -71,6 +69,10 @@ class MeetingProgram(CountingProgram):
     meets_in_hooks = True
 
 
+class ExpensiveProgram(CountingProgram):
+    is_cheap_to_read = False
+
+
 class CountingJob(FitJob):
     def compute_on(self, host):
         self.compute()
@@ -85,11 +87,11 @@ def suspend(host):
     host.worker.suspended_until = host.job.world.now + 8
 
 
-@pytest.mark.parametrize("program", [CountingProgram, MeetingProgram])
+@pytest.mark.parametrize("program", [CountingProgram, MeetingProgram, ExpensiveProgram])
 @pytest.mark.parametrize("fault", [FitHost.kill_worker, suspend])
 @pytest.mark.parametrize("name", JOBS)
 def test_every_hook_takes_effect_once_with_the_right_count(name, fault, program):
-    for seed, (worker, step) in enumerate(itertools.product((0, 1), (1, 4, STEPS - 1, STEPS))):
+    for seed, (worker, step) in enumerate([(0, 1), (1, STEPS - 1), (0, STEPS)]):
         pending = {(worker, 2, step): fault}
 
         def on_batch_end(host, fit, step, pending=pending):

@@ -11,7 +11,6 @@ The first part is large, and the last is kept by the job, so each of the three c
 own way. All three carry the rest as one `ScriptState`.
 """
 
-import functools
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -29,6 +28,7 @@ from tf_syncdist.checkpoints.state.outside_variables import (
 )
 from tf_syncdist.checkpoints.trainee import Setting, Trainee
 from tf_syncdist.tf_internals import variables
+from tf_syncdist.transport.session.state_transfer import fingerprint
 
 # A message lists at most this many values.
 _MAX_NAMES = 8
@@ -115,7 +115,7 @@ class TrainingState:
         self._attributes = CallbackAttributes(
             self.trainee.callbacks(),
             self._known_ids(),
-            functools.partial(_is_among, self.trainee.existing_variables()),
+            _WeightHashes(self.trainee.existing_variables()).contains,
         )
         if worker is not None and self._setting.is_data_parallel:
             self._traced = TracedVariables(worker)
@@ -133,11 +133,12 @@ class TrainingState:
     def _known_ids(self) -> set[int]:
         return self._own_ids() | set(map(id, self.outside_variables.values()))
 
-    def read(self, includes_keras: bool = True, includes_stoppers: bool = True) -> ScriptState:
+    def read(self, is_for_transfer: bool = False, includes_stoppers: bool = True) -> ScriptState:
         """Returns a copy of the current state.
 
         Args:
-            includes_keras: Whether to include the state of Keras' own callbacks.
+            is_for_transfer: Whether it accompanies a state transfer. That already has the traced
+                variables, and the state of Keras' callbacks follows with the history.
             includes_stoppers: Whether to include the callbacks that only stop training.
         """
         attributes, lost_attributes = self._attributes.read()
@@ -145,10 +146,10 @@ class TrainingState:
             attributes[key] = None
         traced: ByName = []
         lost_variables: list[str] = []
-        if self._traced is not None:
+        if self._traced is not None and not is_for_transfer:
             traced, lost_variables = self._traced.read(self._own_ids(), self._known_ids())
         return ScriptState(
-            callback_state.read_states(self.trainee.callbacks(), includes_keras),
+            callback_state.read_states(self.trainee.callbacks(), not is_for_transfer),
             attributes,
             self._referenced.read(),
             traced,
@@ -172,6 +173,11 @@ class TrainingState:
             missing += self._traced.restore(state.traced, own)
         return missing
 
+    @property
+    def writers(self) -> set[str]:
+        """The names of the script's callbacks that assign variables or change the input."""
+        return {name for name, _ in self._attributes.writers}
+
     def affects_training(self, gaps: Gaps) -> bool:
         """Returns whether a process with these gaps may assign other values than its peers."""
         return not self._attributes.writers.isdisjoint(gaps.attributes)
@@ -183,9 +189,18 @@ class TrainingState:
         return {key: [key[0]] for key in absent if changes[key] is not None}
 
 
-def _is_among(weights: list[Any], array: np.ndarray) -> bool:
-    """Returns whether an array equals a weight, which an unseeded script draws in each start."""
-    if array.size < 2 or array.dtype.kind != "f" or np.all(array == array.flat[0]):
-        return False
-    alike = (weight.value for weight in weights if tuple(weight.shape) == array.shape)
-    return any(np.array_equal(array, variables.read([weight])[0]) for weight in alike)
+class _WeightHashes:
+    """Recognizes copies of the initial weights, which an unseeded script draws in each start."""
+
+    def __init__(self, weights: list[Any]) -> None:
+        self._weights = weights
+        self._by_shape: dict[tuple[int, ...], set[int]] = {}
+
+    def contains(self, array: np.ndarray) -> bool:
+        if array.size < 2 or array.dtype.kind != "f":
+            return False
+        if array.shape not in self._by_shape:
+            alike = (weight.value for weight in self._weights if tuple(weight.shape) == array.shape)
+            self._by_shape[array.shape] = {fingerprint(variables.read([v])[0]) for v in alike}
+        hashes = self._by_shape[array.shape]
+        return bool(hashes) and fingerprint(array) in hashes and np.ptp(array) > 0

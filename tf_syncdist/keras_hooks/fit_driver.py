@@ -26,7 +26,6 @@ from tf_syncdist.keras_hooks import (
     shared_files,
 )
 from tf_syncdist.keras_hooks.fit_position import FitPosition
-from tf_syncdist.keras_hooks.hook_tracker import HookTracker
 from tf_syncdist.keras_hooks.job_files import use_files_of_job
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.keras_result import KerasResult, LegacyResult
@@ -40,10 +39,13 @@ from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.worker import fit_start, peer_exits, refusal
 from tf_syncdist.worker.evaluation.validation import Validation, has_batch_hooks
 from tf_syncdist.worker.fit_lifecycle import Fit, FitStart, StartKind
+from tf_syncdist.worker.hook_tracker import HookTracker
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.metrics import own_logs
 from tf_syncdist.worker.script_ending import is_clean_exit
 from tf_syncdist.worker.worker import Worker
+
+_STATELESS = {"LearningRateScheduler"}
 
 
 class StrategyHooks(Protocol):
@@ -155,7 +157,7 @@ class FitDriver:
             self._result.callbacks.lacks_state = False
             if fit.start.is_late and not call.is_legacy:
                 self._result.callbacks.begin_late()
-            self._tracker = HookTracker(worker, call.model, fit.decisions)
+            self._tracker = HookTracker(worker, fit.decisions)
             stack.enter_context(
                 self._tracker.sharing(None if call.is_legacy else self._result.callbacks)
             )
@@ -311,6 +313,12 @@ class FitDriver:
         if fit.start.kind is StartKind.COMPLETED:
             return max(0, epochs - 1) if self._only_fetches_model else epochs
         if worker.member is not None and not worker.is_synchronous:
+            if fit.start.is_late and (names := self._result.state.writers - _STATELESS):
+                say(
+                    f"worker {self._index} starts the callbacks {', '.join(sorted(names))} afresh, "
+                    "because an asynchronous strategy does not restore their state from a peer. "
+                    "That is harmless if they derive their values from the epoch"
+                )
             return fit.start.epoch if fit.start.is_late else None
         first = epoch_iterators.initial_epoch(call.model) or call.first_epoch
         if worker.has_rounds:

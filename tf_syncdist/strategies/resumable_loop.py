@@ -24,6 +24,7 @@ from tf_syncdist.keras_hooks.loader_shield import shielding_loaders
 from tf_syncdist.strategies.sync_replicas import SyncReplicasStrategy
 from tf_syncdist.tf_internals import adapter, variables
 from tf_syncdist.worker.fit_lifecycle import Fit
+from tf_syncdist.worker.hook_tracker import HookTracker
 
 _HAS_VARIABLES = (keras.Layer, keras.optimizers.Optimizer, keras.metrics.Metric, keras.Variable)
 _LOOP_BODY = "the values that the body of the loop reads"
@@ -165,14 +166,18 @@ class ResumableLoop:
             inputs = CallInputs(self._tracked.callbacks(), arguments, unchecked=[_LOOP_BODY])
             call = CallDescription(identity, count, inputs)
             checkpointer = Checkpointer(self._options, setting, result.state, call, fit, result)
+            tracker = HookTracker(self._worker, fit.decisions)
             with (
+                tracker.sharing(result.callbacks),
                 shielding_loaders(self._options.grace_seconds > 0),
                 contextlib.closing(checkpointer),
             ):
                 result.order = order = self._restore(checkpointer, fit, dataset, count)
                 result.is_training = fit.result is None
                 if fit.result is None:
-                    yield from self._remaining_epochs(checkpointer, fit, dataset, order, count)
+                    yield from self._remaining_epochs(
+                        checkpointer, tracker, fit, dataset, order, count
+                    )
                 lifecycle.end_training(fit)
                 checkpointer.finish()
         checkpointer.keep_until_script_ends()
@@ -204,6 +209,7 @@ class ResumableLoop:
     def _remaining_epochs(
         self,
         checkpointer: Checkpointer,
+        tracker: HookTracker,
         fit: Fit,
         dataset: tf.data.Dataset,
         order: InputOrder,
@@ -215,10 +221,10 @@ class ResumableLoop:
         checkpointer.begin()
         for epoch in range(first, count):
             self._worker.lifecycle.begin_epoch(fit, epoch)
-            yield (
-                epoch,
-                self._batches(checkpointer, distributed, order, epoch, fit.start.steps_done(epoch)),
-            )
+            tracker.before_epoch_begin(epoch)
+            done = fit.start.steps_done(epoch)
+            yield epoch, self._batches(checkpointer, tracker, distributed, order, epoch, done)
+            tracker.after_hook()
             checkpointer.after_epoch(epoch + 1 >= count, count)
             if fit.decisions.stopped:
                 return
@@ -226,16 +232,21 @@ class ResumableLoop:
     def _batches(
         self,
         checkpointer: Checkpointer,
+        tracker: HookTracker,
         distributed: Any,
         order: InputOrder,
         epoch: int,
         steps: int,
     ) -> Iterator[Any]:
+        tracker.after_hook()
         checkpointer.begin_epoch(epoch, steps)
         for step, batch in enumerate(distributed, start=steps + 1):
+            tracker.before_batch_begin()
             yield batch
+            tracker.after_hook()
             order.marks.publish()
             checkpointer.after_step(step)
         self._strategy.synchronize()
         checkpointer.finish_without_steps()
         checkpointer.after_last_step()
+        tracker.before_epoch_end()

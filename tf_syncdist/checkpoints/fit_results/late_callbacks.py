@@ -7,6 +7,7 @@ the logs and the state of Keras' callbacks, and writes the files that it owes.
 
 import contextlib
 import csv
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -27,6 +28,10 @@ _KEEPS_BEST = (keras.callbacks.EarlyStopping, keras.callbacks.ModelCheckpoint)
 # After a missed epoch, these would decide wrongly or leave a gap until they have a peer's state.
 _NEEDS_ALL_EPOCHS = (*_KEEPS_BEST, keras.callbacks.ReduceLROnPlateau, keras.callbacks.CSVLogger)
 
+# Copies of the callbacks' state that no peer has requested take at most this fraction of the time,
+# unless each takes less than these seconds.
+_MAX_COPY_FRACTION, _CHEAP_COPY_SECONDS = 0.01, 0.002
+
 
 class LateCallbacks:
     """The state of the callbacks of one `fit`, or of the tracked objects of a loop.
@@ -43,6 +48,7 @@ class LateCallbacks:
         self._worker, self._state, self._trainee = worker, state, state.trainee
         # Whether this process has missed steps of this `fit`, or lacks state from an earlier one.
         self._is_restarted = self._has_earlier_gaps = False
+        self._next_copy_at = 0.0
         self.replays_logs = True
         self._columns: dict[str, list[str]] = {}
         # The epochs that Keras' stateful callbacks have skipped, and those that the others saw.
@@ -69,16 +75,23 @@ class LateCallbacks:
 
     # `ScriptStore`.
 
+    @property
+    def is_cheap_to_read(self) -> bool:
+        return time.monotonic() >= self._next_copy_at
+
     def read_for_peer(self) -> dict[str, Any] | None:
+        began = time.monotonic()
         try:
-            # The transfer of the variables includes those that only the traced step reveals.
-            return self._state.read(includes_keras=False)._replace(traced=())._asdict()
+            state = self._state.read(is_for_transfer=True)
         except Exception as error:  # noqa: BLE001 - this worker's own training must not suffer
             self._worker.say_once(
                 f"the state of the callbacks cannot be read ({error}). Training is not affected, "
                 "but a restarted worker will lack that state"
             )
             return None
+        if (seconds := time.monotonic() - began) > _CHEAP_COPY_SECONDS:
+            self._next_copy_at = began + seconds / _MAX_COPY_FRACTION
+        return state._asdict()
 
     def restore_from_peer(self, state: Mapping[str, Any]) -> None:
         self._adopt(ScriptState(**state))

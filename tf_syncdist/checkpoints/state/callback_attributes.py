@@ -6,6 +6,8 @@ of its functions count too. Those of other callbacks usually collect the output 
 """
 
 import collections
+import inspect
+import types
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -32,7 +34,7 @@ class _Watched(NamedTuple):
 
     Attributes:
         baseline: Its content at the start of training.
-        writes: Whether its code assigns a learning rate or another variable.
+        writes: Whether its code assigns a learning rate or another variable, or changes a dataset.
         stops: Whether its code assigns `stop_training`.
         is_of_script: Whether the user has written it. A library manages its own objects.
     """
@@ -69,7 +71,7 @@ class CallbackAttributes:
 
     @property
     def writers(self) -> set[CallbackKey]:
-        """The callbacks that assign a learning rate or another variable."""
+        """The callbacks that assign variables or change a dataset."""
         return {key for key, watched in self._watched.items() if watched.writes}
 
     @property
@@ -125,14 +127,31 @@ def _watch(
     others: Collection[int],
     is_initial_weight: Callable[[np.ndarray], bool],
 ) -> _Watched:
-    functions = list(fields.Fields(others, follows_code=True).functions_in(callback))
+    reached = list(fields.Fields(others, follows_code=True).walk(callback))
+    functions = [*filter(_is_function_of_script, reached)]
     names = set().union(*(code_objects.names_in(function.__code__) for function in functions))
     assigned = fields.assigned_attributes(functions)
     is_scheduler = isinstance(callback, keras.callbacks.LearningRateScheduler)
-    writes = is_scheduler or bool(assigned & _SETTINGS or names & _WRITERS)
+    of_inputs = _assigned_in_inputs(filter(fields.is_input, reached), names, assigned)
+    writes = is_scheduler or bool(assigned & _SETTINGS or names & _WRITERS or of_inputs)
     stops = "stop_training" in assigned
-    reader = fields.Fields(others, follows_code=writes or stops)
+    reader = fields.Fields(others, writes or stops, of_inputs)
     encoder = Encoder({name: read() for name, read in CLOCKS.items() if name in names})
     baseline = Baseline(callback, type(callback).__name__, reader, encoder, is_initial_weight)
     is_of_script = bool(functions) or is_of_project(type(callback).__module__)
     return _Watched(baseline, writes, stops, is_of_script)
+
+
+def _is_function_of_script(value: Any) -> bool:
+    return isinstance(value, types.FunctionType) and is_of_project(value.__module__)
+
+
+def _assigned_in_inputs(inputs: Iterable[Any], names: set[str], assigned: set[str]) -> list[str]:
+    """Returns the attributes of datasets that a callback assigns, also through their methods."""
+    found: set[str] = set()
+    for data in inputs:
+        called = (name for name in names if not name.startswith(("on_", "__")))
+        methods = (inspect.getattr_static(data, name, None) for name in called)
+        by_methods = fields.assigned_attributes(filter(_is_function_of_script, methods))
+        found |= (assigned | by_methods) & code_objects.attributes_of(data).keys()
+    return sorted(found)

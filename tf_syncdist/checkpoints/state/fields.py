@@ -32,10 +32,13 @@ class Fields(NamedTuple):
     Attributes:
         restored_elsewhere: The IDs of the objects that must be left alone, such as the weights.
         follows_code: Whether the closures and global variables of functions count as fields.
+        of_inputs: The attributes of a dataset that count. It restores the others itself, by
+            repeating its epoch hooks.
     """
 
     restored_elsewhere: Collection[int]
     follows_code: bool
+    of_inputs: Collection[str] = ()
 
     def is_restored_elsewhere(self, value: Any) -> bool:
         if isinstance(value, list | tuple) and 0 < len(value) <= _MAX_FIELDS:
@@ -46,8 +49,7 @@ class Fields(NamedTuple):
         if isinstance(value, _HOLDS_VARIABLES):
             return all(map(self._is_excluded, value.variables))
         inner = value.value if isinstance(value, keras.Variable) else value
-        # A resumed input repeats its own epoch hooks.
-        return id(inner) in self.restored_elsewhere or _is_input(value)
+        return id(inner) in self.restored_elsewhere or isinstance(value, tf.data.Dataset)
 
     def of(self, value: Any) -> dict[Any, Any] | None:
         """Returns the fields of a value; `None` if it can only be stored as a whole."""
@@ -59,6 +61,9 @@ class Fields(NamedTuple):
             return dict(enumerate(value)) if has_objects else None
         if isinstance(value, _HOLDS_VARIABLES):
             return dict(enumerate(value.variables))
+        if is_input(value):
+            attributes = code_objects.attributes_of(value)
+            return {name: attributes[name] for name in self.of_inputs if name in attributes}
         if isinstance(value, types.FunctionType):
             is_followed = self.follows_code and is_of_project(value.__module__)
             return _variables_of(value) if is_followed else {}
@@ -73,13 +78,12 @@ class Fields(NamedTuple):
             return _members_of(value)
         return _attributes_of(value) if _is_namespace(value) else None
 
-    def functions_in(self, root: Any) -> Iterator[types.FunctionType]:
-        """Yields the script's functions that are among the fields of `root`, at any depth."""
+    def walk(self, root: Any) -> Iterator[Any]:
+        """Yields `root` and its fields, at any depth."""
         pending, seen = [root], {id(root): root}
         while pending:
             value = pending.pop()
-            if isinstance(value, types.FunctionType) and is_of_project(value.__module__):
-                yield value
+            yield value
             for field in (self.of(value) or {}).values():
                 if id(field) not in seen and not self.is_restored_elsewhere(field):
                     seen[id(field)] = field
@@ -141,11 +145,12 @@ def _is_object(value: Any) -> bool:
     return callable(value) or isinstance(value, _HOLDS_VARIABLES) or _is_namespace(value)
 
 
-def _is_input(value: Any) -> bool:
+def is_input(value: Any) -> bool:
+    """Returns whether a value is a dataset that consists of Python code."""
     is_of_torch = any(
         base.__module__.startswith("torch.utils.data") for base in type(value).__mro__
     )
-    return is_of_torch or isinstance(value, keras.utils.PyDataset | tf.data.Dataset)
+    return is_of_torch or isinstance(value, keras.utils.PyDataset)
 
 
 def _attributes_of(value: Any) -> dict[str, Any]:

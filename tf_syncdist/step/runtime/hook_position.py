@@ -43,10 +43,14 @@ class HookPosition(NamedTuple):
         """Whether a peer can stop at the same point, which is not so in the middle of a hook."""
         return self.meetings > 0
 
+    @property
+    def has_returned(self) -> bool:
+        """Whether all callbacks have returned from the hook."""
+        return self.meetings == _RETURNED
+
     def after_meeting(self) -> "HookPosition":
-        """Returns the position at a collective, such as a callback's `strategy.barrier()`."""
-        return self if self.meetings == _RETURNED else self._replace(meetings=self.meetings + 1)
+        """Returns the position at a step or a collective, such as `strategy.barrier()`."""
+        return self._replace(meetings=self.meetings + 1)
 
     def after_return(self) -> "HookPosition":
-        """Returns the position at which all callbacks have returned from the hook."""
         return HookPosition(self.fit, self.epoch, self.step, self.hook, _RETURNED)

@@ -35,6 +35,10 @@ class StepRecord(Protocol):
 class ScriptStore(Protocol):
     """The part of the training state that the script's callbacks and outside variables hold."""
 
+    @property
+    def is_cheap_to_read(self) -> bool:
+        """Whether a copy that no peer may need would hardly slow training down."""
+
     def read_for_peer(self) -> Any:
         """Returns a copy of it, as a tree of values."""
 

@@ -38,6 +38,7 @@ class _State(NamedTuple):
     last_sections: list[int]
     position: HookPosition | None = None
     script: Any = None
+    omits_script: bool = False
 
 
 class _Awaited(NamedTuple):
@@ -105,7 +106,7 @@ class StateSync:
 
     def before_meeting(self) -> None:
         """Records that the script is about to wait for its peers, perhaps in a callback."""
-        if self._position is not None:
+        if self._position is not None and not self._position.has_returned:
             self._move_to(self._position.after_meeting())
 
     def after_hook(self) -> None:
@@ -132,6 +133,8 @@ class StateSync:
 
     def record_step(self, traced_step: StepRecord) -> None:
         self._frozen = None
+        # The body of a custom loop counts as a hook, and takes its steps within it.
+        self.before_meeting()
         if self._store.record_step(traced_step) and self.skips_step:
             # The last transfer may not have covered the variables of this step.
             self.lacks_state = True
@@ -295,20 +298,29 @@ class StateSync:
         A callback may change the weights on this worker alone. A receiver that has the same
         callback has yet to call it.
         """
-        if freezes:
-            self.before_meeting()
-        self._frozen = self._read() if freezes else None
+        if not freezes:
+            self._frozen = None
+            return
+        self.before_meeting()
+        script = self._script
+        self._frozen = self._read(omits_script=script is not None and not script.is_cheap_to_read)
 
     def serve(self) -> None:
         """Sends this worker's state to the workers that have requested it. Not during a step."""
         if self.lacks_state or not self._store.specs():
             return
-        position = self._position
-        if not (position is None or position.is_exact or self._frozen or self._awaited):
+        position, frozen = self._position, self._frozen
+        if frozen is not None and frozen.omits_script and frozen.position != position:
+            # The callbacks no longer have the state that belongs to those values.
+            frozen = None
+        if not (position is None or position.is_exact or frozen or self._awaited):
             # No wait in the middle of a hook depends on the receiver, so a later one serves it.
             return
         self._steps.settle()
-        state = self._frozen or self._read()
+        # Applying a deferred update may have led to a state transfer.
+        state = frozen if frozen is not None and frozen is self._frozen else self._read()
+        if state.omits_script and self._script is not None:
+            state = state._replace(script=self._script.read_for_peer())
         # On the input's thread, the callbacks may have run while it was reading.
         if self._position is position:
             self._send(state)
@@ -324,14 +336,14 @@ class StateSync:
                 request, step, state.values, state.specs, self.rounds, sections, attachment
             )
 
-    def _read(self) -> _State:
+    def _read(self, omits_script: bool = False) -> _State:
         # The values come first: a variable that is freed meanwhile then has no name.
         values, store, awaited = self._store.read(), self._store, self._awaited
         position, script = self._position, None
         if awaited is not None:
             pairs = zip(values, awaited.values, strict=True)
             values = [own if restored is None else restored for own, restored in pairs]
-            position, script = awaited.position, awaited.script
-        elif position is not None and self._script is not None:
+            position, script, omits_script = awaited.position, awaited.script, False
+        elif position is not None and self._script is not None and not omits_script:
             script = self._script.read_for_peer()
-        return _State(values, store.specs(), store.last_sections(), position, script)
+        return _State(values, store.specs(), store.last_sections(), position, script, omits_script)

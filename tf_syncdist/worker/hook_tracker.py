@@ -1,7 +1,6 @@
 """Reports the hooks of a `fit` to the state transfer; see `step/runtime/hook_position.py`."""
 
 import contextlib
-from typing import Any
 
 from tf_syncdist.step.runtime.controller import Hook, ScriptStore
 from tf_syncdist.worker.decisions import LocalDecisions
@@ -11,12 +10,14 @@ from tf_syncdist.worker.worker import Worker
 class HookTracker:
     """Is called before and after the script's callbacks. Outside of a synchronous job, it is idle.
 
+    In a custom loop, the script's own code takes the place of the callbacks.
+
     It also discards a stop that a restarted worker's callbacks request without their state.
     """
 
-    def __init__(self, worker: Worker, model: Any, decisions: LocalDecisions) -> None:
+    def __init__(self, worker: Worker, decisions: LocalDecisions) -> None:
         self._controller = worker.controller if worker.has_rounds else None
-        self._model, self._decisions = model, decisions
+        self._decisions = decisions
         self._epoch = 0
         self._ignores_stop = False
 
@@ -51,5 +52,5 @@ class HookTracker:
         if self._controller is None:
             return
         if self._ignores_stop and self._decisions.wants_stop:
-            self._model.stop_training = False
+            self._decisions.request_stop(False)
         self._controller.state.after_hook()
