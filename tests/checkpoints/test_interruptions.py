@@ -26,6 +26,10 @@ DRAWS = {
     "step_counter_of_a_restarted_chief": Draw(
         interruption="restart_chief", epoch=1, step=2, rate="StepCounter", counter="class"
     ),
+    # The others move their rows in the epoch after the loss, and the worker used its usual ones.
+    "rotated_rows_of_a_rejoining_worker": Draw(
+        interruption="restart_chief", epoch=0, step=-1, absence=3, data="py_dataset"
+    ),
     "averaged_weights_of_a_restarted_worker": Draw(
         interruption="restart_other",
         epoch=1,

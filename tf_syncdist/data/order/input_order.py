@@ -24,6 +24,7 @@ from tf_syncdist.data.order.input_marks import InputMarks as InputMarks
 from tf_syncdist.data.order.input_marks import InputParts as InputParts
 from tf_syncdist.data.order.input_marks import InputPosition as InputPosition
 from tf_syncdist.data.order.input_marks import PassEnd as PassEnd
+from tf_syncdist.data.order.input_marks import pinned_indices as pinned_indices
 from tf_syncdist.data.order.outline import Outline
 from tf_syncdist.data.order.python_code import GlobalGenerators, derive_seed
 from tf_syncdist.data.order.randomness import Randomness

@@ -144,7 +144,7 @@ class FitDivision:
         if self.auto is not None:
             self.auto.end_epoch()
         following = InputStart(self._epoch + 1 - self.call.first_epoch)
-        self.missing.end_epoch(lambda: self.limits.at(following, is_first=False))
+        self.missing.end_epoch(self._epoch, lambda: self.limits.at(following, is_first=False))
         if self.has_fixed_parts and self.call.epoch_iterator is not None:
             assert self._dataset.seeker is not None
             if (ratio := self._dataset.seeker.imbalance()) > _MAX_IMBALANCE:

@@ -3,10 +3,16 @@
 from collections.abc import Callable, Sequence
 
 from tf_syncdist.data.input_plan import ChangeLimit
+from tf_syncdist.data.order.input_order import pinned_indices
 from tf_syncdist.observability.option_advice import Problem, Trait, Traits, advise
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.strategies.replica_input.share_choice import holders
+from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
+
+# Tells a rejoining worker that the rows have moved. The index holds the `fit` and the epoch.
+_ROTATED = Collective("rotated rows", pb.WAIT_FOR_NONE, pinned=64)
 
 
 class MissingShares:
@@ -20,14 +26,16 @@ class MissingShares:
 
     def __init__(self, worker: Worker, varies: bool, can_rotate: bool) -> None:
         self._worker, self._varies, self._can_rotate = worker, varies, can_rotate
+        self._fit = worker.fit
         self._absent: list[int] = []
         # Separate from `_absent`, because a new chief must report absences that it saw earlier.
         self._reported: list[int] = []
 
-    def end_epoch(self, find_limit: Callable[[], ChangeLimit]) -> None:
+    def end_epoch(self, epoch: int, find_limit: Callable[[], ChangeLimit]) -> None:
         """Warns if the epoch has lacked a worker with a share.
 
         Args:
+            epoch: The epoch.
             find_limit: Returns what would keep automatic shares from changing now.
         """
         worker = self._worker
@@ -38,6 +46,8 @@ class MissingShares:
             present = sorted(job.members) if job.job_over is None else ()
         shares = worker.session.worker_shares or (1,) * count
         self._absent = sorted({*holders(shares, count)} - {*present}) if present else []
+        if self._rotates:
+            worker.session.collectives.barrier(_ROTATED.at(None, self._fit, epoch + 1))
         # A chief that is catching up sees the absences of earlier epochs, including its own.
         is_current = worker.role.task_index not in self._absent and job.job_over is None
         reports = is_current and (worker.is_chief or self._speaks_for_absent_chief(present))
@@ -74,9 +84,15 @@ class MissingShares:
             return False
         return not (controller.is_ahead or controller.replays(controller.run))
 
+    @property
+    def _rotates(self) -> bool:
+        return bool(self._absent) and self._can_rotate and not self._varies
+
     def shift(self, epoch: int) -> int:
         """Returns by how many places each worker's part of the batch moves in an epoch."""
-        rotates = self._absent and self._can_rotate and not self._varies
+        rotates = self._rotates or [epoch] in map(
+            list, pinned_indices(self._worker.session, _ROTATED, self._fit)
+        )
         return epoch % self._worker.role.num_workers if rotates else 0
 
 
