@@ -33,6 +33,8 @@ class BatchChooser:
         skips: Whether a lagging worker may skip reading. Requires one step per batch.
         is_short: Returns at the end of the input whether other workers have a piece for one more
             step, as with backup workers. This worker then repeats its last piece in that step.
+        must_read: Returns whether a lagging worker needs the batch with an index all the same,
+            because the random numbers of later passes depend on it.
     """
 
     session: Session
@@ -41,6 +43,7 @@ class BatchChooser:
     alike: bool
     skips: bool
     is_short: Callable[[], bool] = bool
+    must_read: Callable[[int], bool] = lambda index: False
 
     def __post_init__(self) -> None:
         # The ID of the current pass over the input (its first step, the same on all workers), and
@@ -81,7 +84,8 @@ class BatchChooser:
             self.controller.end_input()
             return Choice.END
         patience = _MOST_BEHIND if self.ends and not self._is_behind else 0
-        self._is_behind = self.skips and has_read and self.controller.replays(step + patience)
+        may_skip = self.skips and has_read and self.controller.replays(step + patience)
+        self._is_behind = may_skip and not self.must_read(index)
         return Choice.REPEAT if self._is_behind else Choice.READ
 
     def take(self) -> None:

@@ -179,6 +179,8 @@ class InputPlan:
         warning: Says how the epochs differ from those of one process, or is empty.
         agrees_on_sizes: Whether workers exchange the sizes of their pieces; see `step_sizes.py`.
         is_open_ended: Whether that exchange, and not a number of steps, ends each epoch.
+        loses_skipped_draws: Whether a late worker would start the next pass without the random
+            numbers of the batches that it has skipped in this one.
     """
 
     batches: int
@@ -190,6 +192,7 @@ class InputPlan:
     warning: str
     agrees_on_sizes: bool = False
     is_open_ended: bool = False
+    loses_skipped_draws: bool = False
 
     @property
     def agrees_on_end(self) -> bool:
@@ -226,6 +229,8 @@ def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) 
         )
     known = fit.turns.total if fit.turns else fit.array_batches
     batches = data.length if known is None else known
+    # A generator has one pass, and a `PyDataset` makes up for skipped batches after the epoch.
+    keeps_draws = has_own_batches or fit.is_generator or fit.python_batches is not None
     plan = InputPlan(
         batches,
         division,
@@ -234,6 +239,7 @@ def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) 
         replayed=_replayed(fit, layout, batches),
         reading=_reading(fit, layout, batches, has_own_batches),
         warning=_warning(data, fit, layout, batches),
+        loses_skipped_draws=batches == UNKNOWN_LENGTH and not keeps_draws,
     )
     if division is Division.OWN_SOURCE and can_agree_on_sizes(fit, layout):
         return _with_agreed_sizes(plan, fit, layout)

@@ -91,6 +91,7 @@ class JobInputs:
         """Returns a context in which a worker that skips batches gets a peer's random states."""
         transfer, controller = self.session.fit_results, self.controller
         journal.fetch = functools.partial(transfer.fetch, fit)
+        journal.has_cutoff = not self.session.config.waits_for_all
         journal.is_behind = lambda: controller.is_ahead or self.is_replayed(self.count_steps())
         with contextlib.ExitStack() as stack:
             for kind in (PASS, END):
@@ -129,6 +130,7 @@ class JobInputs:
         is_common: bool = False,
         skips: bool = False,
         is_short: Callable[[], bool] = bool,
+        must_read: Callable[[int], bool] = lambda index: False,
     ) -> tf.data.Dataset:
         """Lets workers agree on the end of an input, and skip the input of replayed steps.
 
@@ -138,10 +140,13 @@ class JobInputs:
             is_common: Whether it has the same length on all workers.
             skips: Whether a worker that is behind skips batches.
             is_short: See `BatchChooser`.
+            must_read: See `BatchChooser`.
         """
         if not (ends or skips):
             return dataset
-        chooser = SkippingInput(self.session, self.controller, ends, is_common, skips, is_short)
+        chooser = SkippingInput(
+            self.session, self.controller, ends, is_common, skips, is_short, must_read
+        )
         return chooser.watch(dataset)
 
 

@@ -259,11 +259,16 @@ class ReplicaInput:
         )
 
     def _for_steps(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
-        plan = self.plan
+        plan, order = self.plan, self._order
         keeps_batches = plan.replayed is ReplayedInput.KEPT
         is_short = self._last_step.lacks_piece if self._last_step else bool
         dataset = self._job.watch(
-            dataset, plan.agrees_on_end, not plan.has_own_batches, keeps_batches, is_short
+            dataset,
+            plan.agrees_on_end,
+            not plan.has_own_batches,
+            keeps_batches,
+            is_short,
+            must_read=lambda index: plan.loses_skipped_draws and order.needs_batch(index),
         )
         dataset = rows.split(
             dataset, len(self._layout.devices), min_rows=int(self._fit is not None)

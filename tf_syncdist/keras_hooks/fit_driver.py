@@ -16,6 +16,7 @@ from tf_syncdist.cluster import departures
 from tf_syncdist.data.call_input import EMPTY_INPUT, OrderedPyDataset
 from tf_syncdist.data.order.input_order import InputOrder, Inputs, StoredOrder
 from tf_syncdist.data.own_batches import compare_batch, prepare_own_batches
+from tf_syncdist.data.py_datasets import Window
 from tf_syncdist.errors import ModelMismatchError
 from tf_syncdist.keras_hooks import (
     call_errors,
@@ -246,9 +247,11 @@ class FitDriver:
 
     def _ordered(self, data: keras.utils.PyDataset, order: InputOrder) -> OrderedPyDataset:
         hooks, worker, arguments = self._hooks, self._worker, self._call.arguments
+        window = self._window(data)
+        order.opens_passes_early = self._call.fit_input().steps_per_execution > 1
         # A replayed step needs no batch, if each step takes the next one. But Keras' threads
         # start every epoch with the first batch, even in the middle of a pass.
-        restarts = data.workers > 1 and arguments.get("steps_per_epoch")
+        restarts = data.workers > 1 and arguments.get("steps_per_epoch") and not window
         skips = hooks.has_batch_for_each_step and not (data.use_multiprocessing or restarts)
         compare = (
             functools.partial(compare_batch, worker.inputs, order) if self._call.turns else None
@@ -258,11 +261,26 @@ class FitDriver:
             order.seed,
             shuffles=bool(arguments.get("shuffle", True)),
             turns=self._call.turns,
+            window=window,
             is_replayed=worker.controller.replays if skips and worker.member else None,
             share_random_state=order.end_python_epoch,
             separate_random_state=order.begin_own_python_epoch,
             compare=compare,
         )
+
+    def _window(self, data: keras.utils.PyDataset) -> Window | None:
+        """Returns the size of an epoch, if the workers slice each batch and it is not a pass."""
+        hooks, fit = self._hooks, self._call.fit_input()
+        if fit.turns or not hooks.setting.is_data_parallel:
+            return None
+        if not fit.steps_per_epoch or fit.steps_per_epoch >= data.num_batches:
+            return None
+        # Keras never ends an epoch within an execution.
+        steps = math.ceil(fit.steps_per_epoch / fit.steps_per_execution) * fit.steps_per_execution
+        steps = min(steps, data.num_batches)
+        if hooks.has_batch_for_each_step:
+            return Window(steps, steps)
+        return Window(steps, math.ceil(steps * self._worker.role.num_workers / hooks.pieces))
 
     def _with_callbacks(self) -> contextlib.AbstractContextManager:
         worker, call = self._worker, self._call

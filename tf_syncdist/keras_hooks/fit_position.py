@@ -10,7 +10,7 @@ from tf_syncdist.data import input_warnings
 from tf_syncdist.data.call_input import OrderedPyDataset
 from tf_syncdist.data.order.input_order import InputMarks, InputPosition, PassEnd
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.tf_internals import epoch_iterators
+from tf_syncdist.tf_internals import epoch_iterators, py_dataset_readers
 from tf_syncdist.worker.fit_lifecycle import Fit
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
@@ -74,6 +74,11 @@ class FitPosition:
         if is_first:
             data.replay_epochs(range(call.first_epoch, epoch), batches)
         data.begin_epoch(epoch, batches, worker.controller.run - done if worker.has_rounds else 0)
+        if data.has_own_reader and call.epoch_iterator is not None:
+            py_dataset_readers.drop_queued_batches(call.epoch_iterator)
+            if data.window is not None:
+                steps = min(data.window.steps, data.num_batches)
+                py_dataset_readers.end_reader_after(call.epoch_iterator, steps)
         if not (is_first and call.input_start.is_resumed) or data.skip(done, self._can_wait):
             return
         if not (call.has_own_batches or (call.order and call.order.restores_own_generators)):

@@ -11,6 +11,7 @@ several input threads draw from one global Python generator.
 """
 
 import dataclasses
+import functools
 import secrets
 from collections.abc import Sequence
 
@@ -26,7 +27,7 @@ from tf_syncdist.data.order.input_marks import InputPosition as InputPosition
 from tf_syncdist.data.order.input_marks import PassEnd as PassEnd
 from tf_syncdist.data.order.input_marks import pinned_indices as pinned_indices
 from tf_syncdist.data.order.outline import Outline
-from tf_syncdist.data.order.python_code import GlobalGenerators, derive_seed
+from tf_syncdist.data.order.python_code import GlobalGenerators, SkippedBatches, derive_seed
 from tf_syncdist.data.order.randomness import Randomness
 from tf_syncdist.data.order.shuffles import (
     SHUFFLES,
@@ -36,6 +37,7 @@ from tf_syncdist.data.order.shuffles import (
     usages,
 )
 from tf_syncdist.data.order.state_journal import Boundary, StateJournal, States
+from tf_syncdist.tf_internals import subgraphs
 from tf_syncdist.tf_internals.datasets import eager_seeds, nodes, private_caches
 from tf_syncdist.tf_internals.grain_datasets import GrainShuffles
 
@@ -109,6 +111,8 @@ class InputOrder:
         parts: How the workers divide the current pass. The caller must keep it up to date.
         journal: The states of the seeded random generators between passes.
         open_pass: The number of the pass that is being read, if any.
+        opens_passes_early: Whether Keras opens a pass before the previous epoch's `on_epoch_end`
+            of a `PyDataset`, when a late worker has not made up for its skipped batches yet.
         is_finished: Whether training on the inputs has ended.
         has_python_code: Whether reading the inputs executes Python code.
         has_threads: Whether several threads execute it.
@@ -137,7 +141,7 @@ class InputOrder:
         self._generators: GlobalGenerators | None = None
         self.journal = StateJournal()
         self.open_pass: int | None = None
-        self.is_finished = False
+        self.is_finished = self.opens_passes_early = False
         self._own_nodes = self._find_own_nodes()
 
         analyses = [Randomness(dataset, slices_batches) for dataset in inputs.datasets]
@@ -325,7 +329,27 @@ class InputOrder:
             is_divided = self.may_divide_python
             # A program that seeds its workers' own data has chosen their sequences itself.
             is_per_worker = is_divided or self.has_own_python
-            self._generators.begin_pass(number, is_per_worker, includes_seeded=is_divided)
+            self._generators.begin_pass(
+                number,
+                is_per_worker,
+                includes_seeded=is_divided,
+                asks_peers=not self.opens_passes_early,
+            )
+
+    def needs_batch(self, index: int) -> bool:
+        """Returns whether later passes may depend on reading this pass's batch with an index."""
+        if self._generators is None or self.has_own_python:
+            return False
+        # A generator function may shuffle in place before its first batch.
+        return index == 0 or self._generators.continues_draws or self._has_private_generator
+
+    @functools.cached_property
+    def _has_private_generator(self) -> bool:
+        """Whether the common Python code can reach a seeded generator that no journal records."""
+        training = nodes.walk(*self._inputs.datasets[:1])
+        functions = (f for n in training if not self.is_per_worker(n) for f in nodes.functions(n))
+        called = (subgraphs.python_function(call) for f in functions for call in f.python_calls)
+        return any(map(python_code.reaches_seeded_generator, called))
 
     def begin_own_python_epoch(self, epoch: int) -> None:
         """Gives a divided `PyDataset` other random numbers than on the other workers."""
@@ -359,10 +383,10 @@ class InputOrder:
         if self._generators is not None:
             self._generators.end_pass(key)
 
-    def end_python_epoch(self, epoch: int) -> None:
+    def end_python_epoch(self, epoch: int, skipped: SkippedBatches | None) -> None:
         """Like `share_python_state`, before a `PyDataset` shuffles itself."""
         if self._generators is not None:
-            self._generators.end_epoch(epoch)
+            self._generators.end_epoch(epoch, skipped)
 
     def progress(self) -> list[int]:
         """Returns how far training has advanced each shuffle."""

@@ -9,13 +9,14 @@ each has a sequence of its own, and the generators return to a shared state when
 
 import hashlib
 import random
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from tf_syncdist.cluster.common_seed import LIMIT, PythonGenerator
 from tf_syncdist.data.order.state_journal import END, PASS, StateJournal
+from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.known_code.reachable import reachable
 
 # NumPy takes 128 bits from the operating system; a program's seed is smaller.
@@ -31,6 +32,13 @@ def derive_seed(*values: object) -> int:
 def seeded_state(generator: PythonGenerator) -> list[int]:
     """Returns a generator's state if the program has seeded it; otherwise an empty list."""
     return [] if generator.follows_last_seed() else generator.get_state()
+
+
+class SkippedBatches(NamedTuple):
+    """The batches of an epoch that a late worker has not created, and the time they would take."""
+
+    create: Callable[[], None]
+    seconds: float
 
 
 class GlobalGenerators:
@@ -66,13 +74,24 @@ class GlobalGenerators:
         self._seeded = [one for one, state in self._entries if state] + [one for one, _ in own]
         self._has_diverged = self._has_own_diverged = False
         self._records_epochs = self._is_new_pass = False
+        self._first_states: list[list[int]] = []
 
     @property
     def restores_own(self) -> bool:
         """Whether the checkpoint that was restored has the states of the own generators."""
         return any(len(each) == len(self._seeded) for each in self._journal.restored.values())
 
-    def _at_boundary(self, kind: str, number: int | str, asks_peers: bool) -> None:
+    @property
+    def continues_draws(self) -> bool:
+        """Whether the next pass continues a seeded sequence from which numbers have been drawn."""
+        return not self._has_diverged and self._first_states != self._seeded_states()
+
+    def _seeded_states(self) -> list[list[int]]:
+        return [generator.get_state() for generator in self._seeded]
+
+    def _at_boundary(
+        self, kind: str, number: int | str, asks_peers: bool, skipped: SkippedBatches | None = None
+    ) -> None:
         # Threads cause only the global generators to be reseeded, and they rest between epochs.
         continues_own = kind == END and self._own and not self._has_own_diverged
         if not self._seeded or (self._has_diverged and not continues_own):
@@ -80,10 +99,13 @@ class GlobalGenerators:
             return
         states = self._journal.restored.get((kind, number))
         if asks_peers and isinstance(number, int):
-            states = self._journal.look_up(kind, number)
+            states = self._journal.look_up(kind, number, skipped.seconds if skipped else None)
+        if states is None and skipped is not None:
+            # This leads to the state of a worker that has skipped nothing, as every peer's does.
+            skipped.create()
         for generator, state in zip(self._seeded, states or (), strict=False):
             generator.set_state(state.tolist())
-        states = [np.array(generator.get_state(), np.uint32) for generator in self._seeded]
+        states = [np.array(state, np.uint32) for state in self._seeded_states()]
         self._journal.record(kind, number, states)
 
     def adopt(self) -> None:
@@ -92,17 +114,21 @@ class GlobalGenerators:
             if state:
                 generator.set_state(state)
         self._reseed("start", includes_seeded=False)
+        self._first_states = self._seeded_states()
 
-    def begin_pass(self, number: int, is_per_worker: bool, includes_seeded: bool = True) -> None:
+    def begin_pass(
+        self, number: int, is_per_worker: bool, includes_seeded: bool, asks_peers: bool
+    ) -> None:
         """Seeds the global RNGs for data pass `number`, differently by worker if `is_per_worker`.
 
         Args:
             number: The number of the pass.
             is_per_worker: Whether each worker runs the code on its own elements.
             includes_seeded: Whether that also applies to generators that the program has seeded.
+            asks_peers: Whether a late worker may copy a peer's states at this point.
         """
         self._has_diverged = (is_per_worker and includes_seeded) or self._has_threads
-        self._at_boundary(PASS, number, asks_peers=not self._is_new_pass)
+        self._at_boundary(PASS, number, asks_peers and not self._is_new_pass)
         self._is_new_pass = False
         if is_per_worker:
             self._reseed("pass", number, self._worker, includes_seeded=includes_seeded)
@@ -130,12 +156,12 @@ class GlobalGenerators:
         if self._has_own_diverged:
             self._reseed_own("end", key)
 
-    def end_epoch(self, epoch: int) -> None:
+    def end_epoch(self, epoch: int, skipped: SkippedBatches | None) -> None:
         """The same before a `PyDataset`'s `on_epoch_end`. The journal then counts in epochs."""
         self._records_epochs = True
         # A worker that repeats the hooks of missed epochs has begun none of their passes.
         self._has_diverged |= self._has_threads and epoch >= 0
-        self._at_boundary(END, epoch, asks_peers=True)
+        self._at_boundary(END, epoch, asks_peers=True, skipped=skipped)
         self.end_pass(epoch)
 
     def _reseed_own(self, *key: object) -> None:
@@ -155,9 +181,11 @@ def reaches_seeded_generator(function: Any) -> bool:
     """Returns whether a function can reach a random generator that the program has seeded.
 
     Such a generator, for example `numpy.random.default_rng(0)`, gives every worker the same
-    numbers. The search follows closures, global names and attributes.
+    numbers. The search follows closures, global names and attributes, and enters the function of
+    `Dataset.from_generator`.
     """
-    return any(True for _ in seeded_generators(function))
+    generator_functions = filter(None, map(adapter.generator_in, reachable(function)))
+    return any(True for each in (function, *generator_functions) for _ in seeded_generators(each))
 
 
 def seeded_generators(function: Any) -> Iterator[Any]:

@@ -25,33 +25,44 @@ class StateJournal:
     Attributes:
         entries: The states that this worker has had.
         restored: Those of a checkpoint, which replace them.
-        fetch: Returns a peer's serialized states at a boundary.
+        fetch: Returns a peer's serialized states at a boundary. It waits at most the given number
+            of seconds for peers that have not reached the boundary.
         is_behind: Returns whether this worker skips the batches of its current step.
         is_late: Whether it has joined this `fit` late. It then asks at every boundary, because
             other code draws from the same generators, and may do so once in each process.
+        has_cutoff: Whether the job does not wait for stragglers.
     """
 
     def __init__(self) -> None:
         self.entries: dict[Boundary, States] = {}
         self.restored: dict[Boundary, States] = {}
-        self.fetch: Callable[[str, int], bytearray | None] = lambda kind, number: None
+        self.fetch: Callable[[str, int, float], bytearray | None] = lambda *_: None
         self.is_behind: Callable[[], bool] = bool
-        self.is_late = self._was_behind = False
+        self.is_late = self.has_cutoff = self._was_behind = False
         # For each kind, the number of the latest boundary that this worker has passed.
         self._passed: dict[str, int] = {}
 
     def restore(self, entries: dict[Boundary, States]) -> None:
         self.entries, self.restored = dict(entries), dict(entries)
 
-    def look_up(self, kind: str, number: int) -> States | None:
-        """Returns the job's states at a boundary, unless this worker's own are as good."""
+    def look_up(self, kind: str, number: int, own_seconds: float | None = None) -> States | None:
+        """Returns the job's states at a boundary, unless this worker's own are as good.
+
+        Args:
+            kind: The kind of the boundary.
+            number: Its number.
+            own_seconds: If this worker has skipped batches, how long it would take to create them.
+        """
         was_behind, self._was_behind = self._was_behind, self.is_behind()
-        if (kind, number) in self.restored or not (self.is_late or was_behind or self._was_behind):
+        has_lagged = was_behind or self._was_behind or own_seconds is not None
+        if (kind, number) in self.restored or not (self.is_late or has_lagged):
             return self.restored.get((kind, number))
-        if self._was_behind:
-            # Two workers that are behind must not wait for each other.
+        if has_lagged:
+            # Two such workers must not wait for each other.
             self.pass_over(kind, number)
-        data = self.fetch(kind, number)
+        # The only peer that has yet to reach the boundary may be a straggler.
+        is_patient = self.is_late or not self.has_cutoff
+        data = self.fetch(kind, number, math.inf if is_patient else own_seconds or 0.0)
         return None if data is None else value_trees.from_buffer(memoryview(data))
 
     def record(self, kind: str, number: int | str, states: States) -> None:

@@ -6,6 +6,7 @@ rejoining worker fetches the job's files and random states in the same way.
 """
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Iterator
 from typing import Protocol
@@ -58,24 +59,27 @@ class ResultTransfer(SessionPart):
         finally:
             del self._input_sources[fit, topic]
 
-    def fetch(self, fit: int, topic: str = "", number: int = 0) -> bytearray | None:
+    def fetch(
+        self, fit: int, topic: str = "", number: int = 0, max_seconds: float = math.inf
+    ) -> bytearray | None:
         """Returns the result of the lowest peer that has one; `None` if no peer has it in time.
 
         With a `topic`, it returns what a peer is `serving` for that and the `number` instead.
+        Every peer is asked once, even if `max_seconds` is 0.
         """
-        seconds = self.config.timeout_seconds
+        seconds = min(self.config.timeout_seconds, max_seconds)
         deadline = time.monotonic() + (min(seconds, _INPUT_SECONDS) if topic else seconds)
         peers = [peer for peer in range(self.config.num_workers) if peer != self.config.worker]
-        while peers and time.monotonic() < deadline:
+        while True:
             for peer in list(peers):
                 result, is_pending = self._fetch_from(peer, fit, topic, number)
                 if result is not None:
                     return result
                 if not is_pending:
                     peers.remove(peer)
-            if peers:
-                time.sleep(_INPUT_POLL_SECONDS if topic else _POLL_SECONDS)
-        return None
+            if not peers or time.monotonic() >= deadline:
+                return None
+            time.sleep(_INPUT_POLL_SECONDS if topic else _POLL_SECONDS)
 
     def _fetch_from(
         self, peer: int, fit: int, topic: str, number: int
