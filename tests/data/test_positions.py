@@ -35,9 +35,18 @@ def is_pass(batches):
     return sorted(sum(batches, [])) == list(range(COUNT))
 
 
+def last_pass(batches):
+    end = len(batches) // PASS * PASS
+    return batches[end - PASS : end]
+
+
 def test_resumed_workers(tmp_path):
     exact, hurried = ["repeat", "executions", "generator"], ["errors 0", "generator 0"]
-    log, results = run(tmp_path, [*exact, "own_generator", *hurried], interrupts=[34, 42])
+    py_datasets = ["own_generator", "short_threads"]
+    log, results = run(tmp_path, [*exact, *py_datasets, *hurried], interrupts=[34, 42])
+    batches, _ = results["short_threads"]
+    assert len(batches) == 3 * PASS
+    assert all(is_pass(batches[n : n + PASS]) for n in range(0, 3 * PASS, PASS))
     batches, _ = results["own_generator"]
     assert all(is_pass(batches[n : n + PASS]) for n in range(0, 6 * PASS, PASS))
     for case in exact:
@@ -67,13 +76,27 @@ def test_a_restarted_worker_catches_up_although_input_limits_the_job(tmp_path, c
 
 
 def test_a_restarted_worker_reads_the_jobs_data_in_its_order_or_is_refused(tmp_path):
-    cases = ["seeded", "threads", "files", *["torch"] * bool(importlib.util.find_spec("torch"))]
-    log, results = run(tmp_path, [*cases, "counter"], options={"min_workers": 1})
+    cases = ["seeded", "threads", "files"]
+    short = ["short_threads", "short_shuffled"]
+    log, results = run(tmp_path, [*cases, *short, "counter"], options={"min_workers": 1})
+    # A pass has an epoch of ten steps and one of five.
+    threads, shuffled = (last_pass(results[case][0]) for case in short)
+    assert is_pass(threads) and len(set(sum(shuffled[:10], []))) == 10 * BATCH
     for case in cases:
         assert is_pass(results[case][0][-PASS:]), case
     assert "leaves out the files that were added" in log
     assert "cannot join the running job, because its input yields other batches" in log
     assert "not restarting worker 1: it reads other data" in log
+
+
+@pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs torch")
+def test_a_restarted_worker_follows_the_shuffles_of_a_torch_loader(tmp_path):
+    log, results = run(tmp_path, ["torch", "torch_unseeded"], options={"min_workers": 1})
+    assert log.count("continuing with 1 of 2 workers") >= len(results)
+    for case, (batches, _) in results.items():
+        before, last = batches[-2 * PASS : -PASS], batches[-PASS:]
+        assert is_pass(before) and is_pass(last) and before != last, case
+    assert "different data" not in log and "cannot join" not in log
 
 
 def test_all_workers_start_a_new_pass_if_a_restarted_one_cannot_skip(tmp_path):
@@ -96,8 +119,7 @@ def test_a_restarted_worker_finds_its_part_of_the_source_again(tmp_path):
     cases = ["cached", "executions", "py_dataset"]
     log, results = run(tmp_path, cases, options={"whole_batches": True})
     for case, (batches, _) in results.items():
-        end = len(batches) // PASS * PASS
-        assert is_pass(batches[end - PASS : end]), case
+        assert is_pass(last_pass(batches)), case
     assert "pass of its own" not in log
 
 

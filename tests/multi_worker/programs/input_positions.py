@@ -80,11 +80,11 @@ def seeded(workers=1):
     return Shuffled(np.random, workers)
 
 
-def torch_loader():
+def torch_loader(has_generator=True):
     import torch
 
     examples = [(np.float32([number]), np.float32(0)) for number in range(COUNT)]
-    generator = torch.Generator().manual_seed(1)
+    generator = torch.Generator().manual_seed(1) if has_generator else None
     return torch.utils.data.DataLoader(examples, BATCH, shuffle=True, generator=generator)
 
 
@@ -110,7 +110,10 @@ INPUTS = {
     "seeded": seeded,
     "threads": lambda: seeded(workers=2),
     "own_generator": lambda: Shuffled(np.random.default_rng(1)),
+    "short_threads": lambda: Batches(workers=2),
+    "short_shuffled": lambda: Shuffled(np.random.default_rng(1)),
     "torch": torch_loader,
+    "torch_unseeded": lambda: torch_loader(has_generator=False),
     "files": listed_files,
     "counter": counted_passes,
     "py_dataset": Batches,
@@ -121,6 +124,9 @@ INPUTS = {
     "cached": lambda: records().map(example).cache().shuffle(9, seed=2).batch(BATCH),
     "generator": generate,
 }
+
+
+WITH_STEPS = ("repeat", "executions", "errors", "generator", "short")
 
 
 class Interruption(Exception):
@@ -190,7 +196,7 @@ def train(case, interrupts=()):
         callbacks = [Faults(case, remaining)]
         if interrupts:
             callbacks.append(tf_syncdist.callbacks.BackupAndRestore(DIRECTORY / case, save_freq=1))
-        steps = STEPS if name in ("repeat", "executions", "errors", "generator") else None
+        steps = STEPS if name.startswith(WITH_STEPS) else None
         with contextlib.suppress(Interruption):
             epochs = 6 if INTERRUPTS else 100
             model.fit(
@@ -201,7 +207,7 @@ def train(case, interrupts=()):
 
 
 def of_one_process(case, steps):
-    if case in ("seeded", "threads", "own_generator", "torch", "files", "counter"):
+    if case.startswith(("seeded", "threads", "short", "own", "torch", "files", "counter")):
         return None  # Their tests check only that an epoch is a pass.
     data = INPUTS[case.partition(" ")[0]]()
     batches = itertools.chain.from_iterable(itertools.repeat(data))
