@@ -6,6 +6,8 @@ import random
 import numpy as np
 import pytest
 
+from tf_syncdist.data.order.state_journal import PASS, StateJournal
+
 pytestmark = pytest.mark.timeout(560)
 
 BATCHES, COUNT = 48, 288
@@ -69,6 +71,17 @@ def test_an_epoch_ends_after_its_steps_or_with_the_pass(jobs):
     assert jobs["cutoff"].common("short_epochs", "steps") == [20, 20, 8, 20]
     assert jobs["cutoff"].common("short_threads", "steps") == [20, 20, 8, 20]
     assert jobs["backup"].common("short_threads", "steps")[::2] == [20, 20]
+
+
+def test_a_peer_gets_the_start_of_an_earlier_pass_which_a_checkpoint_lacks():
+    journal = StateJournal()
+    for number in range(3):
+        journal.record(PASS, number, [np.uint32([number])])
+    restarted = StateJournal()
+    restarted.is_late = True
+    restarted.fetch = lambda kind, number, seconds: bytearray(journal.read(kind, number)[0]) or None
+    assert restarted.look_up(PASS, 1) == [np.uint32([1])]
+    assert list(journal.entries) == [(PASS, 2)]
 
 
 def test_no_worker_is_reported_to_read_other_data(jobs):

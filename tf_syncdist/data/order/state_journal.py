@@ -41,9 +41,12 @@ class StateJournal:
         self.is_late = self.has_cutoff = self._was_behind = False
         # For each kind, the number of the latest boundary that this worker has passed.
         self._passed: dict[str, int] = {}
+        # Unlike a checkpoint, a restarted peer may need the start of a pass that is long over.
+        self._for_peers: dict[Boundary, States] = {}
 
     def restore(self, entries: dict[Boundary, States]) -> None:
         self.entries, self.restored = dict(entries), dict(entries)
+        self._for_peers = dict(entries)
 
     def look_up(self, kind: str, number: int, own_seconds: float | None = None) -> States | None:
         """Returns the job's states at a boundary, unless this worker's own are as good.
@@ -68,6 +71,7 @@ class StateJournal:
     def record(self, kind: str, number: int | str, states: States) -> None:
         kept = {key: value for key, value in self.entries.items() if END in (key[0], kind)}
         self.entries = kept | {(kind, number): states}
+        self._for_peers[kind, number] = states
         self.pass_over(kind, number)
 
     def pass_over(self, kind: str, number: int | str) -> None:
@@ -79,5 +83,5 @@ class StateJournal:
         """Returns the serialized states at a boundary, and whether they are still to come."""
         # In this order, because another thread may record the states between the two lines.
         is_pending = number > self._passed.get(kind, -math.inf)
-        states = self.entries.get((kind, number))
+        states = self._for_peers.get((kind, number))
         return b"" if states is None else b"".join(value_trees.to_buffers(states)), is_pending
