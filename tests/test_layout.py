@@ -78,7 +78,7 @@ ENTRIES = {
     """,
     "data": """
         batches/rows call_input elastic_batches input_plan input_warnings iterators job_inputs
-        learner_input lone_input order/input_order own_batches py_datasets sharding shares/shares
+        learner_input lone_input order/input_order own_batches sharding shares/shares
         training_input validation_input
     """,
     "tf_internals": """
@@ -90,7 +90,8 @@ ENTRIES = {
         graph_analysis/update_rules graph_parts guarded_calls known_code/code_objects
         known_code/keras_code known_code/project_files known_code/reachable known_code/references
         known_code/stock_optimizers known_code/stock_steps nested_metrics number_variables
-        op_hooks op_types patching py_dataset_readers replacing replicas subgraphs variables versions
+        op_hooks op_types patching py_dataset_readers replacing replicas subgraphs variables
+        versions
     """,
 }
 

@@ -17,6 +17,7 @@ from tf_syncdist.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.data.order.outline import Outline, outline_of
 from tf_syncdist.data.peeking import first_without_caches, read_first
 from tf_syncdist.data.py_datasets import OrderedPyDataset
+from tf_syncdist.data.py_datasets import Window as Window
 from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted, has_generator_source
 from tf_syncdist.data.sources.batch_turns import Turns
 from tf_syncdist.data.sources.torch_loaders import is_loader, is_shuffled

@@ -13,10 +13,9 @@ from tf_syncdist.checkpoints.fingerprints.call_fingerprint import record_call_wi
 from tf_syncdist.checkpoints.fit_results import call_identity, private_copies
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.cluster import departures
-from tf_syncdist.data.call_input import EMPTY_INPUT, OrderedPyDataset
+from tf_syncdist.data.call_input import EMPTY_INPUT, OrderedPyDataset, Window
 from tf_syncdist.data.order.input_order import InputOrder, Inputs, StoredOrder
 from tf_syncdist.data.own_batches import compare_batch, prepare_own_batches
-from tf_syncdist.data.py_datasets import Window
 from tf_syncdist.errors import ModelMismatchError
 from tf_syncdist.keras_hooks import (
     call_errors,
