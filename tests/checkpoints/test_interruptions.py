@@ -45,3 +45,24 @@ DRAWS = {
 def test_an_interruption_changes_nothing(name: str, tmp_path: Path) -> None:
     differences = differences_of(DRAWS[name], tmp_path)
     assert not differences, "\n".join(map(str, differences))
+
+
+def test_a_value_that_cannot_be_stored_is_named_once_in_each_job(tmp_path: Path) -> None:
+    draw = Draw(interruption="sigterm", epoch=2, step=1, rate="StepCounter", counter="iterator")
+    differences_of(draw, tmp_path)
+    for job, phrase in [("first", "backups cannot hold"), ("job", "the backup does not restore")]:
+        lines = (tmp_path / "interrupted" / f"{job}.log").read_text().splitlines()
+        (warning,) = (line for line in lines if "`IteratorStepCounter.steps`" in line)
+        assert phrase in warning
+
+
+def test_no_worker_copies_the_rate_of_a_chief_that_lacks_its_counter(tmp_path: Path) -> None:
+    draw = Draw(
+        interruption="restart_chief", epoch=1, step=2, rate="StepCounter", counter="iterator"
+    )
+    differences = differences_of(draw, tmp_path)
+    # The chief misses further steps when it copies its peer's weights.
+    assert {one.kind for one in differences} <= {"examples"}, differences
+    log = (tmp_path / "interrupted" / "job.log").read_text()
+    assert log.count("could not restore `IteratorStepCounter.steps`") == 1, log
+    assert "worker 1 diverged" not in log, log

@@ -68,7 +68,8 @@ class Resumer:
         stored = ScriptState(**self.checkpoint.script)
         gaps = self._state.restore(stored)
         gaps.variables.extend(stored.lost_variables)
-        if gaps and self._participant.is_chief and (result is None or result.is_training):
+        is_training = result is None or result.is_training
+        if self._participant.is_chief and is_training and gaps.record_if_new():
             say(
                 "the result may differ from that of an uninterrupted training, because the backup "
                 f"does not restore {gaps.describe()}"

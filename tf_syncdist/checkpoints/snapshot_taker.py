@@ -35,7 +35,6 @@ class SnapshotTaker:
         self._store, self._result = store, result
         self._index = participant.access.worker_index
         self._data = TrainingInput()
-        self._has_warned = False
 
     def describe_input(self, data: TrainingInput) -> None:
         """Records `data` in all later checkpoints."""
@@ -97,8 +96,7 @@ class SnapshotTaker:
     def _read_script(self, request: SnapshotRequest, snapshot: Snapshot) -> dict[str, Any]:
         # A `fit` that continues a completed one must not be stopped again by the same cause.
         script = self._state.read(includes_stoppers=not request.is_final)
-        if script.gaps and self._participant.is_chief and not self._has_warned:
-            self._has_warned = True
+        if self._participant.is_chief and script.gaps.record_if_new():
             say(f"backups cannot hold all that training has changed: {script.gaps.describe()}")
         referenced = {**(script.referenced or {}), **snapshot.combined_outside}
         return script._replace(referenced=referenced)._asdict()

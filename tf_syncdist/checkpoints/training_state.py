@@ -38,6 +38,9 @@ _CALLBACK_REMEDY = (
 )
 _VARIABLE_REMEDY = "Create such a variable before `fit`, with `add_weight` in a layer of the model"
 
+# The names in the warnings of this process, which may call `fit` many times with one callback.
+_reported: set[str] = set()
+
 
 class ScriptState(NamedTuple):
     """The values that training has changed in the script's callbacks and outside variables.
@@ -80,10 +83,20 @@ class Gaps(NamedTuple):
     def __bool__(self) -> bool:
         return bool(self.attributes or self.variables)
 
+    @property
+    def _names(self) -> list[str]:
+        names = sorted({f"`{name}`" for names in self.attributes.values() for name in names})
+        return names + [f"the variable {name!r}" for name in sorted(set(self.variables))]
+
+    def record_if_new(self) -> bool:
+        """Returns whether it has a value of which this process has not warned yet."""
+        is_new = not _reported.issuperset(self._names)
+        _reported.update(self._names)
+        return is_new
+
     def describe(self) -> str:
         """Returns the names and the remedies, for a message."""
-        names = sorted({f"`{name}`" for names in self.attributes.values() for name in names})
-        names += [f"the variable {name!r}" for name in sorted(set(self.variables))]
+        names = self._names
         more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
         remedies = [_CALLBACK_REMEDY] if self.attributes else []
         remedies += [_VARIABLE_REMEDY] if self.variables else []

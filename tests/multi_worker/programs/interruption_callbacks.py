@@ -4,6 +4,7 @@
 """
 
 import collections
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -90,6 +91,17 @@ class DelegatingStepCounter(EachBatch):
 
     def result(self) -> Any:
         return self.schedule.steps
+
+
+class IteratorStepCounter(EachBatch):
+    """No checkpoint or peer can supply its state, so only the tests of that case use it."""
+
+    def __init__(self, hook: str) -> None:
+        super().__init__(hook)
+        self.steps = itertools.count(1)
+
+    def act(self) -> None:
+        self.model.optimizer.learning_rate = rate_at(next(self.steps))
 
 
 class EpochCounter(keras.callbacks.Callback):
@@ -217,5 +229,6 @@ def rate_setter(model: keras.Model, name: str, counter: str, hook: str) -> keras
         "init": InitializedStepCounter,
         "train_begin": ResettingStepCounter,
         "helper": DelegatingStepCounter,
+        "iterator": IteratorStepCounter,
     }
     return classes[counter](hook)

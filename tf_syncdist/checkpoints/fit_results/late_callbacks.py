@@ -105,7 +105,7 @@ class LateCallbacks:
         self._worker.controller.state.lacks_script_state = (
             self._has_earlier_gaps or affects_training
         )
-        if gaps:
+        if gaps.record_if_new():
             follows = ", and follows the other workers' learning rate" if affects_training else ""
             self._worker.say_once(
                 f"worker {self._worker.role.task_index} has rejoined the job{follows}, but could "
