@@ -154,9 +154,7 @@ class FitDriver:
             self._position = FitPosition(worker, call, fit)
             worker.check_code()
             self._result.is_training = fit.start.kind is not StartKind.COMPLETED
-            self._result.callbacks.lacks_state = False
-            if fit.start.is_late and not call.is_legacy:
-                self._result.callbacks.begin_late()
+            self._result.callbacks.begin(fit.start.is_late and not call.is_legacy)
             self._tracker = HookTracker(worker, fit.decisions)
             stack.enter_context(
                 self._tracker.sharing(None if call.is_legacy else self._result.callbacks)

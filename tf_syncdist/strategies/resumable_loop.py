@@ -159,9 +159,8 @@ class ResumableLoop:
         result, identity = TrainingResult(setting, self._tracked), self._identity(dataset, count)
         with lifecycle.fitting(result, lambda: call_identity.label_of(identity.model)) as fit:
             result.state.begin()
-            result.callbacks.lacks_state = False
-            if fit.start.is_late and callback_state.has_state(self._tracked.callbacks()):
-                result.callbacks.begin_late()
+            has_state = callback_state.has_state(self._tracked.callbacks())
+            result.callbacks.begin(fit.start.is_late and has_state)
             arguments = {"x": dataset, "epochs": count}
             inputs = CallInputs(self._tracked.callbacks(), arguments, unchecked=[_LOOP_BODY])
             call = CallDescription(identity, count, inputs)

@@ -53,6 +53,8 @@ class Worker:
         restored_steps: How many steps checkpoints have saved a single worker. The order of its
             input depends on the number of steps before a `fit`.
         has_nonfinite_loss: Whether the loss of the latest epoch was NaN or infinite.
+        has_lost_state: Whether it was restarted, and could not restore a callback that changes
+            training. A later `fit` may use that callback again.
         turn_policy: Assigns the batches of evaluations and predictions to workers.
         traits: The job's options and what is known of its script, for advice on other options.
         member: The connection to the job; `None` if this is the only worker. All attributes below
@@ -78,7 +80,7 @@ class Worker:
         self.member: Membership | None = None
         self.lifecycle = FitLifecycle()
         self.restored_steps = 0
-        self.has_nonfinite_loss = False
+        self.has_nonfinite_loss = self.has_lost_state = False
         self.turn_policy = TurnPolicy()
         self.traits: Traits = frozenset({Trait.OTHER_STRATEGY})
         self._duty = ChiefDuty()

@@ -46,8 +46,7 @@ class LateCallbacks:
         self.saves = ModelSaves(state.trainee)
         self.logs: dict[int, dict[str, Any]] = {}
         self._worker, self._state, self._trainee = worker, state, state.trainee
-        # Whether this process has missed steps of this `fit`, or lacks state from an earlier one.
-        self._is_restarted = self._has_earlier_gaps = False
+        self._is_late = False
         self._next_copy_at = 0.0
         self.replays_logs = True
         self._columns: dict[str, list[str]] = {}
@@ -66,12 +65,13 @@ class LateCallbacks:
         if self._worker.has_rounds:
             self._worker.epochs.lacks_callback_state = lacks
 
-    def begin_late(self) -> None:
-        """Records that the job has begun this `fit` without this process."""
-        self.lacks_state = self._is_restarted = True
+    def begin(self, is_late: bool) -> None:
+        """Records whether the callbacks have missed steps, because the job began without them."""
+        self.lacks_state = self._is_late = is_late
         if self._worker.has_rounds:
-            sync = self._worker.controller.state
-            self._has_earlier_gaps, sync.lacks_script_state = sync.lacks_script_state, True
+            self._worker.controller.state.lacks_script_state = (
+                is_late or self._worker.has_lost_state
+            )
 
     # `ScriptStore`.
 
@@ -98,13 +98,12 @@ class LateCallbacks:
 
     def _adopt(self, script: ScriptState) -> Gaps:
         gaps = self._state.restore(script)
-        if not (self._is_restarted and self._worker.has_rounds):
+        if not (self._is_late and self._worker.has_rounds):
             return gaps
         gaps.attributes.update(self._state.unknown_writers(script))
         affects_training = self._state.affects_training(gaps)
-        self._worker.controller.state.lacks_script_state = (
-            self._has_earlier_gaps or affects_training
-        )
+        self._worker.has_lost_state |= affects_training
+        self._worker.controller.state.lacks_script_state = self._worker.has_lost_state
         if gaps.record_if_new():
             follows = ", and follows the other workers' learning rate" if affects_training else ""
             self._worker.say_once(
