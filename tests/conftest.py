@@ -55,8 +55,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--tier",
         action="append",
-        choices=[tiers.GATE, *tiers.PARTS],
-        help="run only the gate or this part; may be repeated. Add `-m ''` for the slow tests",
+        choices=[tiers.GATE, *tiers.PARTS, tiers.RELEASE],
+        help="run only the tests of this tier; may be repeated. Add `-m ''` for the slow tests",
     )
     parser.addoption(
         "--record_durations",
@@ -74,6 +74,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, lambda *_: None)
+    config.addinivalue_line("markers", "release: runs only with --tier=release")
     # pytest-xdist would begin with the files that have the most tests.
     config.option.loadscopereorder = False
     config.pluginmanager.register(_FailureAnnouncer(config))
@@ -123,8 +124,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if config.option.changed_since:
         files = selection.tests_for(config.rootpath, config.stash[_CHANGED_PATHS])
         _keep(config, items, lambda item: item.path in files or item.get_closest_marker("core"))
-    if chosen := config.option.tier:
-        _keep(config, items, lambda item: tier_of[durations.group_of(item)] in chosen)
+    chosen = config.option.tier or [tiers.GATE, *tiers.PARTS]
+    _keep(config, items, lambda item: tier_of[durations.group_of(item)] in chosen)
     # Otherwise one worker of pytest-xdist could be left alone with a long file at the end.
     by_file = collections.Counter()
     for group in sorted({*map(durations.group_of, items)}):

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from . import tiers
+
 _FILE = Path(__file__).with_suffix(".json")
 _PROPERTY = "cpu_seconds"
 _GROUP = "group_and_sizes"
@@ -19,9 +21,13 @@ def recorded() -> dict[str, dict[str, float]]:
 
 
 def group_of(test: pytest.Item) -> str:
-    """Returns a test's file. Its slow tests are a separate group, which `slow("NAME")` divides."""
+    """Returns a test's file. Its slow tests are a separate group, which `slow("NAME")` divides.
+
+    Tests with the marker `release` are separate groups too.
+    """
     file, slow = test.nodeid.partition("::")[0], test.get_closest_marker("slow")
-    return file if slow is None else " ".join([file, "slow", *slow.args])
+    group = file if slow is None else " ".join([file, "slow", *slow.args])
+    return f"{group} {tiers.RELEASE}" if test.get_closest_marker("release") else group
 
 
 def file_of(group: str) -> str:

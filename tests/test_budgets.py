@@ -1,4 +1,7 @@
-"""The recorded CPU time of the gate, of each part and of the whole suite stays within a budget."""
+"""The recorded CPU time of the gate, of each part and of the whole suite stays within a budget.
+
+The suite is what `.ci/run --all` runs, so it does not include the tier `release`.
+"""
 
 from pathlib import Path
 
@@ -16,8 +19,12 @@ ROOT = Path(__file__).parents[1]
 RECORDED = durations.recorded()
 
 
+def in_suite(groups):
+    return {group for group in groups if tiers.tier_of(group, RECORDED) != tiers.RELEASE}
+
+
 def test_the_suite_is_within_its_budget():
-    assert sum(times["cpu_seconds"] for times in RECORDED.values()) <= MAX_TOTAL_CPU_SECONDS
+    assert sum(RECORDED[group]["cpu_seconds"] for group in in_suite(RECORDED)) <= MAX_TOTAL_CPU_SECONDS
 
 
 @pytest.mark.parametrize("tier", [tiers.GATE, *tiers.PARTS])
@@ -31,7 +38,7 @@ def test_a_tier_is_within_its_budget(tier):
 def test_every_test_counts_toward_the_budgets(collected_tests, request):
     files = {path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")}
     missing = files - {durations.file_of(group) for group in RECORDED}
-    missing |= {durations.group_of(test) for test in collected_tests} - RECORDED.keys()
+    missing |= in_suite(map(durations.group_of, collected_tests)) - RECORDED.keys()
     if request.config.option.record_durations:
         missing -= {durations.group_of(test) for test in request.session.items}
         missing -= {test.nodeid.partition("::")[0] for test in request.session.items}

@@ -22,6 +22,8 @@ ROOT = Path(__file__).parents[1]
         ("tests/gpu/test_new.py", 100, "strategies"),
         ("tests/gpu/test_new.py", 1, "gate"),
         ("tests/gpu/test_new.py slow", 1, "strategies"),
+        ("tests/gpu/test_new.py release", 1, "release"),
+        ("tests/gpu/test_new.py slow examples release", None, "release"),
         ("tests/faults/test_workers.py", 100, "gate"),
         ("tests/checkpoints/test_s3.py", 1, "data"),
     ],
@@ -82,6 +84,7 @@ def test_the_workflow_runs_every_tier():
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
     listed = workflow["jobs"]["tests"]["strategy"]["matrix"]["tier"]
     assert listed == [tiers.GATE, *tiers.PARTS]
+    assert f".ci/run --only={tiers.RELEASE}" in (ROOT / ".github/workflows/release.yml").read_text()
 
 
 def test_the_workflow_runs_every_python_that_pip_accepts():

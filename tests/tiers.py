@@ -1,5 +1,7 @@
 """Divides the tests into a gate, which CI runs for every commit, and four parts with all others.
 
+Tests with the marker `release` belong to neither, and run only on request.
+
 The unit is a *group* (see `durations.group_of`), because the tests of a file share their jobs.
 `.ci/run` imports this module before it installs anything, so it needs only the standard library.
 """
@@ -11,10 +13,10 @@ from pathlib import Path, PurePosixPath
 
 from . import selection
 
-GATE = "gate"
+GATE, RELEASE = "gate", "release"
 # The folders of tests/ in each part. A file belongs to the innermost folder that is listed.
 PARTS = {
-    "launch": (".",),
+    "launch": (".", "checkpoints/fit_results"),
     "steps": (
         "capabilities",
         "keras_hooks",
@@ -84,7 +86,9 @@ _NEED_EXTRAS = (
 
 
 def tier_of(group: str, recorded: Mapping[str, Mapping[str, float]]) -> str:
-    """Returns `GATE`, or the part that runs a group."""
+    """Returns `GATE`, `RELEASE`, or the part that runs a group."""
+    if group.endswith(f" {RELEASE}"):
+        return RELEASE
     is_small = group in recorded and recorded[group]["cpu_seconds"] <= _MAX_SMALL_CPU_SECONDS
     is_slow = not group.endswith(".py")
     if (is_small or group in _IN_GATE) and not is_slow and group not in _NEED_EXTRAS:

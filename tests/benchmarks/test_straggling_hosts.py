@@ -32,7 +32,7 @@ def test_the_table_has_medians_and_ranges():
     assert table.table(rows).endswith("| PyTorch DDP | 100 (100–100) | 250 (200–inf) |")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_jobs_train_while_their_hosts_pause(monkeypatch):
     if reason := namespaces.why_not():

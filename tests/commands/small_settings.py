@@ -38,9 +38,15 @@ ADDED = {
     "sbatch ": "",
 }
 
-# The commands that take longest, nearly all for developers. Only `-m slow` runs them.
-SLOW = (
+# Only `-m slow` runs these. By default, tests/verification runs the command on a script of its own.
+SLOW = ("python -m tf_syncdist.verify",)
+
+# Commands for developers. Only `--tier=release` runs them; other test runs check their flags.
+RELEASE = (
+    "python -m benchmarks.cutoffs",
     "python -m benchmarks.endurance",
+    "python -m benchmarks.fill",
+    "python -m benchmarks.gpu",
     "python -m benchmarks.long_jobs",
     "python -m benchmarks.overlap",
     "python -m benchmarks.peers",
@@ -50,8 +56,6 @@ SLOW = (
     "python -m benchmarks.startup",
     "python -m benchmarks.stragglers",
     "python -m tests.matrix",
-    # tests/verification runs it by default, on a script of its own.
-    "python -m tf_syncdist.verify",
 )
 
 # The commands whose processes import TensorFlow themselves. So do the workers of the job in

@@ -37,6 +37,11 @@ TUTORIAL = [c for c in COMMANDS if c.page == "docs/tutorial.md" and c.is_block]
 RECIPE = [c for c in COMMANDS if c.page == "docs/cluster.md" and "logs/long" in c.text]
 RECIPE += [c for c in COMMANDS if c.page == "docs/scripts.md" and "--hosts" in c.text]
 SCRIPTS = pages.to_run([c for c in COMMANDS if c not in EXAMPLES + TUTORIAL + RECIPE])
+FOR_RELEASES = [
+    name
+    for name, script in SCRIPTS.items()
+    if any(line.startswith(small_settings.RELEASE) for line in script.splitlines())
+]
 
 
 @pytest.fixture(scope="module")
@@ -95,7 +100,7 @@ def _type(text: str, directory: Path, forks: bool = True) -> str:
 
 def _marks(name: str) -> list[pytest.MarkDecorator]:
     is_slow = any(beginning in SCRIPTS[name] for beginning in small_settings.SLOW)
-    return [pytest.mark.slow] * is_slow
+    return [pytest.mark.slow] * is_slow + [pytest.mark.release] * (name in FOR_RELEASES)
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=_marks(name)) for name in SCRIPTS])
@@ -110,6 +115,16 @@ def test_a_command_works(name: str, checkout: Path) -> None:
     for beginning, check in CHECKS.items():
         if beginning in text:
             check(checkout, output)
+
+
+@pytest.mark.parametrize("name", FOR_RELEASES)
+def test_a_command_for_developers_accepts_its_flags(name: str, checkout: Path) -> None:
+    """Abseil's flag ends a program after its imports. A page's other commands run as usual."""
+    text = small_settings.small(SCRIPTS[name])
+    assert text is not None, f"Say in small_settings.py how to run:\n{SCRIPTS[name]}"
+    for beginning in small_settings.RELEASE:
+        text = text.replace(f"{beginning} ", f"{beginning} --only_check_args ")
+    _type(text, checkout)
 
 
 @pytest.mark.parametrize("page", PAGES)

@@ -17,6 +17,7 @@ from ..multi_worker.harness import forking_variables
 EXAMPLE = Path(__file__).parents[2] / "examples" / "compare_mechanisms.py"
 
 
+@pytest.mark.release
 @pytest.mark.timeout(260)
 def test_both_systems_learn_and_priorities_do_not_change_the_result() -> None:
     command = [sys.executable, EXAMPLE, "--case=priority_propagation", "--steps=25"]

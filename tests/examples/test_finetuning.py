@@ -15,7 +15,7 @@ import pytest
 
 from ..multi_worker.forked import ForkServer
 
-pytestmark = pytest.mark.timeout(560)
+pytestmark = [pytest.mark.release, pytest.mark.timeout(560)]
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = [

@@ -10,7 +10,7 @@ from .job import Job
 from .planted import BUGS, PACKAGE
 
 # So many of each kind.
-_JOBS = 8
+_JOBS = 13
 
 _NAMES = [f"{make.__name__}-{faults[0] if len(faults) == 1 else 'many'}" for make, faults in DRAWS]
 
