@@ -24,7 +24,8 @@ def in_suite(groups):
 
 
 def test_the_suite_is_within_its_budget():
-    assert sum(RECORDED[group]["cpu_seconds"] for group in in_suite(RECORDED)) <= MAX_TOTAL_CPU_SECONDS
+    seconds = sum(RECORDED[group]["cpu_seconds"] for group in in_suite(RECORDED))
+    assert seconds <= MAX_TOTAL_CPU_SECONDS
 
 
 @pytest.mark.parametrize("tier", [tiers.GATE, *tiers.PARTS])

@@ -54,7 +54,7 @@ JOBS["deadline"] = {
 # By the number of workers, each with two devices.
 ON_GPU_HOSTS = {
     1: ["adam", "masked_loss", "whole_batch_metric", "sparse_gradients", "resumed", "idle_device"],
-    # gpu/test_combinations.py trains all of these cases if it can.
+    # gpu/test_combinations.py trains these cases if it can, some of them only before a release.
     2: cells.DEVICE_CASES if simulated_gpu.why_unavailable() else ["adam"],
 }
 for workers, cases in ON_GPU_HOSTS.items():

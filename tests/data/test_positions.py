@@ -41,7 +41,8 @@ def last_pass(batches):
 
 
 def test_resumed_workers(tmp_path):
-    exact, hurried = ["repeat", "executions", "generator"], ["errors 0", "generator 0"]
+    # test_seeking.py resumes many more pipelines, in one process.
+    exact, hurried = ["executions", "generator"], ["errors 0", "generator 0"]
     py_datasets = ["own_generator", "short_threads"]
     log, results = run(tmp_path, [*exact, *py_datasets, *hurried], interrupts=[34, 42])
     batches, _ = results["short_threads"]
@@ -76,7 +77,7 @@ def test_a_restarted_worker_catches_up_although_input_limits_the_job(tmp_path, c
 
 
 def test_a_restarted_worker_reads_the_jobs_data_in_its_order_or_is_refused(tmp_path):
-    cases = ["seeded", "threads", "files"]
+    cases = ["threads", "files"]
     short = ["short_threads", "short_shuffled"]
     log, results = run(tmp_path, [*cases, *short, "counter"], options={"min_workers": 1})
     # A pass has an epoch of ten steps and one of five.
@@ -100,7 +101,7 @@ def test_a_restarted_worker_follows_the_shuffles_of_a_torch_loader(tmp_path):
 
 
 def test_all_workers_start_a_new_pass_if_a_restarted_one_cannot_skip(tmp_path):
-    log, results = run(tmp_path, ["errors 0", "repeat 0"])
+    log, results = run(tmp_path, ["repeat 0"])
     for case, (batches, _) in results.items():
         starts = range(len(batches) - 2 * PASS, len(batches) - PASS)
         assert any(is_pass(batches[first : first + PASS]) for first in starts), case

@@ -31,7 +31,9 @@ def run_module(directory: Path, *arguments: str) -> str:
 
 
 @pytest.mark.slow("examples")
-@pytest.mark.parametrize("script", ["train_mnist.py", "custom_loop.py"])
+@pytest.mark.parametrize(
+    "script", [pytest.param("train_mnist.py", marks=pytest.mark.release), "custom_loop.py"]
+)
 def test_an_example_learns(tmp_path: Path, script: str) -> None:
     flags = [f"--summary_dir={tmp_path}", "--epochs=6"]
     job = run_job(EXAMPLES / script, tmp_path, **on_gpus(2, 2) | {"arguments": flags})
@@ -39,6 +41,7 @@ def test_an_example_learns(tmp_path: Path, script: str) -> None:
     assert job.common("metrics", "test_accuracy") > 0.9
 
 
+@pytest.mark.release
 @pytest.mark.slow("recommender")
 def test_the_recommender_learns(tmp_path: Path) -> None:
     flags = ["--users=300", "--items=100", "--ratings=30000", "--batch_size=256"]

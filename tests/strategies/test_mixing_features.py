@@ -13,7 +13,7 @@ PROGRAM = feature_checks.PROGRAM
 if simulated_gpu.why_unavailable():
     CASES = dict.fromkeys(MIXING, FEATURES)
 else:
-    # gpu/test_features.py runs every feature under every strategy.
+    # gpu/test_features.py runs the other pairs, some of them only before a release.
     CASES = {AVERAGING: ["mixed_precision"], "AsyncStrategy": ["workflow"]}
 JOBS = {name: {"workers": 2, "arguments": {"cases": {name: CASES[name]}}} for name in CASES}
 

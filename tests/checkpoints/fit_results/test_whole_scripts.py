@@ -16,10 +16,10 @@ pytestmark = pytest.mark.timeout(900)
 ELASTIC = {"options": {"elastic": True, "pieces": 2}}
 WITH_DROPOUT = {"options": {}, "dropout": 0.25}
 FAULTS = ("victims", "phases", "meets_before_save")
-# The victim and its phases, by script. Other tests kill in "begin" and "save".
+# The victim and its phases, by script. Other tests kill in "save".
 KILLS = {
     "folds": (0, ["fold 0 test", "fold 1 broadcast", "fold 1 score test", "fold 2 end"]),
-    "distillation": (1, ["teacher predict", "tuned step"]),
+    "distillation": (1, ["teacher predict", "student begin", "tuned step"]),
 }
 
 
@@ -70,7 +70,7 @@ def test_a_restarted_worker_changes_no_file(script, uninterrupted, tmp_path):
     assert not (tmp_path / "backups").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_restarted_job_is_bit_identical(uninterrupted, tmp_path):
     script, phases = "distillation", ["teacher end", "tuned step"]
     job = {"script": script, "victims": [0, 1], "phases": phases, **WITH_DROPOUT}
@@ -107,7 +107,10 @@ def test_a_restarted_chief_that_skips_finished_folds_joins_the_right_one(uninter
 
 
 @pytest.mark.slow("other-scripts")
-@pytest.mark.parametrize(("victim", "phase", "ps"), [(1, "fold 2 begin", 0), (0, "fold 1 step", 1)])
+@pytest.mark.parametrize(
+    ("victim", "phase", "ps"),
+    [pytest.param(1, "fold 2 begin", 0, marks=pytest.mark.release), (0, "fold 1 step", 1)],
+)
 def test_the_chief_may_rename_the_best_model_of_each_fold(
     victim, phase, ps, uninterrupted, tmp_path
 ):
@@ -146,7 +149,7 @@ def assert_workers_agree(log):
 
 
 @pytest.mark.slow("other-scripts")
-@pytest.mark.parametrize("period", [1, 10])
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.release), 10])
 def test_model_averaging_survives_a_restart_between_two_calls(period, tmp_path):
     job = {
         "script": "fine_tuning",
@@ -167,7 +170,8 @@ def test_a_custom_loop_does_not_restore_the_namesakes_of_an_earlier_fit(tmp_path
 
 @pytest.mark.slow("other-scripts")
 @pytest.mark.parametrize(
-    ("strategy", "units"), [("ElasticAveragingStrategy", 1), ("GossipStrategy", 2)]
+    ("strategy", "units"),
+    [("ElasticAveragingStrategy", 1), pytest.param("GossipStrategy", 2, marks=pytest.mark.release)],
 )
 def test_an_asynchronous_chief_saves_no_model_that_it_has_missed(strategy, units, tmp_path):
     job = {"script": "two_models", "strategy": strategy, "units": units, "options": {}}

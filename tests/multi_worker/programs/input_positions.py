@@ -75,9 +75,9 @@ class Shuffled(Batches):
         self.generator.shuffle(self.order)
 
 
-def seeded(workers=1):
+def seeded_with_threads():
     np.random.seed(1)
-    return Shuffled(np.random, workers)
+    return Shuffled(np.random, workers=2)
 
 
 def torch_loader(has_generator=True):
@@ -107,8 +107,7 @@ def counted_passes():
 
 
 INPUTS = {
-    "seeded": seeded,
-    "threads": lambda: seeded(workers=2),
+    "threads": seeded_with_threads,
     "own_generator": lambda: Shuffled(np.random.default_rng(1)),
     "short_threads": lambda: Batches(workers=2),
     "short_shuffled": lambda: Shuffled(np.random.default_rng(1)),
@@ -207,7 +206,7 @@ def train(case, interrupts=()):
 
 
 def of_one_process(case, steps):
-    if case.startswith(("seeded", "threads", "short", "own", "torch", "files", "counter")):
+    if case.startswith(("threads", "short", "own", "torch", "files", "counter")):
         return None  # Their tests check only that an epoch is a pass.
     data = INPUTS[case.partition(" ")[0]]()
     batches = itertools.chain.from_iterable(itertools.repeat(data))
