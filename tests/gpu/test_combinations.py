@@ -15,6 +15,7 @@ MAIN_CASES = [
     "changed_gradients",
     "ragged_input",
     "adam",
+    "sparse_adagrad",
     "scaled_accumulation",
     "resumed",
 ]

@@ -16,10 +16,10 @@ pytestmark = pytest.mark.timeout(900)
 ELASTIC = {"options": {"elastic": True, "pieces": 2}}
 WITH_DROPOUT = {"options": {}, "dropout": 0.25}
 FAULTS = ("victims", "phases", "meets_before_save")
-# The victim and its phases, by script. Other tests kill in "save".
+# The victim and its phases, by script. Other tests kill in "begin" and "save".
 KILLS = {
     "folds": (0, ["fold 0 test", "fold 1 broadcast", "fold 1 score test", "fold 2 end"]),
-    "distillation": (1, ["teacher predict", "student begin", "tuned step"]),
+    "distillation": (1, ["teacher predict", "tuned step"]),
 }
 
 
@@ -107,10 +107,7 @@ def test_a_restarted_chief_that_skips_finished_folds_joins_the_right_one(uninter
 
 
 @pytest.mark.slow("other-scripts")
-@pytest.mark.parametrize(
-    ("victim", "phase", "ps"),
-    [pytest.param(1, "fold 2 begin", 0, marks=pytest.mark.release), (0, "fold 1 step", 1)],
-)
+@pytest.mark.parametrize(("victim", "phase", "ps"), [(1, "fold 2 begin", 0), (0, "fold 1 step", 1)])
 def test_the_chief_may_rename_the_best_model_of_each_fold(
     victim, phase, ps, uninterrupted, tmp_path
 ):
