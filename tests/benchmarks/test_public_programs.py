@@ -99,6 +99,7 @@ app.run(__main__.main)
 """
 
 
+@pytest.mark.release
 def test_a_run_finds_a_planted_difference(tmp_path: Path) -> None:
     example = tmp_path / "examples" / "keras_io" / "own.py"
     example.parent.mkdir(parents=True)
