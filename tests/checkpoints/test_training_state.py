@@ -289,6 +289,41 @@ def test_a_dataset_gets_only_the_attributes_that_a_callback_assigns():
     assert (resumed.level, resumed.epochs) == (2, 0)
 
 
+class Mined(Curriculum):
+    def __init__(self):
+        super().__init__()
+        self.noise, self.weights = Progress(), np.zeros(2)
+
+
+def test_a_callback_may_change_a_dataset_in_place_or_through_its_objects():
+    def miner(data):
+        def on_batch_end(batch):
+            data.noise.step += 1 + data.epochs
+            data.weights[0] += 1
+
+        return keras.callbacks.LambdaCallback(on_train_batch_end=on_batch_end)
+
+    data, resumed = Mined(), Mined()
+    state = begin(original := miner(data))
+    train(original, 2)
+    data.on_epoch_end()
+    assert not begin(miner(resumed)).restore(stored(state))
+    assert (resumed.noise.step, resumed.weights[0], resumed.epochs) == (2, 2, 0)
+
+
+def test_a_value_that_the_datasets_epoch_hooks_would_need_is_named():
+    class Sampled(Curriculum):
+        def on_epoch_end(self):
+            self.resample()
+
+        def resample(self):
+            self.rows = range(self.level)
+
+    data = Sampled()
+    state = begin(keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: data.raise_level()))
+    assert state.read().gaps.describe().startswith("the earlier values of `Sampled.level`. ")
+
+
 class Saved(WarmUp):
     def get_backup_state(self):
         return self.step

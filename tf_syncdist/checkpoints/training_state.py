@@ -37,6 +37,10 @@ _CALLBACK_REMEDY = (
     "`get_backup_state` and `set_backup_state`"
 )
 _VARIABLE_REMEDY = "Create such a variable before `fit`, with `add_weight` in a layer of the model"
+_HISTORY_REMEDY = (
+    "A resumed dataset repeats its epoch hooks, so let those derive such a value from its "
+    "own count of epochs, or read it only in `__getitem__`"
+)
 
 # The names in the warnings of this process, which may call `fit` many times with one callback.
 _reported: set[str] = set()
@@ -52,6 +56,7 @@ class ScriptState(NamedTuple):
         traced: The values of `TracedVariables`.
         lost_attributes: By callback, the names of the changed values that cannot be stored.
         lost_variables: The names of the variables that are not restored before the first step.
+        lost_histories: The attributes of datasets whose earlier values a resume would need.
     """
 
     callbacks: Mapping[str, Any] = {}
@@ -60,6 +65,7 @@ class ScriptState(NamedTuple):
     traced: ByName = ()
     lost_attributes: Mapping[CallbackKey, list[str]] = {}
     lost_variables: list[str] = []
+    lost_histories: list[str] = []
 
     @classmethod
     def of_old_result(cls, result: Mapping[str, Any]) -> "ScriptState":
@@ -71,7 +77,7 @@ class ScriptState(NamedTuple):
     @property
     def gaps(self) -> "Gaps":
         """What no process will be able to restore."""
-        return Gaps(dict(self.lost_attributes), self.lost_variables)
+        return Gaps(dict(self.lost_attributes), self.lost_variables, self.lost_histories)
 
 
 class Gaps(NamedTuple):
@@ -79,14 +85,16 @@ class Gaps(NamedTuple):
 
     attributes: dict[CallbackKey, list[str]]
     variables: list[str]
+    histories: list[str]
 
     def __bool__(self) -> bool:
-        return bool(self.attributes or self.variables)
+        return bool(self._names)
 
     @property
     def _names(self) -> list[str]:
         names = sorted({f"`{name}`" for names in self.attributes.values() for name in names})
-        return names + [f"the variable {name!r}" for name in sorted(set(self.variables))]
+        names += [f"the variable {name!r}" for name in sorted(set(self.variables))]
+        return names + [f"the earlier values of `{name}`" for name in sorted(set(self.histories))]
 
     def record_if_new(self) -> bool:
         """Returns whether it has a value of which this process has not warned yet."""
@@ -100,6 +108,7 @@ class Gaps(NamedTuple):
         more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
         remedies = [_CALLBACK_REMEDY] if self.attributes else []
         remedies += [_VARIABLE_REMEDY] if self.variables else []
+        remedies += [_HISTORY_REMEDY] if self.histories else []
         return f"{', '.join(names[:_MAX_NAMES])}{more}. {'. '.join(remedies)}"
 
 
@@ -168,6 +177,7 @@ class TrainingState:
             traced,
             lost_attributes,
             lost_variables,
+            self._attributes.conflicts,
         )
 
     def restore(self, state: ScriptState) -> Gaps:
@@ -175,7 +185,7 @@ class TrainingState:
         missing = self.restore_variables(state)
         misfits = self._attributes.restore(state.attributes)
         callback_state.restore_states(self.trainee.callbacks(), state.callbacks)
-        return Gaps(misfits | dict(state.lost_attributes), missing)
+        return Gaps(misfits | dict(state.lost_attributes), missing, state.lost_histories)
 
     def restore_variables(self, state: ScriptState) -> list[str]:
         """Assigns only the outside variables; returns the names of those that it has not found."""

@@ -250,6 +250,8 @@ class ResumableFit(keras.callbacks.Callback):
             why = "the backup is from an earlier version, which divided some sources differently"
         elif not call.order.is_reproducible:
             why = "a `shuffle` with `reshuffle_each_iteration=False` has no seed"
+        elif call.order.selects_by_variable and is_within_pass:
+            why = "a variable selects the examples, and the backup lacks its earlier values"
         elif call.order.has_other_seeds and is_within_pass:
             why = "a shuffle has a new seed, as in `image_dataset_from_directory` without `seed`"
         else:

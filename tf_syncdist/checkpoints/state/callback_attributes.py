@@ -6,8 +6,6 @@ of its functions count too. Those of other callbacks usually collect the output 
 """
 
 import collections
-import inspect
-import types
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -16,6 +14,7 @@ import numpy as np
 
 from tf_syncdist.checkpoints.state import fields
 from tf_syncdist.checkpoints.state.changes import EDIT, FILL, Baseline, Change
+from tf_syncdist.checkpoints.state.dataset_use import use_of_datasets
 from tf_syncdist.checkpoints.state.encoding import CLOCKS, Encoder
 from tf_syncdist.tf_internals.known_code import code_objects
 from tf_syncdist.tf_internals.known_code.project_files import is_of_project
@@ -37,12 +36,14 @@ class _Watched(NamedTuple):
         writes: Whether its code assigns a learning rate or another variable, or changes a dataset.
         stops: Whether its code assigns `stop_training`.
         is_of_script: Whether the user has written it. A library manages its own objects.
+        conflicts: See `DatasetUse`.
     """
 
     baseline: Baseline
     writes: bool
     stops: bool
     is_of_script: bool
+    conflicts: list[str]
 
 
 class CallbackAttributes:
@@ -78,6 +79,11 @@ class CallbackAttributes:
     def stoppers(self) -> set[CallbackKey]:
         """The callbacks whose only effect on training is to stop it."""
         return {key for key, watched in self._watched.items() if watched.stops} - self.writers
+
+    @property
+    def conflicts(self) -> list[str]:
+        """The attributes of datasets that both a callback and the dataset's epoch hooks use."""
+        return [name for watched in self._watched.values() for name in watched.conflicts]
 
     def read(self) -> tuple[dict[CallbackKey, Change | None], dict[CallbackKey, list[str]]]:
         """Returns each callback's change, and the names of the values that cannot be stored."""
@@ -128,30 +134,15 @@ def _watch(
     is_initial_weight: Callable[[np.ndarray], bool],
 ) -> _Watched:
     reached = list(fields.Fields(others, follows_code=True).walk(callback))
-    functions = [*filter(_is_function_of_script, reached)]
+    functions = [*filter(fields.is_function_of_script, reached)]
     names = set().union(*(code_objects.names_in(function.__code__) for function in functions))
     assigned = fields.assigned_attributes(functions)
     is_scheduler = isinstance(callback, keras.callbacks.LearningRateScheduler)
-    of_inputs = _assigned_in_inputs(filter(fields.is_input, reached), names, assigned)
-    writes = is_scheduler or bool(assigned & _SETTINGS or names & _WRITERS or of_inputs)
+    use = use_of_datasets(filter(fields.is_input, reached), names, assigned)
+    writes = is_scheduler or bool(assigned & _SETTINGS or names & _WRITERS or use.changes)
     stops = "stop_training" in assigned
-    reader = fields.Fields(others, writes or stops, of_inputs)
+    reader = fields.Fields(others, writes or stops, use.attributes)
     encoder = Encoder({name: read() for name, read in CLOCKS.items() if name in names})
     baseline = Baseline(callback, type(callback).__name__, reader, encoder, is_initial_weight)
     is_of_script = bool(functions) or is_of_project(type(callback).__module__)
-    return _Watched(baseline, writes, stops, is_of_script)
-
-
-def _is_function_of_script(value: Any) -> bool:
-    return isinstance(value, types.FunctionType) and is_of_project(value.__module__)
-
-
-def _assigned_in_inputs(inputs: Iterable[Any], names: set[str], assigned: set[str]) -> list[str]:
-    """Returns the attributes of datasets that a callback assigns, also through their methods."""
-    found: set[str] = set()
-    for data in inputs:
-        called = (name for name in names if not name.startswith(("on_", "__")))
-        methods = (inspect.getattr_static(data, name, None) for name in called)
-        by_methods = fields.assigned_attributes(filter(_is_function_of_script, methods))
-        found |= (assigned | by_methods) & code_objects.attributes_of(data).keys()
-    return sorted(found)
+    return _Watched(baseline, writes, stops, is_of_script, use.conflicts)

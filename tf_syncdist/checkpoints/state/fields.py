@@ -32,8 +32,7 @@ class Fields(NamedTuple):
     Attributes:
         restored_elsewhere: The IDs of the objects that must be left alone, such as the weights.
         follows_code: Whether the closures and global variables of functions count as fields.
-        of_inputs: The attributes of a dataset that count. It restores the others itself, by
-            repeating its epoch hooks.
+        of_inputs: The attributes of a dataset that count; see `dataset_use.py`.
     """
 
     restored_elsewhere: Collection[int]
@@ -65,7 +64,7 @@ class Fields(NamedTuple):
             attributes = code_objects.attributes_of(value)
             return {name: attributes[name] for name in self.of_inputs if name in attributes}
         if isinstance(value, types.FunctionType):
-            is_followed = self.follows_code and is_of_project(value.__module__)
+            is_followed = self.follows_code and is_function_of_script(value)
             return _variables_of(value) if is_followed else {}
         if isinstance(value, types.MethodType):
             return {"__self__": value.__self__, "__func__": value.__func__}
@@ -129,6 +128,10 @@ def name_of(owner: Any, path: str, key: Any) -> str:
 def assigned_attributes(functions: Iterable[types.FunctionType]) -> set[str]:
     """Returns the names of the attributes that some functions assign, on any object."""
     return set().union(*(_arguments_of(each.__code__, ("STORE_ATTR",)) for each in functions))
+
+
+def is_function_of_script(value: Any) -> bool:
+    return isinstance(value, types.FunctionType) and is_of_project(value.__module__)
 
 
 def _is_namespace(value: Any) -> bool:

@@ -238,6 +238,14 @@ class InputOrder:
         return all(each.reshuffles or any(each.state[:2]) for each in self._shuffles.values())
 
     @property
+    def selects_by_variable(self) -> bool:
+        """Whether a variable, which a callback may change, decides which examples are read."""
+        training = nodes.walk(*self._inputs.datasets[:1])
+        selecting = (node for node in training if nodes.kind(node) not in nodes.MAPS)
+        functions = (function for node in selecting for function in nodes.functions(node))
+        return any(len(one.variables) > len(one.generator_states) for one in functions)
+
+    @property
     def has_other_seeds(self) -> bool:
         """Whether a shuffle was given another `seed=` than in the checkpoint."""
         return any(each.has_other_seed for each in self._shuffles.values())
