@@ -7,11 +7,8 @@ import enum
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tf_syncdist.step.step_capabilities import (
-    StepCapabilities,
-    StepOptions,
-    capabilities_of,
-)
+from tf_syncdist.option_table import Trait
+from tf_syncdist.step.step_capabilities import StepCapabilities, capabilities_of
 
 
 class Effect(enum.Enum):
@@ -28,14 +25,14 @@ class Effect(enum.Enum):
 # The columns. "default" is for one host; several hosts defer updates, as `propagation` does.
 # XLA is chosen in `compile`, so it does not limit the capabilities of the strategy.
 XLA = "`jit_compile`"
-OPTIONS = {
-    "default": StepOptions(),
-    "backup workers": StepOptions(has_cutoff=True, has_backup_workers=True),
-    "`partial`": StepOptions(partial=True),
-    "`elastic`": StepOptions(elastic=True),
-    "`propagation`": StepOptions(prioritized=True),
-    XLA: StepOptions(),
-    "`worker_shares`": StepOptions(has_shares=True),
+OPTIONS: dict[str, set[Trait]] = {
+    "default": set(),
+    "backup workers": {Trait.CUTOFF, Trait.BACKUP_WORKERS},
+    "`partial`": {Trait.PARTIAL},
+    "`elastic`": {Trait.ELASTIC},
+    "`propagation`": {Trait.PRIORITIES},
+    XLA: set(),
+    "`worker_shares`": {Trait.LISTED_SHARES},
 }
 
 
@@ -118,15 +115,15 @@ FEATURES = {
 
 def effect_of(feature: Feature, column: str) -> Effect:
     """Returns what happens to a feature under one of `OPTIONS`."""
-    options = OPTIONS[column]
+    options = frozenset(OPTIONS[column])
     capabilities = capabilities_of(options)
     if not feature.needs(capabilities):
         return feature.otherwise
     if not capabilities.updates_at_once:
         return feature.deferred
-    if options.elastic:
+    if Trait.ELASTIC in options:
         return feature.staged
-    if options.has_backup_workers:
+    if Trait.BACKUP_WORKERS in options:
         return feature.oversubscribed
     return feature.compiled if column == XLA else Effect.SAME
 

@@ -51,5 +51,5 @@ def test_the_chief_says_once_that_statistics_are_local(jobs):
 
 def test_the_option_is_refused_if_steps_do_not_wait_for_all_examples(monkeypatch):
     monkeypatch.delenv("TF_CONFIG", raising=False)
-    with pytest.raises(ValueError, match="synchronize_batch_norm=True.*Received: partial=True"):
+    with pytest.raises(ValueError, match="Received: synchronize_batch_norm=True, partial=True"):
         tf_syncdist.SyncReplicasStrategy(synchronize_batch_norm=True, partial=True)

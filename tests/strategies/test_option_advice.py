@@ -19,13 +19,8 @@ from tf_syncdist.aggregation.data_checks import skewed_parts
 from tf_syncdist.cluster.roles import ClusterRole, resolve
 from tf_syncdist.cutoff import LearnedCutoff, waits_for_all
 from tf_syncdist.observability.diagnosis import MeasuredUpdates
-from tf_syncdist.observability.option_advice import (
-    Problem,
-    Trait,
-    Traits,
-    advise,
-    traits_of_handshake,
-)
+from tf_syncdist.observability.option_advice import Problem, advise
+from tf_syncdist.option_table import Trait, Traits, traits_named
 from tf_syncdist.propagation import PriorityPropagation
 from tf_syncdist.status.summary import alternatives, summarize
 from tf_syncdist.strategies import straggler_advice, switched_off
@@ -127,7 +122,7 @@ def validated(settings: Settings) -> Job | None:
     """Validates settings as the strategy's constructor does; returns `None` if it refuses them."""
     given = {name: value for each in settings for name, value in SETTINGS[each].items()}
     role = role_of("ps" in settings, "max_workers" in settings)
-    devices = ["GPU:0", "GPU:1"][: 1 + ("devices" in settings)]
+    num_devices = 1 + ("devices" in settings)
     if "max_workers" in settings and "elastic" not in settings:
         return None
     try:
@@ -135,12 +130,11 @@ def validated(settings: Settings) -> Job | None:
         given["worker_shares"] = ShareOption.checked(given.get("worker_shares"))
         requested = ReplicaOptions(**DEFAULTS | given)
         chosen = requested.in_cluster(role)
-        options.check_devices(devices, chosen.capabilities(WORKERS).uses_several_devices)
+        chosen.check_devices(WORKERS, num_devices)
     except ValueError:
         return None
-    name = chosen.session_config(role, "SyncReplicasStrategy").strategy
-    known = traits_of_handshake(name, waits_for_all(chosen.cutoff), chosen.deterministic)
-    return Job(chosen, requested.traits(role, len(devices)), known)
+    hello = chosen.session_config(role, "SyncReplicasStrategy").hello(0, 1)
+    return Job(chosen, requested.traits(role, num_devices), traits_named(hello.traits))
 
 
 @functools.cache
@@ -361,7 +355,7 @@ def test_a_slow_host_never_leads_to_backup_workers(name):
 
 
 def test_another_strategy_gets_no_advice():
-    job = traits_of_handshake("ModelAveragingStrategy(period=4)", True, False)
+    job = frozenset({Trait.OTHER_STRATEGY})
     assert not any(advise(problem, job) for problem in Problem)
 
 

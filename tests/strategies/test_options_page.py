@@ -1,15 +1,17 @@
-"""docs/options.md has the matrix that the code gives, and the constructor's arguments.
+"""docs/options.md has the matrix that the table and the code give, and the constructor's arguments.
 
 After a change of the options, `python -m tests.strategies.test_options_page` prints the new matrix.
 """
 
 import functools
 import inspect
+import itertools
 import re
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
+from tf_syncdist.option_table import TABLE, Ability, Effect, Trait
 from tf_syncdist.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.strategies import sync_replicas
 from tf_syncdist.strategies.switched_off import Optimization
@@ -40,7 +42,7 @@ _NOTES = {
     "no worker gets files of its own": 2,
     "workers have several devices": 3,
     "checks all gradients before it sends any": 4,
-    "runs of this job will differ": 5,
+    "timing decides which microbatches": 5,
 }
 
 
@@ -113,6 +115,28 @@ def test_the_page_has_the_generated_matrix_and_its_notes() -> None:
     assert table == matrix()
     notes = {*re.findall(r"^(\d)\. ", section, re.MULTILINE)}
     assert notes == {*re.findall(r"\((\d)\)", table)} == {*map(str, _NOTES.values())}
+
+
+def _cell_of_table(first: str, second: str) -> str:
+    """Derives a cell from the rows of the table alone."""
+    pair = [validated(frozenset([name])).traits for name in (first, second)]
+    rules = []
+    for own, others in itertools.permutations(pair):
+        # Priorities are a request for both kinds of overlap.
+        requested = [Ability.OVERLAP, Ability.DEFER] if Trait.PRIORITIES in own else []
+        rows = [TABLE.get(subject, {}) for subject in (*own, *requested)]
+        rules += [row[other] for row in rows for other in others if other in row]
+    if any(rule.effect in (Effect.REFUSED, Effect.REFUSED_IN_EFFECT) for rule in rules):
+        return "**no**"
+    notes = {_note(rule.why) for rule in rules if rule.effect is not Effect.NOT_ADVISED}
+    return "".join(f"({note})" for note in sorted(notes)) or "yes"
+
+
+def test_the_matrix_has_exactly_the_rules_of_the_table() -> None:
+    for pair in itertools.combinations(_OPTIONS, 2):
+        # These two are spellings of one option, so the table has no row for them.
+        if set(pair) != {"cutoff", "backup_workers"}:
+            assert _cell(*pair) == _cell_of_table(*pair), pair
 
 
 def test_the_page_has_every_argument_with_its_default() -> None:

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from tf_syncdist.observability.diagnosis import MeasuredUpdates
-from tf_syncdist.observability.option_advice import Trait
 from tf_syncdist.observability.reports import Report, WorkerReport
+from tf_syncdist.option_table import Trait
 from tf_syncdist.strategies.straggler_advice import describe
 
 from ..multi_worker.harness import run_job

@@ -136,7 +136,7 @@ def test_all_shards_close_as_the_first_one_plans(
 @pytest.mark.parametrize("policy", [Deadline(1.0), OrderStatistics(), cutoff.BackupWorkers(1)])
 def test_sums_in_order_need_all_workers(serve: Serve, policy: CutoffPolicy) -> None:
     service = serve(3, cutoff=cutoff.serialize(policy), deterministic=True)
-    with pytest.raises(ServiceError, match="requires a cutoff policy that waits for all workers"):
+    with pytest.raises(ServiceError, match="Received: deterministic=True, cutoff="):
         service.session(0)
 
 

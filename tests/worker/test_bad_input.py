@@ -14,7 +14,7 @@ MISTAKES = {
     "backup_workers_2_of_2": ("ValueError", r"backup_workers.*Received: .*2"),
     "backup_workers_and_cutoff": ("ValueError", r"backup_workers=1 and cutoff=FullSync"),
     "cutoff_unknown": ("ValueError", r"cutoff policy of tf_syncdist \(.*Elfving.*'elfving'"),
-    "cutoff_in_order": ("ValueError", r"deterministic=True, Deadline.*backup_workers=0"),
+    "cutoff_in_order": ("ValueError", r"deterministic=True, cutoff=Deadline.*Remove one"),
     "trace_nowhere": ("FileNotFoundError", r"directory that exists.*nowhere/trace\.npz"),
     "model_nowhere": ("RunTimeModelError", r"'nowhere\.npz', which does not exist"),
     "no_json": ("ClusterConfigError", r"TF_CONFIG to be JSON.*Received: '{cluster: worker}'"),

@@ -2,14 +2,11 @@
 
 import http.client
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tf_syncdist.cluster.ports import reserve_ports
 from tf_syncdist.cluster.roles import SINGLE_WORKER, ClusterRole, role_in
-from tf_syncdist.cutoff import BackupWorkers, FullSync
-from tf_syncdist.propagation import FifoPropagation, PriorityPropagation
 from tf_syncdist.worker import options
 from tf_syncdist.worker.joining import _answer_probes, join_or_serve
 from tf_syncdist.worker.options import (
@@ -81,42 +78,15 @@ def test_the_environment_raises_how_long_to_wait_for_the_service(
             connection(0)
 
 
-FOUR = ClusterRole("worker", 0, tuple(f"127.0.0.1:{port}" for port in range(5000, 5004)), ())
-USUAL = {"deterministic": False, "partial": False, "nonfinite": "pass"}
-
-
-def pieces(given: int | None = None, cutoff: Any = None, **others: Any) -> int:
-    role = others.pop("role", FOUR)
-    order = others.pop("propagation", FifoPropagation())
-    return options.pieces(True, given, role, cutoff or FullSync(), order, {**USUAL, **others})
-
-
 def test_an_elastic_job_has_more_pieces_than_workers() -> None:
-    assert pieces() == 8
-    assert pieces(12) == 12
-    assert pieces(role=SINGLE_WORKER) == 0
-    assert options.pieces(False, None, FOUR, BackupWorkers(1), FifoPropagation(), USUAL) == 0
-
-
-@pytest.mark.parametrize(
-    ("given", "reason"),
-    [
-        ({"cutoff": BackupWorkers(1)}, "slow workers get fewer pieces"),
-        ({"partial": True}, "partial=True"),
-        ({"nonfinite": "drop"}, "nonfinite='drop'"),
-        ({"deterministic": True}, "deterministic=True"),
-        ({"propagation": PriorityPropagation()}, "PriorityPropagation"),
-        ({"given": 3}, "pieces=3"),
-        ({"role": FOUR._replace(aggregators=("a:1", "b:1"))}, "at most one `ps` task"),
-    ],
-    ids=str,
-)
-def test_what_does_not_go_with_an_elastic_job_is_refused(given: dict, reason: str) -> None:
-    with pytest.raises(ValueError, match=reason) as error:
-        pieces(**given)
-    assert "\n" not in str(error.value)
+    assert options.pieces(True, None, 4) == 8
+    assert options.pieces(True, 12, 4) == 12
+    assert options.pieces(True, None, 1) == 0
+    assert options.pieces(False, None, 4) == 0
+    with pytest.raises(ValueError, match="Received: pieces=3"):
+        options.pieces(True, 3, 4)
 
 
 def test_pieces_without_an_elastic_job_are_refused() -> None:
     with pytest.raises(ValueError, match="`pieces` requires `elastic=True`"):
-        options.pieces(False, 8, FOUR, FullSync(), FifoPropagation(), USUAL)
+        options.pieces(False, 8, 4)

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from tf_syncdist.aggregation.job import Job
 from tf_syncdist.aggregation.rounds.recorded_rounds import Record, RecordedRounds, RecordedSpan
-from tf_syncdist.observability.option_advice import Traits
+from tf_syncdist.option_table import Traits
 
 
 class WorkerView(NamedTuple):

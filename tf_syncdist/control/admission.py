@@ -18,7 +18,7 @@ _MAX_STEPS_AHEAD = 2**16
 # The fields of `Hello` that describe one worker. All others are options of the job.
 _WORKER_FIELDS = (
     *("worker", "incarnation", "address", "host", "serves", "standby", "snapshot", "term", "lost"),
-    *("cluster_workers", "cluster_ps", "has_found_job"),
+    *("cluster_workers", "cluster_ps", "has_found_job", "traits"),
 )
 # A different strategy explains other differences, so it is reported first.
 _JOB_OPTIONS = (

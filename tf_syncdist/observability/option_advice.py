@@ -1,4 +1,4 @@
-"""The table from which every recommendation of a strategy's option comes. No I/O or clocks.
+"""Chooses every option that a message recommends, within `option_table.py`. No I/O or clocks.
 
 A message names a `Problem` and the job's traits, and quotes the `Change` that `advise` returns.
 Advice cannot run in a circle, because options are replaced in one direction only: from a cutoff,
@@ -6,43 +6,9 @@ Advice cannot run in a circle, because options are replaced in one direction onl
 """
 
 import enum
-from collections.abc import Mapping
 from typing import NamedTuple
 
-
-class Trait(enum.Enum):
-    """A property of a job that limits its options. The value is how a message names it."""
-
-    AUTO_SHARES = '`worker_shares="auto"`'
-    LISTED_SHARES = "a list of `worker_shares`"
-    CUTOFF = "`backup_workers` or `cutoff`"
-    PARTIAL = "`partial=True`"
-    ELASTIC = "`elastic=True`"
-    PIECES = "`pieces`"
-    WHOLE_BATCHES = "`whole_batches=True`"
-    SYNCHRONIZED_NORM = "`synchronize_batch_norm=True`"
-    LOW_RANK = '`compression="low_rank"`'
-    PRIORITIES = "`propagation`"
-    DETERMINISTIC = "`deterministic=True`"
-    NONFINITE = "`nonfinite`"
-
-    # The cluster.
-    SEVERAL_DEVICES = "several devices per worker"
-    SEVERAL_AGGREGATORS = "several `ps` tasks"
-    NEW_WORKERS = "workers outside the cluster spec"
-
-    # The script and its model.
-    OWN_LOOP = "a custom loop, legacy Keras or a dataset that the script has distributed"
-    OWN_DATA = "input that differs between workers"
-    FIXED_INPUT = "an input that continues across epochs and cannot be read again"
-    SINGLE_BATCHES = "`train_on_batch`"
-    STATEFUL = "`stateful=True`"
-    FLOAT8 = "float8 layers"
-    NEEDS_ALL_WORKERS = "a loss or layer that needs the values of all workers"
-    OTHER_STRATEGY = "a strategy other than `SyncReplicasStrategy`"
-
-
-Traits = frozenset[Trait]
+from tf_syncdist.option_table import Trait, Traits, conflicts
 
 
 class Problem(enum.Enum):
@@ -76,61 +42,7 @@ class _Row(NamedTuple):
 
 
 _DROPS_WORK = (Trait.CUTOFF, Trait.PARTIAL)
-_SHARES = (Trait.AUTO_SHARES, Trait.LISTED_SHARES)
-_AGAINST_SHARES = (
-    *_DROPS_WORK,
-    Trait.ELASTIC,
-    Trait.PIECES,
-    Trait.NEW_WORKERS,
-    Trait.OWN_LOOP,
-    Trait.OWN_DATA,
-    Trait.STATEFUL,
-)
-
-# For each option that may be recommended, the traits with which it is refused or does not help.
-_CONFLICTS = {
-    Trait.AUTO_SHARES: (
-        *_AGAINST_SHARES,
-        Trait.LISTED_SHARES,
-        Trait.DETERMINISTIC,
-        Trait.SINGLE_BATCHES,
-        Trait.FIXED_INPUT,
-    ),
-    Trait.LISTED_SHARES: (*_AGAINST_SHARES, Trait.AUTO_SHARES),
-    Trait.ELASTIC: (
-        *_DROPS_WORK,
-        *_SHARES,
-        Trait.WHOLE_BATCHES,
-        Trait.LOW_RANK,
-        Trait.PRIORITIES,
-        Trait.DETERMINISTIC,
-        Trait.NONFINITE,
-        Trait.SEVERAL_DEVICES,
-        Trait.SEVERAL_AGGREGATORS,
-        Trait.OWN_DATA,
-        Trait.STATEFUL,
-        Trait.FLOAT8,
-    ),
-    Trait.CUTOFF: (
-        *_SHARES,
-        Trait.PARTIAL,
-        Trait.ELASTIC,
-        # With a cutoff, every worker reads all record files again.
-        Trait.WHOLE_BATCHES,
-        Trait.SYNCHRONIZED_NORM,
-        Trait.DETERMINISTIC,
-        # No other worker would get the examples of a late one.
-        Trait.OWN_DATA,
-        Trait.STATEFUL,
-        Trait.NEEDS_ALL_WORKERS,
-    ),
-    Trait.WHOLE_BATCHES: (Trait.ELASTIC, Trait.OWN_DATA, Trait.STATEFUL),
-    Trait.LOW_RANK: (Trait.PARTIAL, Trait.ELASTIC, Trait.PRIORITIES),
-    Trait.SEVERAL_DEVICES: (Trait.PARTIAL, Trait.ELASTIC),
-    Trait.SYNCHRONIZED_NORM: _DROPS_WORK,
-}
-
-_TABLE = {
+_REMEDIES = {
     # Never a cutoff, which would discard that machine's work in every step.
     Problem.SLOW_HOST: _Row(
         ((Trait.AUTO_SHARES,), (Trait.LISTED_SHARES,), (Trait.ELASTIC,)),
@@ -157,38 +69,13 @@ def advise(problem: Problem, job: Traits) -> Change | None:
 
     A job that keeps its list of shares gets `None` too, although other numbers may help.
     """
-    row = _TABLE[problem]
+    row = _REMEDIES[problem]
     if problem is Problem.HEAVY_INPUT and Trait.ELASTIC in job:
         row = _HEAVY_ELASTIC_INPUT
     for remedy in row.remedies:
-        conflicts = job & {trait for option in remedy for trait in _CONFLICTS[option]}
-        if Trait.OTHER_STRATEGY not in job and conflicts <= {*row.replaceable}:
+        in_the_way = job & {trait for option in remedy for trait in conflicts(option)}
+        if Trait.OTHER_STRATEGY not in job and in_the_way <= {*row.replaceable}:
             add = tuple(option for option in remedy if option not in job)
-            remove = tuple(trait for trait in row.replaceable if trait in conflicts)
+            remove = tuple(trait for trait in row.replaceable if trait in in_the_way)
             return Change(add, remove) if add else None
     return None
-
-
-# What the name of a strategy in the handshake contains if the job has a trait.
-_IN_HANDSHAKE = {
-    Trait.AUTO_SHARES: "(worker_shares=auto)",
-    Trait.LISTED_SHARES: "(worker_shares=[",
-    Trait.ELASTIC: "(pieces=",
-    Trait.PARTIAL: "(partial=True)",
-    Trait.WHOLE_BATCHES: "(whole_batches=True)",
-    Trait.SYNCHRONIZED_NORM: "(synchronize_batch_norm=True)",
-}
-
-
-def traits_of_handshake(strategy: str, waits_for_all: bool, deterministic: bool) -> Traits:
-    """Returns the traits that an aggregator knows. They include none of the script or its model."""
-    found = {trait: text in strategy for trait, text in _IN_HANDSHAKE.items()}
-    found[Trait.CUTOFF] = not waits_for_all
-    found[Trait.DETERMINISTIC] = deterministic
-    found[Trait.OTHER_STRATEGY] = not strategy.startswith("SyncReplicasStrategy")
-    return present(found)
-
-
-def present(traits: Mapping[Trait, object]) -> Traits:
-    """Returns the traits whose values are true."""
-    return frozenset(trait for trait, value in traits.items() if value)

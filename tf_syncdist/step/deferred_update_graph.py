@@ -23,6 +23,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.option_table import Ability, Trait, limit, present
 from tf_syncdist.propagation import policies
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.step import table_rows
@@ -68,8 +69,9 @@ class DeferredUpdate:
         self, strategy: tf.distribute.Strategy, controller: RunController, is_requested: bool
     ) -> None:
         self.why_not = ""
-        if len(strategy.extended.worker_devices) > 1:
-            self.refuse("workers have several devices")
+        job = present({Trait.SEVERAL_DEVICES: len(strategy.extended.worker_devices) > 1})
+        if rule := limit(Ability.DEFER, job):
+            self.refuse(rule.why)
         if operation_threads() < 2:
             # An operation of the step may have to wait for the update, which needs another thread.
             self.refuse(

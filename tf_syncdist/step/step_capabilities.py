@@ -1,10 +1,12 @@
-"""Derives from a strategy's options what a training step may do, with a reason for each "no".
+"""Derives from the table of options what a training step may do, with a reason for each "no".
 
 Code that depends on an option asks for the capability instead, and quotes the reason when it warns
 or raises. docs/differences.md lists what each missing capability means for the user.
 """
 
 import dataclasses
+
+from tf_syncdist.option_table import Ability, Trait, Traits, limit
 
 
 @dataclasses.dataclass(frozen=True)
@@ -28,35 +30,6 @@ class Capability:
 
 
 @dataclasses.dataclass(frozen=True)
-class StepOptions:
-    """The options of a strategy that limit its steps.
-
-    Attributes:
-        has_cutoff: Whether a round may close without some workers' gradients.
-        has_backup_workers: Whether the job has more workers than a batch has pieces.
-        partial: Whether a slow worker may skip microbatches.
-        elastic: Whether the pieces of a batch are assigned to workers in each step.
-        prioritized: Whether an update is applied at the start of the next step (P3).
-        whole_batches: Whether each worker slices batches of its own.
-        has_learners: Whether the strategy averages models instead of gradients.
-        has_shares: Whether workers may get unequal parts of a batch.
-        defers_by_default: Like `prioritized`, but chosen by the strategy, so it forbids nothing.
-        overlaps: Whether gradients cross a network, and are sent as soon as they are computed.
-    """
-
-    has_cutoff: bool = False
-    has_backup_workers: bool = False
-    partial: bool = False
-    elastic: bool = False
-    prioritized: bool = False
-    whole_batches: bool = False
-    has_learners: bool = False
-    has_shares: bool = False
-    defers_by_default: bool = False
-    overlaps: bool = False
-
-
-@dataclasses.dataclass(frozen=True)
 class StepCapabilities:
     """What the training steps of one strategy may do.
 
@@ -72,11 +45,7 @@ class StepCapabilities:
         gathers_for_metrics: Whether a metric may be given the global batch.
         keeps_rows: Whether a worker gets the same rows of every batch, as a stateful RNN requires.
         runs_eagerly: Whether `run_eagerly=True` executes the step without a graph.
-        uses_several_devices: Whether a worker may divide its examples among several devices.
-        keeps_compression_error: Whether a worker may send a part of its gradient in two dependent
-            all-reduces, and keep the rest for later updates.
-        allows_shares: Whether `worker_shares` can determine each worker's part of a batch.
-        has_equal_parts: Whether those parts are equal, as code that divides by their number needs.
+        has_equal_parts: Whether the workers get equal parts of a batch, as a custom loop assumes.
     """
 
     shares_batch: Capability
@@ -90,82 +59,27 @@ class StepCapabilities:
     gathers_for_metrics: Capability
     keeps_rows: Capability
     runs_eagerly: Capability
-    uses_several_devices: Capability
-    keeps_compression_error: Capability
-    allows_shares: Capability
     has_equal_parts: Capability
 
 
-_CUTOFF = Capability(
-    "with backup workers or a cutoff, a step cannot wait for the other workers",
-    "Use backup_workers=0 without `cutoff`",
-)
-_BACKUP_WORKERS = Capability(
-    "with backup workers, the assignment of batch pieces to workers changes between steps",
-    _CUTOFF.remedy,
-)
-_PARTIAL = Capability(
-    "with `partial=True`, workers skip different microbatches", "Remove `partial`"
-)
-_ELASTIC = Capability(
-    "with elastic=True, the assignment of batch pieces to workers changes between steps",
-    "Remove `elastic=True`",
-)
-_ELASTIC_GRAPH = Capability(
-    "an elastic job splits the graph of a step into stages", "Remove `elastic=True`"
-)
-_PRIORITIZED = Capability(
-    "with `propagation`, a step ends before the other workers' values have arrived",
-    "Remove `propagation`",
-)
-_DEFERS = Capability(
-    "on several hosts, a step may end before the other workers' values have arrived",
-    "Pass `propagation=FifoPropagation()`",
-)
-_WHOLE_BATCHES = Capability(
-    "`whole_batches` splits each worker's batches over consecutive updates",
-    "Remove `whole_batches`",
-)
-_SHARES = Capability(
-    "`worker_shares` gives the workers unequal parts of each batch", "Remove `worker_shares`"
-)
-_LEARNERS = Capability(
-    "each learner (local replica) takes its own optimizer steps", "Use SyncReplicasStrategy"
-)
+def capabilities_of(job: Traits, overlaps: bool = False) -> StepCapabilities:
+    """Returns what a step may do in a job, given the traits that are in effect."""
 
+    def capability(subject: Trait | Ability) -> Capability:
+        rule = limit(subject, job)
+        return Capability(rule.why, rule.fix) if rule else Capability()
 
-def capabilities_of(options: StepOptions) -> StepCapabilities:
-    """Returns what a step may do under a strategy's options."""
-    cutoff = (options.has_cutoff, _CUTOFF)
-    partial = (options.partial, _PARTIAL)
-    elastic = (options.elastic, _ELASTIC)
-    prioritized = (options.prioritized, _PRIORITIZED)
-    whole_batches = (options.whole_batches, _WHOLE_BATCHES)
-    shares = (options.has_shares, _SHARES)
     return StepCapabilities(
-        shares_batch=_unless((options.has_learners, _LEARNERS)),
-        waits_for_all=_unless(cutoff),
-        all_reduces_in_loss=_unless(cutoff, partial),
-        weights_gradients=_unless((options.has_learners, _LEARNERS), elastic, partial),
-        reduces_gradients_early=_unless(partial),
-        updates_at_once=_unless(prioritized, (options.defers_by_default, _DEFERS)),
-        must_defer=options.prioritized,
-        overlaps=options.overlaps,
-        gathers_for_metrics=_unless(elastic, cutoff, partial),
-        keeps_rows=_unless(
-            elastic,
-            (options.has_backup_workers, _BACKUP_WORKERS),
-            whole_batches,
-            shares,
-        ),
-        runs_eagerly=_unless((options.elastic, _ELASTIC_GRAPH)),
-        uses_several_devices=_unless(elastic, partial),
-        keeps_compression_error=_unless(elastic, partial, prioritized),
-        allows_shares=_unless(elastic, cutoff, partial),
-        has_equal_parts=_unless(shares),
+        shares_batch=capability(Ability.SHARE_BATCH),
+        waits_for_all=capability(Ability.WAIT_FOR_ALL),
+        all_reduces_in_loss=capability(Trait.NEEDS_ALL_WORKERS),
+        weights_gradients=capability(Ability.WEIGHT_GRADIENTS),
+        reduces_gradients_early=capability(Ability.REDUCE_EARLY),
+        updates_at_once=capability(Ability.UPDATE_AT_ONCE),
+        must_defer=Trait.PRIORITIES in job,
+        overlaps=overlaps,
+        gathers_for_metrics=capability(Ability.GATHER_FOR_METRICS),
+        keeps_rows=capability(Trait.STATEFUL),
+        runs_eagerly=capability(Ability.RUN_EAGERLY),
+        has_equal_parts=capability(Trait.OWN_LOOP),
     )
-
-
-def _unless(*limits: tuple[bool, Capability]) -> Capability:
-    """Returns the first limit that applies; without one, the capability is granted."""
-    return next((limit for applies, limit in limits if applies), Capability())

@@ -2,7 +2,8 @@
 
 from tf_syncdist.cluster.ports import machine_of
 from tf_syncdist.observability import advice
-from tf_syncdist.observability.option_advice import Problem, Trait, advise
+from tf_syncdist.observability.option_advice import Problem, advise
+from tf_syncdist.option_table import Trait
 from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
 from tf_syncdist.step.compression.savings import dense_bytes
 from tf_syncdist.step.step_tracing import StepTracer

@@ -18,6 +18,7 @@ from tf_syncdist.keras_hooks import keras_call, legacy_keras
 from tf_syncdist.keras_hooks.compiled_inference import compile_if_requested
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.option_table import Trait
 from tf_syncdist.propagation import FifoPropagation
 from tf_syncdist.propagation import serialize as serialize_propagation
 from tf_syncdist.step.step_graph import run_in_graph
@@ -125,6 +126,7 @@ class MixingStrategy(KerasStrategy):
             propagation=serialize_propagation(FifoPropagation()),
             min_workers=self._min_workers,
             strategy=self._described(),
+            traits=(Trait.OTHER_STRATEGY.name,),
             **given.session(role),
         )
 

@@ -12,6 +12,7 @@ from tf_syncdist.cutoff import CutoffPolicy, serialize, waits_for_all
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.mixing import averaging
 from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport
+from tf_syncdist.option_table import Trait, check
 from tf_syncdist.propagation import FifoPropagation
 from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.strategies.learners.central_model import CentralModel, MixingState, OuterRounds
@@ -150,7 +151,8 @@ class ModelAveragingStrategy(MixingStrategy):
         _check(learners_per_device, correction, central_momentum, period)
         options.check_choice("compression", compression, options.MODEL_COMPRESSIONS)
         self._cutoff = options.policy(None, cutoff)
-        options.check_order(deterministic, self._cutoff)
+        if deterministic and not waits_for_all(self._cutoff):
+            check({Trait.DETERMINISTIC: "deterministic=True", Trait.CUTOFF: f"cutoff={cutoff}"})
         given = (correction, central_momentum)
         is_long = period >= _LONG_PERIOD and given == (None, 0.9)
         self._outer = _outer_settings(outer_optimizer, central_momentum) or (

@@ -4,17 +4,13 @@ import dataclasses
 
 from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.cutoff import CutoffPolicy, FullSync, is_fixed, serialize, waits_for_all
-from tf_syncdist.observability.option_advice import Trait, Traits, present
+from tf_syncdist.option_table import Ability, Trait, Traits, check, limit
 from tf_syncdist.propagation import FifoPropagation, PriorityPropagation, Propagation
 from tf_syncdist.propagation import serialize as serialize_propagation
 from tf_syncdist.propagation.policies import NetworkPropagation
 from tf_syncdist.step.compression.settings import LowRankCompression
 from tf_syncdist.step.runtime.step_exchanges import POLICIES
-from tf_syncdist.step.step_capabilities import (
-    StepCapabilities,
-    StepOptions,
-    capabilities_of,
-)
+from tf_syncdist.step.step_capabilities import StepCapabilities, capabilities_of
 from tf_syncdist.strategies.replica_input.share_option import ShareOption
 from tf_syncdist.transport.session.session import SessionConfig
 from tf_syncdist.worker import options
@@ -59,22 +55,43 @@ class ReplicaOptions:
         options.check_range("history_rounds", self.history_rounds, 0)
         options.check_range("history_bytes", self.history_bytes, 0)
         options.check_choice("nonfinite", self.nonfinite, POLICIES)
-        if self.partial:
-            options.check_partial(self.cutoff, self.propagation)
-        self.low_rank()
-        self.worker_shares.check_options(self._requested.allows_shares, self.deterministic)
+        check(self._received(), are_in_effect=False)
 
-    @property
-    def _requested(self) -> StepCapabilities:
-        """What the options allow in a cluster, so that a single process reports conflicts too."""
-        requested = StepOptions(
-            has_cutoff=not waits_for_all(self.cutoff),
-            partial=self.partial,
-            elastic=self.elastic,
-            prioritized=self.is_prioritized,
-            whole_batches=self.whole_batches,
+    def _received(self, role: ClusterRole | None = None, num_devices: int = 1) -> dict[Trait, str]:
+        """Returns the traits of the options and the cluster, each with its cause for an error."""
+        shares, num_ps = self.worker_shares, len(role.aggregators) if role else 0
+        candidates = (
+            (Trait.AUTO_SHARES, shares.is_auto, 'worker_shares="auto"'),
+            (Trait.LISTED_SHARES, shares.shares, f"worker_shares={shares.given}"),
+            (Trait.CUTOFF, not waits_for_all(self.cutoff), f"cutoff={self.cutoff}"),
+            (Trait.PARTIAL, self.partial, "partial=True"),
+            (Trait.ELASTIC, self.elastic, "elastic=True"),
+            (Trait.PIECES, self.pieces, f"pieces={self.pieces}"),
+            (Trait.WHOLE_BATCHES, self.whole_batches, "whole_batches=True"),
+            (Trait.SYNCHRONIZED_NORM, self.synchronize_batch_norm, "synchronize_batch_norm=True"),
+            (Trait.LOW_RANK, self.low_rank(), f"compression={self.compression!r}"),
+            (Trait.PRIORITIES, self.is_prioritized, f"propagation={self.propagation}"),
+            (Trait.DEFAULT_DEFERRAL, self._defers_by_default, "propagation=None"),
+            (Trait.DETERMINISTIC, self.deterministic, "deterministic=True"),
+            (Trait.NONFINITE, self.nonfinite != "pass", f"nonfinite={self.nonfinite!r}"),
+            (Trait.SEVERAL_DEVICES, num_devices > 1, f"{num_devices} devices"),
+            (Trait.SEVERAL_AGGREGATORS, num_ps > 1, f"{num_ps} `ps` tasks"),
+            (Trait.NEW_WORKERS, role and role.most_workers, "`max_workers`"),
         )
-        return capabilities_of(requested)
+        return {trait: cause for trait, is_present, cause in candidates if is_present}
+
+    def _in_effect(self, num_workers: int, num_devices: int = 1) -> dict[Trait, str]:
+        """Like `_received`, for the result of `in_cluster`, without what one worker ignores."""
+        found = self._received(num_devices=num_devices)
+        if self.parts_of_batch(num_workers) < num_workers:
+            found[Trait.BACKUP_WORKERS] = found[Trait.CUTOFF]
+        if num_workers == 1:
+            for ignored in (Trait.ELASTIC, Trait.PRIORITIES, Trait.WHOLE_BATCHES):
+                found.pop(ignored, None)
+        return found
+
+    def traits(self, role: ClusterRole | None = None, num_devices: int = 1) -> Traits:
+        return frozenset(self._received(role, num_devices))
 
     @property
     def propagation(self) -> Propagation:
@@ -91,15 +108,8 @@ class ReplicaOptions:
     @property
     def _why_sent_at_once(self) -> str:
         """Why a worker computes all gradients before it sends any, if it does."""
-        if self.partial:
-            return "`partial=True` accumulates all gradients before it sends any"
-        if self.elastic:
-            return "`elastic=True` sums the gradients of a worker's pieces before it sends any"
-        if self.low_rank():
-            return "low-rank compression factorizes all gradients before it sends any"
-        if self.nonfinite != "pass":
-            return f'`nonfinite="{self.nonfinite}"` checks all gradients before it sends any'
-        return ""
+        rule = limit(Ability.OVERLAP, self.traits())
+        return rule.why if rule else ""
 
     @property
     def _why_fifo_by_default(self) -> str:
@@ -133,26 +143,27 @@ class ReplicaOptions:
 
     def low_rank(self) -> LowRankCompression | None:
         """Returns the settings of low-rank compression; raises for an invalid `compression`."""
-        return options.low_rank(self.compression, self._requested.keeps_compression_error)
+        return options.low_rank(self.compression)
 
     def in_cluster(self, role: ClusterRole) -> "ReplicaOptions":
         """Checks the options against a cluster; returns them with their effective values."""
-        given = {name: getattr(self, name) for name in ("deterministic", "partial", "nonfinite")}
-        cutoff = self.cutoff
-        pieces = options.pieces(self.elastic, self.pieces, role, cutoff, self.propagation, given)
+        check(self._received(role), are_in_effect=False)
+        cutoff, pieces = self.cutoff, options.pieces(self.elastic, self.pieces, role.num_workers)
         if role.num_workers == 1 and is_fixed(cutoff):
             # Users try a script in one process before they give it a cluster.
             cutoff = FullSync()
         options.check_faults(self.min_workers, self.connection.detection_seconds, role.num_workers)
-        options.check_order(self.deterministic, cutoff)
-        options.check_planner(cutoff, role)
-        if self.synchronize_batch_norm:
-            options.check_batch_norm(cutoff, self.partial)
         shares = self.worker_shares.in_cluster(role.num_workers)
         chosen = dataclasses.replace(
             self, cutoff=cutoff, pieces=pieces, worker_shares=shares, uses_network=spans_hosts(role)
         )
+        check(chosen._in_effect(role.num_workers))
+        options.check_planner(cutoff, role)
         return dataclasses.replace(chosen, default_propagation=chosen._default_propagation(role))
+
+    def check_devices(self, num_workers: int, num_devices: int) -> None:
+        """Completes `in_cluster`, which must not list the devices: that initializes TensorFlow."""
+        check(self._in_effect(num_workers, num_devices))
 
     def _default_propagation(self, role: ClusterRole) -> Propagation:
         if self._why_fifo_by_default:
@@ -166,48 +177,15 @@ class ReplicaOptions:
         return self.pieces or self.cutoff.replicas_to_aggregate(num_workers)
 
     def capabilities(self, num_workers: int) -> StepCapabilities:
-        step_options = StepOptions(
-            has_cutoff=not waits_for_all(self.cutoff),
-            has_backup_workers=self.parts_of_batch(num_workers) < num_workers,
-            partial=self.partial,
-            elastic=bool(self.pieces),
-            prioritized=self.is_prioritized and num_workers > 1,
-            whole_batches=self.divides_source and num_workers > 1,
-            has_shares=bool(self.worker_shares),
-            defers_by_default=self._defers_by_default,
-            overlaps=self._overlaps(num_workers),
-        )
-        return capabilities_of(step_options)
+        return capabilities_of(frozenset(self._in_effect(num_workers)), self._overlaps(num_workers))
 
     def _overlaps(self, num_workers: int) -> bool:
         """Returns whether it pays to send gradients while the backward pass still runs."""
         is_requested = self.is_prioritized and num_workers > 1
         return not self.why_no_overlap and (self.uses_network or is_requested)
 
-    def traits(self, role: ClusterRole, num_devices: int) -> Traits:
-        """Returns what advice must know of the options, as the script has given them."""
-        return present(
-            {
-                Trait.AUTO_SHARES: self.worker_shares.is_auto,
-                Trait.LISTED_SHARES: self.worker_shares.shares,
-                Trait.CUTOFF: not waits_for_all(self.cutoff),
-                Trait.PARTIAL: self.partial,
-                Trait.ELASTIC: self.elastic,
-                Trait.PIECES: self.pieces,
-                Trait.WHOLE_BATCHES: self.whole_batches,
-                Trait.SYNCHRONIZED_NORM: self.synchronize_batch_norm,
-                Trait.LOW_RANK: self.low_rank(),
-                Trait.PRIORITIES: self.is_prioritized,
-                Trait.DETERMINISTIC: self.deterministic,
-                Trait.NONFINITE: self.nonfinite != "pass",
-                Trait.SEVERAL_DEVICES: num_devices > 1,
-                Trait.SEVERAL_AGGREGATORS: len(role.aggregators) > 1,
-                Trait.NEW_WORKERS: role.most_workers,
-            }
-        )
-
     def session_config(self, role: ClusterRole, strategy: str) -> SessionConfig:
-        # Workers compare this text when they join, and `traits_of_handshake` reads it.
+        # Workers compare this text when they join, and the dashboard shows it.
         strategy += f"(pieces={self.pieces})" if self.pieces else ""
         strategy += f"(compression={self.low_rank()})" if self.low_rank() else ""
         if self.worker_shares:
@@ -225,6 +203,7 @@ class ReplicaOptions:
             steps_ahead=int(self.is_prioritized or self._defers_by_default),
             timeline=options.timeline(self.timeline, role),
             strategy=strategy,
+            traits=tuple(trait.name for trait in self._received(role)),
             elastic=self.elastic,
             cluster=(role.workers, role.aggregators),
             **self.connection.session(role),

@@ -2,7 +2,7 @@
 
 from tf_syncdist.data.iterators import WorkerDataset
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.observability.option_advice import Trait, Traits, present
+from tf_syncdist.option_table import Trait, Traits, present
 from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.tf_internals.variables import is_recurrent_state, recurrent_states
 

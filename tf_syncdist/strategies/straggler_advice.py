@@ -11,7 +11,8 @@ from tf_syncdist.data.shares import shares
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.observability.aggregator_delays import SAMPLE_SECONDS, DelayHistory
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, WorkerDiagnosis, diagnose_workers
-from tf_syncdist.observability.option_advice import Problem, Trait, Traits, advise
+from tf_syncdist.observability.option_advice import Problem, advise
+from tf_syncdist.option_table import Trait, Traits
 from tf_syncdist.simulation import straggler_remedies
 from tf_syncdist.strategies.replica_options import ReplicaOptions
 from tf_syncdist.worker.membership import say

@@ -7,11 +7,11 @@ the first step, so the line follows that step. A later model or input may lead t
 import enum
 from collections.abc import Mapping
 
-from tf_syncdist.cutoff import waits_for_all
 from tf_syncdist.data.training_input import ReplicaInput, find_repeated_work
 from tf_syncdist.keras_hooks import compiled_steps
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.observability.option_advice import Problem, Traits, advise
+from tf_syncdist.observability.option_advice import Problem, advise
+from tf_syncdist.option_table import TABLE, Trait, Traits, limit
 from tf_syncdist.propagation.policies import is_divided
 from tf_syncdist.step.deferred_update_graph import SMALL_GRADIENTS
 from tf_syncdist.step.traced_step import TracedStep
@@ -44,7 +44,7 @@ def line(reasons: Mapping[Optimization, str]) -> str:
 def about_ignored_whole_batches(job: Traits) -> str:
     change = advise(Problem.HEAVY_INPUT, job)
     remedy = f" (use {change})" if change else ""
-    return f"`whole_batches=True` has no effect with `elastic=True`{remedy}"
+    return TABLE[Trait.WHOLE_BATCHES][Trait.ELASTIC].why + remedy
 
 
 class SwitchedOff:
@@ -104,8 +104,9 @@ class SwitchedOff:
 
     def _why_undivided(self, repeated: list[str]) -> str:
         why, options = describe_repeated(repeated), self._options
-        if options.divides_source and not waits_for_all(options.cutoff) and "record files" in why:
-            return f"{why} (with a cutoff, no worker gets files of its own)"
+        rule = limit(Trait.WHOLE_BATCHES, options.traits())
+        if rule and options.divides_source and "record files" in why:
+            return f"{why} ({rule.why})"
         return why
 
     def _why_no_overlap(self, step: TracedStep, call: KerasCall | None) -> str:

@@ -20,6 +20,7 @@ from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.keras_hooks import keras_call, legacy_keras, patches
 from tf_syncdist.keras_hooks.frame_filter import filter_frames
 from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.option_table import Trait, limit
 from tf_syncdist.propagation import AutoPropagation, Propagation
 from tf_syncdist.propagation.policies import NetworkPropagation
 from tf_syncdist.step.batch_statistics import MIN_NORMALIZED_ROWS
@@ -71,12 +72,6 @@ def _normalizes_batches(call: KerasCall) -> bool:
         and not each.synchronized
         for each in layers
     )
-
-
-_PARTIAL_IS_NOT_DETERMINISTIC = (
-    "runs of this job will differ despite `deterministic=True`, because with `partial=True` timing "
-    "decides which microbatches a slow worker skips. Remove `partial` for reproducible results"
-)
 
 
 class SyncReplicasStrategy(KerasStrategy):
@@ -339,7 +334,7 @@ class SyncReplicasStrategy(KerasStrategy):
             self._tracer_host(self._aggregate),
             chosen.capabilities(self.num_workers),
         )
-        options.check_devices(devices, capabilities.uses_several_devices)
+        chosen.check_devices(self.num_workers, len(devices))
         tracer: StepTracer
         if (low_rank := chosen.low_rank()) is not None:
             tracer = LowRankTracer(host, capabilities, low_rank.rank)
@@ -402,8 +397,11 @@ class SyncReplicasStrategy(KerasStrategy):
             waits_for_all=waits_for_all(chosen.cutoff),
             changes_shares=shares.is_auto,
         )
-        if chosen.partial and chosen.deterministic:
-            worker.say_once(_PARTIAL_IS_NOT_DETERMINISTIC)
+        if chosen.deterministic and (rule := limit(Trait.DETERMINISTIC, chosen.traits())):
+            worker.say_once(
+                f"runs of this job will differ despite `deterministic=True`, because {rule.why}. "
+                f"{rule.fix}"
+            )
         drops_examples = chosen.partial or not layout.waits_for_all
         self._division = InputDivision(worker, layout, shares, drops_examples, self._begin_input)
         worker.turn_policy = TurnPolicy(shares.shares, may_measure=not chosen.deterministic)

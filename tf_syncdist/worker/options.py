@@ -1,8 +1,8 @@
-"""Validates the arguments of the strategies."""
+"""Validates the arguments of the strategies. `option_table.py` has their conflicts."""
 
 import math
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from numbers import Integral
 from typing import Any, NamedTuple
 
@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tf_syncdist.cluster.ports import port_of_page
 from tf_syncdist.cluster.roles import ClusterRole
-from tf_syncdist.cutoff import BackupWorkers, CutoffPolicy, FullSync, serialize, waits_for_all
+from tf_syncdist.cutoff import BackupWorkers, CutoffPolicy, FullSync, serialize
 from tf_syncdist.observability.timeline import Timeline, task_path
 from tf_syncdist.propagation import (
     AutoPropagation,
@@ -19,7 +19,6 @@ from tf_syncdist.propagation import (
     Propagation,
 )
 from tf_syncdist.step.compression.settings import LowRankCompression
-from tf_syncdist.step.step_capabilities import Capability
 from tf_syncdist.transport.wire.credentials import Credentials
 
 COMPRESSIONS = {None: None, "float16": tf.float16, "bfloat16": tf.bfloat16}
@@ -70,107 +69,31 @@ def propagation(given: Propagation | str | None) -> Propagation | None:
     return given
 
 
-def low_rank(compression: Any, is_allowed: Capability) -> LowRankCompression | None:
+def low_rank(compression: Any) -> LowRankCompression | None:
     """Validates `compression`, and returns its settings if it selects low-rank compression."""
-    if not isinstance(compression, LowRankCompression):
-        check_choice("compression", compression, (*COMPRESSIONS, "low_rank"))
-        if compression != "low_rank":
-            return None
-    if not is_allowed:
+    if isinstance(compression, LowRankCompression):
+        return compression
+    check_choice("compression", compression, (*COMPRESSIONS, "low_rank"))
+    return LowRankCompression() if compression == "low_rank" else None
+
+
+def pieces(elastic: bool, given: int | None, num_workers: int) -> int:
+    """Returns the number of parts into which an elastic job splits a batch; 0 if not elastic."""
+    if not elastic and given is not None:
         raise ValueError(
-            f"This job cannot use low-rank compression, because {is_allowed.why_not}. Received: "
-            f'compression={compression!r}. {is_allowed.remedy}, or use compression="bfloat16".'
+            "`pieces` requires `elastic=True`; otherwise each worker computes exactly one "
+            f"piece of the global batch. Received: pieces={given}. Pass `elastic=True`, or "
+            "remove `pieces`."
         )
-    return LowRankCompression() if compression == "low_rank" else compression
-
-
-def check_batch_norm(cutoff: CutoffPolicy, partial: bool) -> None:
-    """Raises a `ValueError` if steps may complete without the statistics of some workers."""
-    if partial or not waits_for_all(cutoff):
-        raise ValueError(
-            "`synchronize_batch_norm=True` requires every step to wait for all workers. Received: "
-            f"partial={partial}, {cutoff}. Remove `backup_workers`, `cutoff` and `partial`, or "
-            "`synchronize_batch_norm`."
-        )
-
-
-def check_partial(cutoff: CutoffPolicy, propagation: Propagation) -> None:
-    """Raises a `ValueError` if `partial` is combined with a cutoff or non-FIFO propagation."""
-    if not waits_for_all(cutoff):
-        raise ValueError(
-            "`partial=True` cannot be combined with `backup_workers` or `cutoff`, because every "
-            f"worker contributes to every step. Received: partial=True, {cutoff}. Remove one of "
-            "the two arguments."
-        )
-    if not isinstance(propagation, FifoPropagation):
-        raise ValueError(
-            "`partial=True` cannot be combined with `propagation`, because accumulated gradients "
-            f"all become available at once. Received: partial=True, {propagation}. Remove one of "
-            "the two arguments."
-        )
-
-
-def pieces(
-    elastic: bool,
-    given: int | None,
-    role: ClusterRole,
-    cutoff: CutoffPolicy,
-    propagation: Propagation,
-    others: Mapping[str, Any],
-) -> int:
-    """Returns the number of parts into which an elastic job splits a batch; 0 if not elastic.
-
-    An elastic job requires the options in `others` to have their default values.
-    """
-    if not elastic:
-        if given is not None:
-            raise ValueError(
-                "`pieces` requires `elastic=True`; otherwise each worker computes exactly one "
-                f"piece of the global batch. Received: pieces={given}. Pass `elastic=True`, or "
-                "remove `pieces`."
-            )
+    if not elastic or num_workers == 1:
         return 0
-    if not waits_for_all(cutoff):
+    found = 2 ** (2 * num_workers - 1).bit_length() if given is None else given
+    if not num_workers <= found <= _MOST_PIECES:
         raise ValueError(
-            "`elastic=True` cannot be combined with `backup_workers` or `cutoff`, because an "
-            "update needs every piece of the batch, so the pieces of late workers would be "
-            f"recomputed. Received: elastic=True, {cutoff}. Remove one of the two arguments; in "
-            "an elastic job, slow workers get fewer pieces."
-        )
-    usual = {"deterministic": False, "partial": False, "nonfinite": "pass"}
-    unusual = [f"{name}={value!r}" for name, value in others.items() if value != usual[name]]
-    if not isinstance(propagation, FifoPropagation):
-        unusual.append(f"propagation={propagation}")
-    if unusual:
-        raise ValueError(
-            f"`elastic=True` cannot be combined with `{unusual[0]}`, because the assignment of "
-            "batch pieces to workers changes between steps and every piece is required. Received: "
-            f"elastic=True, {unusual[0]}. Remove one of the two arguments."
-        )
-    if len(role.aggregators) > 1:
-        raise ValueError(
-            "`elastic=True` supports at most one `ps` task, because several could start with "
-            f"different sets of workers. Received: {len(role.aggregators)} `ps` tasks. Use one "
-            "`ps` task or none."
-        )
-    if role.num_workers == 1:
-        return 0
-    found = 2 ** (2 * role.num_workers - 1).bit_length() if given is None else given
-    if not role.num_workers <= found <= _MOST_PIECES:
-        raise ValueError(
-            f"`pieces` must be from the number of workers, {role.num_workers}, to {_MOST_PIECES}. "
+            f"`pieces` must be from the number of workers, {num_workers}, to {_MOST_PIECES}. "
             f"Received: pieces={found}. Omit it to use the default."
         )
     return found
-
-
-def check_devices(devices: Collection[str], allows_several: Capability) -> None:
-    """Raises a `ValueError` if a worker has several devices, and an option does not allow that."""
-    if len(devices) > 1 and not allows_several:
-        raise ValueError(
-            f"This job requires one device per worker, because {allows_several.why_not}. Received: "
-            f"{len(devices)} devices. {allows_several.remedy}, or start one worker per device."
-        )
 
 
 def timeline(path: str | None, role: ClusterRole) -> Timeline | None:
@@ -209,16 +132,6 @@ def check_planner(cutoff: CutoffPolicy, role: ClusterRole) -> None:
 def _serves_first(role: ClusterRole) -> bool:
     """Returns whether this process or its child hosts the coordinator shard (shard 0)."""
     return role.task_index == 0 and (role.is_aggregator or not role.aggregators)
-
-
-def check_order(deterministic: bool, cutoff: CutoffPolicy) -> None:
-    """Raises a `ValueError` if `deterministic` is set but rounds may omit slow workers."""
-    if deterministic and not waits_for_all(cutoff):
-        raise ValueError(
-            "`deterministic` needs the contributions of all workers, because timing would "
-            f"otherwise decide which ones are dropped. Received: deterministic=True, {cutoff}. "
-            "Use backup_workers=0 without `cutoff`, or remove `deterministic`."
-        )
 
 
 def is_count(value: Any) -> bool:

@@ -7,7 +7,8 @@ from keras import layers, ops
 
 import tf_syncdist
 from tf_syncdist.loss_weighting import planning
-from tf_syncdist.step.step_capabilities import StepOptions, capabilities_of
+from tf_syncdist.option_table import Trait
+from tf_syncdist.step.step_capabilities import capabilities_of
 
 IDS, LABELS = tf.TensorSpec((6, 5), tf.int32), tf.TensorSpec((6, 5, 1))
 WEIGHTS = tf.TensorSpec((6, 5))
@@ -24,7 +25,7 @@ def strategy():
 def analyze(strategy, monkeypatch):
     """Returns a function that plans a step under a cutoff, and also returns the warnings."""
     tracer = strategy.extended.tracer
-    monkeypatch.setattr(tracer, "capabilities", capabilities_of(StepOptions(has_cutoff=True)))
+    monkeypatch.setattr(tracer, "capabilities", capabilities_of(frozenset({Trait.CUTOFF})))
     monkeypatch.setattr(planning._Planner, "_may_all_reduce", False)
 
     def plan(build=keras.Model, loss="mse", batch=(IDS, LABELS), head=None, **options):

@@ -83,7 +83,7 @@ def test_an_invalid_rank_is_rejected(rank):
 
 @pytest.mark.parametrize("option", [{"elastic": True}, {"partial": True}, {"propagation": "auto"}])
 def test_unsupported_options_are_rejected_even_without_a_cluster(option):
-    with pytest.raises(ValueError, match=f"cannot use low-rank .* Remove `{next(iter(option))}"):
+    with pytest.raises(ValueError, match=f"compression='low_rank', {next(iter(option))}="):
         tf_syncdist.SyncReplicasStrategy(compression="low_rank", **option)
 
 

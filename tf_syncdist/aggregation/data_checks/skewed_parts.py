@@ -7,7 +7,8 @@ about the layer, and what training changes on both workers cancels out.
 
 import numpy as np
 
-from tf_syncdist.observability.option_advice import Problem, Traits, advise
+from tf_syncdist.observability.option_advice import Problem, advise
+from tf_syncdist.option_table import Traits
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 MIN_STEPS = 4

@@ -17,7 +17,7 @@ from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.control.shard_config import ShardConfig
 from tf_syncdist.mixing import center_policies
 from tf_syncdist.observability.lines import unfailing
-from tf_syncdist.observability.option_advice import traits_of_handshake
+from tf_syncdist.option_table import Trait, check, traits_named
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages
 
@@ -68,11 +68,8 @@ class Shard:
             self.waits_for_all = cutoff.waits_for_all(self.policy)
             self.center_policy = center_policies.deserialize(hello.center) if hello.center else None
             if hello.deterministic and not self.waits_for_all:
-                raise ValueError(
-                    "`deterministic=True` requires a cutoff policy that waits for all workers, "
-                    "because gradients are summed in worker order. Received: "
-                    f"cutoff={hello.cutoff}. Use FullSync(), or remove `deterministic`."
-                )
+                received = f"cutoff={hello.cutoff}"
+                check({Trait.DETERMINISTIC: "deterministic=True", Trait.CUTOFF: received})
             self.quorum = Quorum(
                 hello.num_workers,
                 # In an even split, this shard may have failed over to the other half, so the
@@ -96,7 +93,7 @@ class Shard:
             )
         except ValueError as e:
             raise invalid(str(e)) from e
-        self.traits = traits_of_handshake(hello.strategy, self.waits_for_all, hello.deterministic)
+        self.traits = traits_named(hello.traits)
         self.tallies = Tallies(self.rounds, self.waits_for_all)
         if config.is_coordinator:
             self.quorum.annotate = self.tallies.add_to

@@ -19,7 +19,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.step.step_capabilities import StepOptions, capabilities_of
+from tf_syncdist.option_table import Trait
+from tf_syncdist.step.step_capabilities import capabilities_of
 from tf_syncdist.step.step_tracing import StepTracer, TracerHost
 from tf_syncdist.step.traced_step import TracedStep, Updates
 from tf_syncdist.step.update import UpdateSequence
@@ -265,7 +266,7 @@ class LearnerTracer(StepTracer):
     def __init__(
         self, host: TracerHost, learners: Learners, mixer: Mixer, compression: tf.DType | None
     ) -> None:
-        super().__init__(host, capabilities_of(StepOptions(has_learners=True)), compression)
+        super().__init__(host, capabilities_of(frozenset({Trait.OTHER_STRATEGY})), compression)
         self._mixer = mixer
         self.learners = learners
         self.tried: dict[Any, LearnerStep] | None = None

@@ -2,8 +2,9 @@
 
 from tf_syncdist.data.training_input import ReplicaInput, find_repeated_work
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.observability.option_advice import Problem, Traits, advise
+from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.observability.reports import notable_input_share
+from tf_syncdist.option_table import Traits
 from tf_syncdist.worker.worker import Worker
 
 # Within an epoch, the steps must have taken this long, so that a slow start proves nothing.

@@ -4,7 +4,8 @@ from collections.abc import Callable, Sequence
 
 from tf_syncdist.data.input_plan import ChangeLimit
 from tf_syncdist.data.order.input_order import pinned_indices
-from tf_syncdist.observability.option_advice import Problem, Trait, Traits, advise
+from tf_syncdist.observability.option_advice import Problem, advise
+from tf_syncdist.option_table import Trait, Traits
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.strategies.replica_input.share_choice import holders
 from tf_syncdist.transport.collectives.description import Collective

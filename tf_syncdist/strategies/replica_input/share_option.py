@@ -52,18 +52,6 @@ class ShareOption:
     def __bool__(self) -> bool:
         return self.is_auto or bool(self.shares)
 
-    def check_options(self, is_allowed: Capability, deterministic: bool) -> None:
-        if self and not is_allowed:
-            raise ValueError(
-                f"This job cannot use `worker_shares`, because {is_allowed.why_not}. Received: "
-                f"worker_shares={self.given!r}. {is_allowed.remedy}, or remove `worker_shares`."
-            )
-        if self.is_auto and deterministic:
-            raise ValueError(
-                "`deterministic=True` needs fixed shares, because they affect the rounding. "
-                'Received: worker_shares="auto". Pass the list that such a job logs instead.'
-            )
-
     def in_cluster(self, num_workers: int) -> "ShareOption":
         if num_workers == 1:
             # Users try a script in one process before they give it a cluster.

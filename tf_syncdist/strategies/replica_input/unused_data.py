@@ -1,6 +1,7 @@
 """Warns if a straggler's examples are left out, and no other worker will get them."""
 
-from tf_syncdist.observability.option_advice import Problem, Trait, Traits, advise
+from tf_syncdist.observability.option_advice import Problem, advise
+from tf_syncdist.option_table import Trait, Traits
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.worker.worker import Worker
 

@@ -52,6 +52,7 @@ class SessionConfig(NamedTuple):
     center: str = ""
     serves: str = ""
     strategy: str = ""
+    traits: tuple[str, ...] = ()
     elastic: bool = False
     cluster: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
     standbys: tuple[Standby, ...] = ()
