@@ -242,8 +242,9 @@ def check(received: Mapping[Trait, str], are_in_effect: bool = True) -> None:
     for subject in received:
         for other, rule in TABLE.get(subject, {}).items():
             if other in received and rule.effect in refusals:
+                name = subject.value[0].upper() + subject.value[1:]
                 raise ValueError(
-                    f"{subject.value} cannot be combined with {other.value}, because {rule.why}. "
+                    f"{name} cannot be combined with {other.value}, because {rule.why}. "
                     f"Received: {received[subject]}, {received[other]}. {rule.fix}."
                 )
 
