@@ -158,7 +158,7 @@ def lines(paths: list[Path]) -> int:
 def test_the_list_of_files_without_checked_types_only_shrinks() -> None:
     settings = (ROOT / "pyproject.toml").read_text()
     exempt = re.findall(r'^    "(tf_syncdist[\w.]+)",$', settings, re.MULTILINE)
-    assert len(exempt) <= 21
+    assert len(exempt) <= 19
     unchecked = [ROOT / f"{name.replace('.', '/')}.py" for name in exempt]
     assert lines(unchecked) <= 0.25 * lines(WRITTEN)
 
@@ -178,6 +178,21 @@ def test_only_the_strategies_use_their_private_attributes() -> None:
         if room(path) != "strategies"
         for line in path.read_text().splitlines()
         if private.search(line)
+    ]
+    assert not found
+
+
+def test_only_the_transport_assigns_to_the_session() -> None:
+    """A step's data belongs in its report. Others only set callbacks and the batch's division."""
+    found = [
+        f"{path.relative_to(PACKAGE)}: {ast.unparse(node)}"
+        for path in WRITTEN
+        if room(path) != "transport"
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Attribute)
+        and isinstance(node.ctx, ast.Store)
+        and re.search(r"(\b|_)session\b", ast.unparse(node.value))
+        and not re.fullmatch(r"on_\w+|source|worker_shares", node.attr)
     ]
     assert not found
 
@@ -206,6 +221,5 @@ def test_the_control_plane_has_no_io_clock_lock_or_randomness() -> None:
         r"^\s*(import|from) (grpc|threading|time|socket|queue|random|concurrent|numpy)\b",
         re.MULTILINE,
     )
-    assert [
-        p.name for p in (PACKAGE / "control").glob("*.py") if impure.search(p.read_text())
-    ] == []
+    pure = [*(PACKAGE / "control").glob("*.py"), PACKAGE / "step" / "runtime" / "step_machine.py"]
+    assert [p.name for p in pure if impure.search(p.read_text())] == []

@@ -186,4 +186,5 @@ def _do_steps(session: Session, plan: ExchangePlan, count: int) -> None:
         counts = session.receive(step, 0, plan, results)
         assert counts is not None
         used, total = counts
-        session.finish(step, 1, pb.CONTRIBUTED if used == total else pb.LATE)
+        outcome = pb.CONTRIBUTED if used == total else pb.LATE
+        session.finish(pb.StepFinished(step=step, all_reduces=1, outcome=outcome))

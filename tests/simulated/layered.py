@@ -70,7 +70,7 @@ class LayeredProgram(Program):
                 sent = 1
                 self.between_buckets()
             arrays = [array for bucket in buckets[sent:] for array in bucket]
-            if self.deferral and controller.is_layered:
+            if self.deferral and controller.step.is_layered:
                 controller.offer_last(layers, sent, [*_SETTINGS, *arrays])
             else:
                 results = controller.exchange_last(layers, sent, arrays)
@@ -79,15 +79,15 @@ class LayeredProgram(Program):
             self.weights = self.weights + self.result
         is_deferred = results is None and mode is not Mode.SKIP
         controller.finish(self, [np.array(controller.run)])
-        if not is_deferred or self.was_given_state and controller._pending is None:
+        if not is_deferred or self.was_given_state and controller.step.previous is None:
             self.on_update(self)
 
     def _apply_previous(self, layers):
-        controller, pending, tensors = self.controller, self.controller._pending, {}
+        controller, tensors = self.controller, {}
         for number in reversed(range(len(layers.buckets))):
             found = controller.pending_part(number)
             tensors |= zip(layers.buckets[number].tensors, found, strict=True)
-        if not pending.lost:
+        if not controller.step.previous.sums.is_lost:
             self.apply_pending([tensors[0], tensors[1]])
         controller.finish_pending()
 
@@ -102,7 +102,7 @@ class LayeredProgram(Program):
             result=self.result,
             was_given_state=self.was_given_state,
             contributors=functools.partial(Program.contributors, self),
-            controller=types.SimpleNamespace(run=self.controller._pending.run + 1, is_ahead=False),
+            controller=types.SimpleNamespace(run=self.controller.run, is_ahead=False),
         )
         self.was_given_state = False
         self.on_update(view)

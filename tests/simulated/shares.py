@@ -39,7 +39,7 @@ class _Reader:
         self.epoch = epoch
         session.begin_epoch(0, epoch, controller.run)
         controller.settle()
-        status = WorkerStatus(self._job.batch_seconds(self._worker), controller.is_in_last_sum)
+        status = WorkerStatus(self._job.batch_seconds(self._worker), controller.step.is_in_last_sum)
 
         def rule(statuses):
             self._job.on_statuses(self._worker, epoch)

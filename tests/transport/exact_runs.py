@@ -6,6 +6,7 @@ import numpy as np
 
 from tf_syncdist.aggregation.rounds.rounds import Outcome
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session
 
 
@@ -57,7 +58,8 @@ class ExactRuns:
                 session.send_late(run)
                 late = True
         used, count = session.receive(run, 0, way, arrays)
-        session.finish(run, 1, Outcome.LATE if late or used < count else Outcome.CONTRIBUTED)
+        outcome = Outcome.LATE if late or used < count else Outcome.CONTRIBUTED
+        session.finish(pb.StepFinished(step=run, all_reduces=1, outcome=outcome))
         for array in mine:
             array.fill(-1)
         return arrays

@@ -21,7 +21,7 @@ def all_reduce(session: Session, step: int, value: float) -> float:
     session.compute(step)
     session.send(step, 0, layout, [np.full(8, value, "f4")])
     session.receive(step, 0, layout, result)
-    session.finish(step, 1, pb.CONTRIBUTED)
+    session.finish(pb.StepFinished(step=step, all_reduces=1, outcome=pb.CONTRIBUTED))
     return float(result[0][0])
 
 

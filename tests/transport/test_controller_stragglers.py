@@ -8,7 +8,6 @@ import numpy as np
 
 from tf_syncdist.propagation.slices import TensorSpec, plan
 from tf_syncdist.step.runtime.controller import Mode
-from tf_syncdist.step.runtime.step_exchanges import RunExchanges
 
 Serve = Callable[..., object]
 
@@ -69,12 +68,14 @@ def test_a_worker_late_in_some_slices_counts_as_part_of_the_sum(serve: Serve) ->
     first_slice = whole._replace(buckets=(bucket._replace(slices=bucket.slices[:1]),))
     third.session.send(0, 0, first_slice, [np.ones((3, 5), "f4")])
     service.until(lambda: third.session.report().workers[2].delays)
-    exchanges = [RunExchanges(worker.session, "pass") for worker in others]
-    for exchange in exchanges:
-        exchange.gives = True
-        exchange.send(whole, whole, whole.buckets, [np.ones((3, 5), "f4")])
-    for exchange in exchanges:
-        exchange.receive(whole)
-    fractions = sorted(exchange.ended.used_fraction for exchange in exchanges)
+    for worker in others:
+        site = worker.site()
+        site.synchronized = True
+        worker.controller.begin(site)
+        worker.controller.offer(whole, 0, [np.ones((3, 5), "f4")])
+    for worker in others:
+        worker.controller.exchange_last(whole, 1, [])
+    steps = [worker.controller.step for worker in others]
+    fractions = sorted(step.used_fraction for step in steps)
     assert fractions == [2 / 3, 1]
-    assert all(exchange.is_in_last_sum for exchange in exchanges)
+    assert all(step.is_in_last_sum for step in steps)

@@ -46,7 +46,7 @@ def result(session: Session, run: int) -> list[float]:
     """Returns how many contributions a round had, four times."""
     found = np.empty(4, "f4")
     session.receive(run, 0, WAY, [found])
-    session.finish(run, 1, pb.CONTRIBUTED)
+    session.finish(pb.StepFinished(step=run, all_reduces=1, outcome=pb.CONTRIBUTED))
     return found.tolist()
 
 

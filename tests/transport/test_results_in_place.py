@@ -37,7 +37,7 @@ def do_run(session: Session, run: int) -> dict[int, np.ndarray]:
     arrays = [np.full(s.shape, -7, s.dtype) for s in SPECS]
     in_place: dict[int, np.ndarray] = {}
     session.receive(run, 0, WAY, arrays, in_place=in_place)
-    session.finish(run, 1, Outcome.CONTRIBUTED)
+    session.finish(pb.StepFinished(step=run, all_reduces=1, outcome=Outcome.CONTRIBUTED))
     for tensor, array in enumerate(arrays):
         assert (in_place.get(tensor, array) == 2 * (run + 1)).all()
     return in_place

@@ -220,7 +220,9 @@ class Arena:
                 session.send(run, 0, WAY, [np.full(4, (me + 1) * (run % 1000), "f4")])
                 assert session.receive(run, 0, WAY, [out]) == (1, 1)
                 assert out.tolist() == [3 * (run % 1000)] * 4
-                session.finish(run, 1, Outcome.CONTRIBUTED)
+                session.finish(
+                    pb.StepFinished(step=run, all_reduces=1, outcome=Outcome.CONTRIBUTED)
+                )
                 self.done[me] = run + 1
                 if self._stop.wait(0.002):
                     return

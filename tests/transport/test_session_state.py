@@ -26,7 +26,7 @@ def do_run(session: Session, run: int, outcome: Outcome = Outcome.CONTRIBUTED) -
     if outcome is Outcome.CONTRIBUTED:
         session.send(run, 0, WAY, [np.ones(2, "f4")])
     found = session.receive(run, 0, WAY, [np.empty(2, "f4")])
-    session.finish(run, 1, outcome)
+    session.finish(pb.StepFinished(step=run, all_reduces=1, outcome=outcome))
     return found is not None
 
 

@@ -184,7 +184,7 @@ def test_deterministic_sums_do_not_depend_on_the_order_of_arrival(
             session.send(run, 0, way, [mine[session.config.worker]])
             out = [np.zeros(500, "f4")]
             session.receive(run, 0, way, out)
-            session.finish(run, 1, Outcome.CONTRIBUTED)
+            session.finish(pb.StepFinished(step=run, all_reduces=1, outcome=Outcome.CONTRIBUTED))
             found.append(out[0].tobytes())
         return found
 

@@ -41,7 +41,7 @@ def do_round(session: Session, run: int) -> np.ndarray:
     result = np.empty(ELEMENTS, "f4")
     session.send(run, 0, WAY, [mine])
     assert session.receive(run, 0, WAY, [result]) is not None
-    session.finish(run, 1, pb.CONTRIBUTED)
+    session.finish(pb.StepFinished(step=run, all_reduces=1, outcome=pb.CONTRIBUTED))
     return result
 
 

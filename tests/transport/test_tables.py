@@ -9,6 +9,7 @@ from tf_syncdist.aggregation.rounds.rounds import Outcome
 from tf_syncdist.propagation import rows, slices
 from tf_syncdist.propagation.rows import Rows
 from tf_syncdist.propagation.slices import TensorSpec, plan
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.wire import messages
 
@@ -74,7 +75,7 @@ def test_everybody_gets_the_sum(
             session.send(run, 0, way, mine(session.config.worker, run, count))
             out = outputs()
             assert session.receive(run, 0, way, out) == (len(way.slices),) * 2
-            session.finish(run, 1, Outcome.CONTRIBUTED)
+            session.finish(pb.StepFinished(step=run, all_reduces=1, outcome=Outcome.CONTRIBUTED))
             results.append(received(out))
         return results
 
@@ -115,12 +116,12 @@ def test_the_history_counts_rows_instead_of_tables(serve):
     for step in range(8):
         fast.send(step, 0, way, mine(0, step, 10))
         fast.receive(step, 0, way, outputs())
-        fast.finish(step, 1, Outcome.CONTRIBUTED)
+        fast.finish(pb.StepFinished(step=step, all_reduces=1, outcome=Outcome.CONTRIBUTED))
     for step in range(8):
         out = outputs()
         assert slow.receive(step, 0, way, out) is not None
         np.testing.assert_array_equal(received(out)[1], whole(mine(0, step, 10))[1])
-        slow.finish(step, 1, Outcome.REPLAYED)
+        slow.finish(pb.StepFinished(step=step, all_reduces=1, outcome=Outcome.REPLAYED))
 
 
 def test_a_table_is_cut_only_where_a_message_could_not_hold_all_of_its_rows() -> None:

@@ -8,6 +8,7 @@ import pytest
 import tensorflow as tf
 
 import tf_syncdist
+from tf_syncdist.step.runtime.step_reports import StepReports
 from tf_syncdist.tf_internals.variables import learning_rates
 from tf_syncdist.worker.learning_rates import CommonRates
 
@@ -24,8 +25,8 @@ def test_a_worker_says_only_what_was_set_within_an_epoch(
     with strategy.scope():
         rate = tf.Variable(1.0)
     state = types.SimpleNamespace(is_due=lambda kind, fit, step: fit == 2 and step >= 6)
-    session = types.SimpleNamespace(rates=0, job_state=state)
-    controller, said = types.SimpleNamespace(run=0), []
+    session = types.SimpleNamespace(job_state=state)
+    controller, said = types.SimpleNamespace(run=0, reports=StepReports()), []
     agreed: list[tuple[int, bool]] = []
     rates = CommonRates(
         session, controller, lambda _, compares: agreed.append((controller.run, compares))
@@ -38,7 +39,7 @@ def test_a_worker_says_only_what_was_set_within_an_epoch(
             if fit == 1 and batch == 1:
                 rate.assign(0.25)
             rates.after_batch()
-            said.append(session.rates)
+            said.append(controller.reports.rates)
     assert said == [0, said[1], 0, said[1], 0, 0, 0, 0]
     assert said[1]
     # In each epoch once, all other variables are compared, too.

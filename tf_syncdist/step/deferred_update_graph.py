@@ -255,8 +255,8 @@ class DeferredUpdate:
         """Returns whether the step that has just begun is followed by its own update."""
         if mode in (Mode.SKIP, Mode.REPLAY):
             return mode is Mode.REPLAY
-        controller = self._controller
-        return not controller.is_layered and controller.large_buckets(self.plan.specs) is not None
+        is_layered = self._controller.step.is_layered
+        return not is_layered and self._controller.large_buckets(self.plan.specs) is not None
 
     def emit_after_step(self, follows_step: tf.Tensor) -> tf.Tensor:
         """Emits the step's own update, and returns a tensor that is available after it."""

@@ -12,6 +12,7 @@ import tensorflow as tf
 from tf_syncdist.cutoff.policies.compute_threshold import ComputeThreshold, is_begun
 from tf_syncdist.step.runtime.controller import Mode, RunController, remember_first_error
 from tf_syncdist.step.runtime.interfaces import StepRecord
+from tf_syncdist.step.runtime.step_machine import Signal
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.step.update import UpdateSequence
@@ -136,7 +137,7 @@ class PartialController(RunController):
         self._microbatches = self._by_optimizers[tuple(id(o) for o, _ in traced_step.updates)]
         if mode is Mode.SKIP:
             self._microbatches.forget()
-        if mode is not Mode.COMPUTE or not self._exchanges.gives:
+        if mode is not Mode.COMPUTE or not self.step.contributes:
             return mode
         is_worth = self._microbatches.begin(self._clock())
         if not is_worth and traced_step.unlike_replay:
@@ -147,10 +148,7 @@ class PartialController(RunController):
         self._is_computing = (
             is_worth or bool(traced_step.unlike_replay) or traced_step.outputs is None
         )
-        if not self._is_computing:
-            # The worker still contributes the gradients that it has accumulated.
-            self._mode = Mode.REPLAY
-        return self._mode
+        return mode if self._is_computing else self._handle(Signal.OMIT).mode
 
     def give_record(self, microbatches: int) -> list[np.ndarray]:
         with remember_first_error(self):

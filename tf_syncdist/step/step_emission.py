@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.step.runtime.controller import Mode
+from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.tf_internals import adapter, guarded_calls, op_types, subgraphs
@@ -92,7 +92,7 @@ def _emit_decision(tracer: StepTracer, site: TracedStep, inputs: Any) -> _Decisi
             replays=mode is Mode.REPLAY,
             updates_before=mode is Mode.CONTINUE,
             updates_after=site.deferral is not None and site.deferral.follows_step(mode),
-            schedule=np.int32(controller.is_layered),
+            schedule=np.int32(controller.step.is_layered),
         )
         return list(map(np.array, decision))
 

@@ -167,7 +167,7 @@ def _trace(runs: StepTracer, site: TracedStep, trace: Callable[[], Any]) -> Any:
     if why_not := site.deferral.why_not:
         site.deferral = None
         if site.exchanges:
-            runs.controller.explain_no_overlap(why_not)
+            runs.controller.why_not_deferred = why_not
     return traced if is_complete else trace()
 
 

@@ -390,7 +390,7 @@ class StepTracer:
                 self.forbid_deferral(variable, "a tf.function outside of strategy.run")
         elif self.controller.is_running:
             self.forbid_deferral(variable, "Python code that runs during a step")
-        elif self.controller.is_pending(id(variable)):
+        elif self.controller.step.defers(id(variable)):
             self.controller.settle()
 
     def forbid_deferral(self, variable: tf.Variable, user: str) -> None:

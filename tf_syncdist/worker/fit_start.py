@@ -28,7 +28,6 @@ def agree(worker: Worker, terms: Sequence[Term], difference: str) -> list[Any]:
         ModelMismatchError: On all workers, if any worker has a `difference`.
     """
     controller, collectives = worker.controller, worker.session.collectives
-    controller.settle()
     # Weights that worker 0 has loaded since the last step apply to all workers.
     controller.state.freeze(False)
     place, weights = (controller.run, worker.fit), worker.epochs.fingerprints()

@@ -46,7 +46,7 @@ class CommonRates:
         self._rates = rates
         self._assigned = self._count()
         self._has_met = False
-        self._session.rates = 0
+        self._controller.reports.rates = 0
 
     def after_batch(self) -> None:
         """Hashes changed learning rates to detect divergence; once diverged, copies them.
@@ -58,7 +58,8 @@ class CommonRates:
             self._has_met = True
         elif self._count() > self._assigned:
             self._assigned = self._count()
-            self._session.rates = stable_hash([fingerprint(rate) for rate in self._rates])
+            hashes = [fingerprint(rate) for rate in self._rates]
+            self._controller.reports.rates = stable_hash(hashes)
 
     def at_epoch_end(self) -> list[float]:
         """Returns the rates; none if this worker holds the training state of a later step."""
@@ -90,8 +91,6 @@ def copy_rates(
 
     With `compares`, it also resyncs this worker if its weights have diverged.
     """
-    if compares:
-        controller.settle()
     weights = epochs.fingerprints(excluded=rates) if compares else epochs.no_fingerprints()
     own = read(rates)
     terms = [(Combination.ONE, own), *weights.terms]

@@ -8,7 +8,7 @@ import task
 import tensorflow as tf
 
 import tf_syncdist
-from tf_syncdist.step.runtime.step_exchanges import RunExchanges
+from tf_syncdist.step.runtime.step_exchanges import StepExchanges
 
 BATCH_SIZE = 24
 STEPS = 8
@@ -50,15 +50,15 @@ def train(model: keras.Model) -> dict[str, object]:
 
 def most_sent(model: keras.Model) -> int:
     """Trains a few steps, and returns how many bytes this worker gives in one of them at most."""
-    sent, send = {0: 0}, RunExchanges.send
+    sent, send = {0: 0}, StepExchanges.send
 
-    def counting(self: RunExchanges, used: object, way: object, buckets: object, arrays: list):
-        sent[self.run] = sent.get(self.run, 0) + sum(a.nbytes for a in arrays)
-        return send(self, used, way, buckets, arrays)
+    def counting(self: StepExchanges, step, used, way, buckets, arrays: list):
+        sent[step.number] = sent.get(step.number, 0) + sum(a.nbytes for a in arrays)
+        return send(self, step, used, way, buckets, arrays)
 
-    RunExchanges.send = counting
+    StepExchanges.send = counting
     model.fit(words[: 4 * BATCH_SIZE], targets[: 4 * BATCH_SIZE], batch_size=BATCH_SIZE, verbose=0)
-    RunExchanges.send = send
+    StepExchanges.send = send
     return max(sent.values())
 
 

@@ -90,9 +90,9 @@ def fit(model, data=None, after_step=lambda: 0.0):
     seen, layered, deferred, unlike_replay = [], [], [], []
 
     def look(*_, **__):
-        layered.append(controller.is_layered)
-        deferred.append(controller._pending is not None)
-        unlike_replay.append(controller._exchanges.site.unlike_replay)
+        layered.append(controller.step.is_layered)
+        deferred.append(controller.step.previous is not None)
+        unlike_replay.append(controller.step.site.unlike_replay)
         seen.append(float(after_step()))
 
     data = tf.data.Dataset.from_tensor_slices((x, y)).batch(BATCH_SIZE) if data is None else data

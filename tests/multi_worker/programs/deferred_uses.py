@@ -51,7 +51,7 @@ def make() -> Any:
 
 def look(value: Any) -> None:
     """Notes values that are to be equal, given by a function that looks at them."""
-    waits = controller._pending is not None
+    waits = controller.step.previous is not None
     found = np.unique(np.asarray(value()))
     assert found.size == 1, found
     seen.append((float(found[0]), waits))
@@ -181,7 +181,7 @@ def unknown_length() -> None:
     data = tf.data.Dataset.from_tensor_slices((x, y)).filter(lambda *_: True).batch(BATCH_SIZE)
     model = make()
     waits = []
-    note = AfterBatch(lambda *_: waits.append(controller._pending is not None))
+    note = AfterBatch(lambda *_: waits.append(controller.step.previous is not None))
     model.fit(data, epochs=2, verbose=0, callbacks=[note])
     results["unknown_waits"] = waits
     look(lambda: model.get_weights()[0] / 2)

@@ -40,7 +40,7 @@ waiting: list[bool] = []
 
 
 def note() -> None:
-    waiting.append(controller._pending is not None)
+    waiting.append(controller.step.previous is not None)
 
 
 class Note(keras.callbacks.Callback):

@@ -15,6 +15,7 @@ from tf_syncdist import cutoff
 from tf_syncdist.aggregation.rounds.rounds import Outcome
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.propagation.slices import TensorSpec, plan
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session, SessionConfig
 
 ELEMENTS = 2 * 2**20
@@ -74,7 +75,7 @@ def main(address: str, worker: str, workers: str) -> None:
             session.send(run, 0, way, [mine])
             session.receive(run, 0, way, [out])
             check(out, run, session, 2**18)
-            session.finish(run, 1, Outcome.CONTRIBUTED)
+            session.finish(pb.StepFinished(step=run, all_reduces=1, outcome=Outcome.CONTRIBUTED))
             print(f"round {run}", flush=True)
             run += 1
     except SyncDistError as e:

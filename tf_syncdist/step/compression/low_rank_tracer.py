@@ -89,7 +89,7 @@ class LowRankTracer(StepTracer):
 
     def _emit_was_used(self, site: TracedStep) -> tf.Tensor:
         controller, like = self._active_controller, tf.TensorSpec((), tf.bool)
-        return self._emit(site, lambda _: [np.array(controller.is_in_last_sum)], [], [like])[0]
+        return self._emit(site, lambda _: [np.array(controller.step.is_in_last_sum)], [], [like])[0]
 
 
 def _are_gradients_of(values: Sequence[Any], variables: Sequence[tf.Variable]) -> bool:

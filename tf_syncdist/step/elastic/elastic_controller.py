@@ -187,7 +187,7 @@ class ElasticController(RunController):
         if mode is not Mode.SKIP:
             self._pieces.begin(self.run)
         self._total = []
-        self._session.pieces, self.share = 0, 0.0
+        self.reports.pieces, self.share = 0, 0.0
         # A lagging worker needs no replay branch: it is assigned no pieces, and its all-reduces
         # return the stored sums.
         return Mode.COMPUTE if mode is Mode.REPLAY else mode
@@ -223,12 +223,12 @@ class ElasticController(RunController):
         with remember_first_error(self):
             self._since = self._clock() if is_timed else None
             self._pieces.filled, self._is_new = filled, False
-            is_open = self._exchanges.gives and self._session.exchanges_of(self.run) is None
+            is_open = self.step.contributes and self._session.exchanges_of(self.run) is None
             self._computes = self._pieces.mine if is_open else ()
             own = [piece for piece in self._computes if piece < filled]
             ranges = merged(own, -(-filled // self._passes))
             if is_timed:
-                self._session.pieces += len(ranges)
+                self.reports.pieces += len(ranges)
                 self.share += len(own) / filled
             return np.array(ranges, np.int32).reshape(-1, 2)
 
@@ -243,11 +243,8 @@ class ElasticController(RunController):
             seconds = 0.0 if self._since is None else max(self._clock() - self._since, 1e-6)
             waited = self.input.times.last_seconds if self.run <= self._prepared_until else 0.0
             record = self._pieces.encode_progress(self._computes, seconds, waited)
-            specs, parts = stage_sums.by_tensor([*sums, record], tables)
-            plan = self.plan(specs)
-            sent = [part for bucket in plan.buckets for t in bucket.tensors for part in parts[t]]
-            self._add(self.exchange_last(plan, 0, sent), tables)
-            return bool(self._pieces.missing) and not self._exchanges.lost
+            self._add(self.exchange([*sums, record], stage_sums.table_specs(sums, tables)), tables)
+            return bool(self._pieces.missing) and not self.step.sums.is_lost
 
     def take_total(self) -> list[np.ndarray]:
         """Returns the sums over all pieces of the batch, and resets them for the next stage."""
@@ -260,7 +257,7 @@ class ElasticController(RunController):
         *sums, record = results
         factor = self._pieces.apply_progress(record, self._session.exchanges.is_even)
         wide = [np.asarray(s, np.float32 if s.dtype.itemsize == 2 else s.dtype) for s in sums]
-        if self._exchanges.lost:
+        if self.step.sums.is_lost:
             # The values do not matter: this worker will restore its training state from a peer.
             self._total = wide
         elif factor:

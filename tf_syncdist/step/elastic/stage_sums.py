@@ -16,20 +16,13 @@ Tables = Mapping[int, int]
 NO_TABLES: Tables = types.MappingProxyType({})
 
 
-def by_tensor(
-    sums: Sequence[np.ndarray], tables: Tables
-) -> tuple[list[TensorSpec], list[list[np.ndarray]]]:
-    """Groups a flat list of sums by tensor: its spec, and one array (two if sparse)."""
-    specs, parts = [], []
-    for place, array in enumerate(sums):
-        if place - 1 in tables:
-            shape = (tables[place - 1], *array.shape[1:])
-            specs.append(TensorSpec(array.dtype.name, shape, by_rows=True))
-            parts.append([sums[place - 1], array])
-        elif place not in tables:
-            specs.append(TensorSpec(array.dtype.name, array.shape))
-            parts.append([array])
-    return specs, parts
+def table_specs(sums: Sequence[np.ndarray], tables: Tables) -> dict[int, TensorSpec]:
+    """Returns the specs of the sparse sums, by their positions among the tensors."""
+    specs: dict[int, TensorSpec] = {}
+    for place in sorted(tables):
+        dtype, shape = sums[place + 1].dtype.name, (tables[place], *sums[place + 1].shape[1:])
+        specs[place - len(specs)] = TensorSpec(dtype, shape, by_rows=True)
+    return specs
 
 
 def scaled(sums: Sequence[np.ndarray], factor: float, tables: Tables) -> list[np.ndarray]:

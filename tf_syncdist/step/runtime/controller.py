@@ -1,7 +1,5 @@
-"""The training runs of one worker as they are executed, and what became of each."""
+"""Drives the state machine in `step_machine.py`: turns calls into events, and executes actions."""
 
-import copy
-import enum
 import threading
 import time
 import weakref
@@ -14,6 +12,7 @@ from tf_syncdist.errors import WaitTimeoutError
 from tf_syncdist.observability.reports import LocalReport
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.step.runtime import step_machine as machine
 from tf_syncdist.step.runtime.common_notices import CommonNotices
 from tf_syncdist.step.runtime.hidden_waits import HiddenWaits
 from tf_syncdist.step.runtime.hook_position import Hook as Hook
@@ -23,22 +22,10 @@ from tf_syncdist.step.runtime.interfaces import StepRecord, VariableStore
 from tf_syncdist.step.runtime.outside_reads import OutsideReads
 from tf_syncdist.step.runtime.speed_meter import SpeedMeter
 from tf_syncdist.step.runtime.state_sync import StateSync
-from tf_syncdist.step.runtime.step_exchanges import RunExchanges, RunTimeline, zeros
-from tf_syncdist.step.runtime.step_outcomes import StepEnd, StepOutcomes
+from tf_syncdist.step.runtime.step_exchanges import StepExchanges, StepTimeline, as_arrays, zeros
+from tf_syncdist.step.runtime.step_machine import Action, Mode, Phase, Round, Signal, Step
+from tf_syncdist.step.runtime.step_reports import StepReports
 from tf_syncdist.transport.session.session import Session
-
-
-class Mode(enum.IntEnum):
-    """What a run does; the graph branches on it.
-
-    Where updates are made in the next run, that run continues the one before: it applies that one's
-    result and computes.
-    """
-
-    COMPUTE = 0
-    REPLAY = 1
-    SKIP = 2
-    CONTINUE = 3
 
 
 class remember_first_error:
@@ -57,19 +44,17 @@ class remember_first_error:
 
 
 class RunController:
-    """Takes a worker through its runs. TensorFlow's graph calls it; it knows no TensorFlow.
+    """Takes a worker through its steps. TensorFlow's graph calls it; it imports no TensorFlow.
 
-    `cut` cuts the tensors of an exchange, given when the forward pass uses each first if that is
-    known.
+    The graph, the input and readers of variables call it on different threads. Any of them may
+    read `step` without the lock. Actions run without it too, except within `settle`.
 
     Attributes:
-        offers_early: Whether parts of an exchange may be offered before all of it is there.
+        step: The state machine's current value.
+        offers_early: Whether buckets may be offered before all gradients have been computed.
         has_schedules: Whether the job chooses between large buckets and the layered schedule.
-        is_layered: Whether the current step uses the latter; always true without that choice.
-        share: How much of its last run's batch this worker has computed.
-        state: Restores and serves the training state.
-        notices: Logs messages once; `say_once` is its method.
-        speed: Measures this worker's speed.
+        share: The fraction of the last step's batch that this worker has computed.
+        why_not_deferred: Why the last update could not be deferred, if there was a reason.
         after_round: Called with the outcome of each step that had an all-reduce.
     """
 
@@ -85,47 +70,35 @@ class RunController:
         overlaps: bool = True,
         has_schedules: bool = False,
     ) -> None:
-        self.run, self.share = 0, 0.0
+        self.step = Step()
         self.error: BaseException | None = None
-        self.is_running = False
-        self._session = session
+        self.share, self.why_not_deferred = 0.0, ""
+        self.offers_early, self.has_schedules = overlaps and nonfinite == "pass", has_schedules
+        self.after_round: Callable[[int], None] = lambda outcome: None
         self.state = StateSync(session, store, self, on_notice)
         self.notices = CommonNotices(session, on_notice)
         self.say_once = self.notices.say_once
-        self._exchanges = RunExchanges(session, nonfinite)
-        self.input = InputPasses(session)
-        self.speed = SpeedMeter()
-        self._outcomes = StepOutcomes()
-        self.after_round: Callable[[int], None] = lambda outcome: None
-        self._executed: weakref.WeakSet[StepRecord] = weakref.WeakSet()
-        self.has_schedules, self.is_layered = has_schedules, True
+        self.reports, self.speed = StepReports(), SpeedMeter()
+        self.input = InputPasses(session, self.reports)
+        self._session, self._store, self._cut = session, store, cut
+        self._on_begin, self._on_notice, self._clock = on_begin, on_notice, clock
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
+        self._exchanges = StepExchanges(session, nonfinite, self.reports, self._handle)
+        self._timeline = StepTimeline(session.config.timeline)
         self._outside_reads, self._hidden_waits = OutsideReads(), HiddenWaits()
-        self.why_not_deferred = ""
-        # The functions of which it was said that they are executed whole.
+        self._executed: weakref.WeakSet[StepRecord] = weakref.WeakSet()
         self._explained: weakref.WeakSet[StepRecord] = weakref.WeakSet()
-        self.offers_early = overlaps and not self._exchanges.looks
-        self._cut = cut
-        self._on_begin = on_begin
-        self._on_notice = on_notice
-        self._clock = clock
-        session.on_state_request = self.answer_state_requests
         self._plans: dict[tuple, ExchangePlan] = {}
         self._large_buckets: dict[tuple, ExchangePlan | None] = {}
-        self._mode = Mode.COMPUTE
-        self._timeline = RunTimeline(session.config.timeline)
-        self._begun_at = self._applied_at = self._sent_at = 0.0
-        # The run whose update waits for the next one.
-        self._pending: RunExchanges | None = None
-        # Whoever reads a variable, and makes the pending update first, may be on any thread.
-        self._lock = threading.Condition()
-        self._settles = False
-        self._is_past_end = self._is_idle = False
+        self._begun_at = self._applied_at = self._first_end = self._last_end = 0.0
         self._computed = 0
-        self._first_end = self._last_end = 0.0
+        session.on_state_request = self.answer_state_requests
 
     def plan(
         self, specs: Sequence[TensorSpec], priorities: Sequence[int] | None = None
     ) -> ExchangePlan:
+        """Returns an all-reduce's buckets; `priorities` is the forward pass's order of use."""
         key = (tuple(specs), None if priorities is None else tuple(priorities))
         if key not in self._plans:
             self._plans[key] = self._cut(*key)
@@ -144,10 +117,7 @@ class RunController:
     # Called by the graph, in this order.
 
     def begin(self, site: StepRecord, *shares: float) -> Mode:
-        """Decides what a run does.
-
-        `shares` say how much of the batch each device has, if that is not the same for all.
-        """
+        """Starts a step. `shares` are the devices' fractions of the batch, if they are unequal."""
         self.input.times.begin_run()
         with remember_first_error(self):
             self._on_begin()
@@ -155,46 +125,29 @@ class RunController:
             self._session.begin_run()
             if site not in self._executed:
                 self._executed.add(site)
-                self._session.is_first_step = True
-            self._exchanges.begin(self.run, site)
-            self.answer_state_requests()
-            # Another thread may apply the update at any time.
-            if (pending := self._pending) is not None and pending.site is not site:
-                self.settle()
-            self._is_past_end = self.input.is_past(self.run)
-            if not self._is_past_end:
-                self.input.leave_ended(self.run)
-            mode = self._decide(site)
-            # A worker without examples has nothing to compute, and gives zeros in a replay.
-            has_nothing = not sum(shares or [1]) and site.may_give_zeros
-            # Only a computed step applies the deferred update itself.
-            if (mode is not Mode.COMPUTE or has_nothing) and self._pending is not None:
-                self.settle()
-                mode = self._decide(site)
-            self.is_layered = not self.has_schedules or self._session.job_state.is_layered(self.run)
-            self._begun_at = self._clock()
-            self._exchanges.gives = mode is Mode.COMPUTE
-            self.share = float(sum(shares or [1])) if mode is Mode.COMPUTE else 0.0
-            self._is_idle = mode is Mode.COMPUTE and has_nothing
-            if self._is_idle:
-                mode = Mode.REPLAY
-            elif mode is Mode.COMPUTE:
-                self._session.compute(self.run)
-            elif mode is Mode.REPLAY and site.unlike_replay:
-                self._explain(site)
-                mode = Mode.COMPUTE
-            self._mode = mode
-            # Another thread may be looking at a variable just now.
-            with self._lock:
-                self.is_running = True
-                continues = mode is Mode.COMPUTE and self._pending is not None
-            return Mode.CONTINUE if continues else mode
+                self.reports.is_first = True
+            self._exchanges.reset()
+            step = self._handle(machine.Begin(site))
+            is_past_input = self.input.is_past(step.number)
+            if not is_past_input:
+                self.input.leave_ended(step.number)
+            share = float(sum(shares or [1]))
+            while step.phase is Phase.PREPARING:
+                checked = machine.Checked(
+                    self._check_round(site, is_past_input),
+                    not self.has_schedules or self._session.job_state.is_layered(step.number),
+                    is_empty=not share and site.may_give_zeros,
+                    has_outputs=site.outputs is not None,
+                    can_replay=not site.unlike_replay,
+                )
+                step = self._handle(checked)
+            self._begun_at, self.share = self._clock(), share if step.contributes else 0.0
+            return step.mode
 
     def set_weight(self, weight: float) -> None:
-        """Declares by what this worker has multiplied its values for the next all-reduce.
+        """Declares the factor of this worker's values in the next all-reduce, before it offers any.
 
-        Each slice of the result is then a mean by the weights of its contributors, times N. The
-        graph must call this before it offers any of those values.
+        Each slice of the result is then a mean by the weights of its contributors, times N.
         """
         self._exchanges.weight = weight
 
@@ -218,169 +171,121 @@ class RunController:
         return self.exchange_last(plan, 0, ordered)
 
     def offer(self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
-        """Gives this worker's values for one bucket of the next exchange, as soon as it has them.
-
-        A tensor that travels by rows is two arrays: the numbers of the rows, and the rows.
-        """
+        """Sends one bucket of the next all-reduce, as soon as it has been computed."""
         with remember_first_error(self):
-            self._exchanges.send(self._used(plan), plan, plan.buckets[number : number + 1], arrays)
+            buckets = plan.buckets[number : number + 1]
+            self._exchanges.send(self.step, self._used(plan), plan, buckets, arrays)
 
     def exchange_last(
         self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]
     ) -> list[np.ndarray]:
-        """Gives the values from this bucket on, and returns the result of the exchange."""
+        """Sends the buckets from `number` on, and returns the sums of all buckets."""
         with remember_first_error(self):
-            used = self._used(plan)
-            self._exchanges.send(used, plan, plan.buckets[number:], arrays)
-            self._timeline.computed(self.run, self._begun_at)
-            found = self._exchanges.receive(used)
+            sums = self._exchanges.receive(self.step, self._send_rest(plan, number, arrays))
             self._timeline.applies(self.run)
-            return found
+            return sums
 
     def offer_last(self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
-        """Gives the values from this bucket on; the result is applied in the next run.
+        """Like `exchange_last`, but defers the update. `arrays` starts with its two settings."""
+        with remember_first_error(self):
+            used = self._send_rest(plan, number, arrays[2:])
+            # TensorFlow may reuse the memory of the settings.
+            self._exchanges.defer(self.step, used, [np.array(s) for s in arrays[:2]])
+            since = max(self._begun_at, self._applied_at)
+            self._hidden_waits.add_step(self._clock() - since, since == self._begun_at)
 
-        Before the values are a learning rate and a step, which the update needs besides.
-        """
-        settings, arrays = arrays[:2], arrays[2:]
+    def keep_unless_known(self, flags: Sequence[np.ndarray]) -> list[np.ndarray]:
+        """Withholds overflowed values if the sum of the workers' overflow flags omits this one."""
+        own, total = flags
+        with remember_first_error(self):
+            if np.any(own) and not np.any(total):
+                self._handle(Signal.WITHHOLD)
+            return [total]
+
+    def stored(self, plan: ExchangePlan) -> list[np.ndarray]:
+        """Returns the sums of the next all-reduce in a replay."""
         with remember_first_error(self):
             used = self._used(plan)
-            self._exchanges.send(used, plan, plan.buckets[number:], arrays)
-            # TensorFlow may use the memory of the settings again.
-            self._exchanges.leave(used, [np.array(s) for s in settings])
-            self._sent_at = self._clock()
-            since = max(self._begun_at, self._applied_at)
-            self._hidden_waits.add_step(self._sent_at - since, since == self._begun_at)
-            self._timeline.computed(self.run, self._begun_at)
+            if self.step.contributes:
+                self._exchanges.send(self.step, used, plan, plan.buckets, zeros(plan))
+            return self._exchanges.receive(self.step, used)
 
-    # Called by the graph of a run that continues the one before, in this order.
+    def finish(self, site: StepRecord, outputs: Sequence[np.ndarray] | None) -> None:
+        """Ends a step. Later replays of the site return its `outputs`."""
+        with remember_first_error(self):
+            self.input.times.end_run()
+            self._timeline.applied()
+            results = self._session.exchanges
+            has_diverged = results.differs and not self.is_ahead
+            step = self._handle(machine.Finish(results.is_void, has_diverged))
+            if step.phase is not Phase.ENDING:
+                return
+            if self.state.skips_step:
+                self._handle(Signal.SKIPPED)
+                return
+            computed = step.mode in (Mode.COMPUTE, Mode.CONTINUE)
+            if computed:
+                site.outputs = None if outputs is None else [np.array(o) for o in outputs]
+                self._computed += 1
+            if site.local_steps is not None:
+                is_in_time = step.used_fraction >= 0.5
+                site.local_steps.note(computed, step.sums.all_reduces > 0, is_in_time)
+            self._handle(Signal.COMPLETED)
+            self._last_end = self._clock()
+            self._first_end = self._first_end or self._last_end
+
+    # Called by the graph in `Mode.CONTINUE`, in this order and before it sends anything.
 
     def pending_settings(self) -> list[np.ndarray]:
         with remember_first_error(self):
-            return self._pending.settings
+            return self._pending()[1].settings
 
     def pending_part(self, number: int) -> list[np.ndarray]:
         with remember_first_error(self):
+            previous, update = self._pending()
             self._timeline.applied()
             started = self._clock()
-            found = self._pending.receive_part(number)
+            sums = self._exchanges.receive_part(previous, update.plan.buckets[number])
             if self.is_running:
                 self._hidden_waits.add_wait(self._clock() - started)
-            self._timeline.applies(self._pending.run, self._pending.plan.buckets[number])
-            return found
+            self._timeline.applies(previous.number, update.plan.buckets[number])
+            return sums
 
     def finish_pending(self) -> None:
         with remember_first_error(self):
             self._timeline.applied()
-            with self._lock:
-                pending, self._pending = self._pending, None
-                self._lock.notify_all()
-            self._applied_at, session = self._clock(), self._session
-            session.wait_seconds = max(0.0, session.wait_seconds - self._hidden_waits.take())
-            if pending.lost:
-                # What this run computes begins with nonsense, so it goes to nobody. Another state
-                # takes its place when all of it is done, and not while it still writes.
-                self._exchanges.lost, self._exchanges.gives = True, False
-            else:
-                self._report_step(pending.run, pending.ended)
+            self._applied_at, reports = self._clock(), self.reports
+            reports.wait_seconds = max(0.0, reports.wait_seconds - self._hidden_waits.take())
+            self._handle(Signal.APPLIED)
 
-    def keep_unless_known(self, flags: Sequence[np.ndarray]) -> list[np.ndarray]:
-        """Keeps back values that are not finite if the others go on as if all were.
+    # Called from outside of steps.
 
-        `flags` are this worker's and the sum of those that were in time.
-        """
-        own, total = flags
-        with remember_first_error(self):
-            if np.any(own) and not np.any(total):
-                self._exchanges.withhold()
-            return [total]
-
-    def stored(self, plan: ExchangePlan) -> list[np.ndarray]:
-        with remember_first_error(self):
-            used = self._used(plan)
-            if self._is_idle:
-                self._exchanges.send(used, plan, plan.buckets, zeros(plan))
-            return self._exchanges.receive(used)
-
-    def finish(self, site: StepRecord, outputs: Sequence[np.ndarray] | None) -> None:
-        """Ends a run. `outputs` are kept for later replays of the site."""
-        with remember_first_error(self):
-            self.is_running = False
-            self.input.times.end_run()
-            self._timeline.applied()
-            if self._is_past_end:
-                return
-            state = self.state
-            if self._exchanges.lost or self._session.exchanges.is_void:
-                state.catch_up()
-                while not state.skips_step:
-                    # Only the run before is in that state. This one is left to the others.
-                    self._session.send_late(self.run)
-                    self._session.wait_over(self.run)
-                    state.catch_up()
-            elif self._session.exchanges.differs and not self.is_ahead:
-                state.follow_majority()
-            if state.skips_step:
-                self.run += 1
-                return
-            computed = self._mode is Mode.COMPUTE
-            if computed:
-                site.outputs = None if outputs is None else [np.array(o) for o in outputs]
-                self._computed += 1
-            ended = self._exchanges.ended
-            if site.local_steps is not None:
-                site.local_steps.note(computed, ended.all_reduces > 0, ended.used_fraction >= 0.5)
-            # A thread that reads ahead may give this worker's state as soon as the run is finished.
-            done, self.run = self.run, self.run + 1
-            if self._exchanges.settings is None:
-                self._report_step(done, ended)
-            else:
-                self._pending = copy.copy(self._exchanges)
-                self.why_not_deferred = ""
-                if why_not := self._outside_reads.why_not_deferred(site.deferral.variables):
-                    self.explain_no_overlap(why_not)
-                if why_not or self.input.is_ending or not self.is_layered:
-                    self.settle()
-            self._last_end = self._clock()
-            self._first_end = self._first_end or self._last_end
-
-    # Called from outside of runs.
+    def variables(self) -> VariableStore:
+        """Returns the worker's variables, with the updates of all completed steps."""
+        self.settle()
+        return self._store
 
     def settle(self) -> None:
-        """Makes the update that waits for the next run, if there is one; does nothing in a run."""
-        if self._pending is None or self.error is not None:
-            return
-        with remember_first_error(self), self._lock:
-            pending = self._pending
-            if pending is None or self.is_running or self._settles:
-                return
-            self._settles = True
-            started = self._clock()
-            try:
-                for number in reversed(range(len(pending.plan.buckets))):
-                    self.pending_part(number)
-                if not pending.lost:
-                    pending.site.deferral.apply_pending(pending.results, pending.settings)
-                    self.input.times.add_update(self._clock() - started)
-                    self.finish_pending()
-            finally:
-                self._settles = False
-            if pending.lost:
-                self.state.catch_up()
+        """Applies and reports a step whose update is deferred, unless the next step is running."""
+        if self.step.previous is not None and self.error is None:
+            # Other readers, and the next step, must wait until the update is complete.
+            with remember_first_error(self), self._lock:
+                self._handle(Signal.SETTLE)
 
     def update_at_once(self, variable: Any, why: str) -> None:
         """Stops deferring the updates of a variable, and returns when it is up to date."""
         self._outside_reads.add(variable, why)
-        pending = self._pending
-        if pending is None or id(variable) not in pending.site.deferral.variables:
+        step = self.step
+        if not step.defers(id(variable)):
             return
 
         def is_free() -> bool:
-            return self._pending is not pending or not self.is_running or self.error is not None
+            has_moved_on = self.step.previous is None or self.run != step.number
+            return has_moved_on or not self.is_running or self.error is not None
 
         with self._lock:
             # A step that is running applies the update on another thread.
-            if not self._lock.wait_for(is_free, self._session.config.timeout_seconds):
+            if not self._changed.wait_for(is_free, self._session.config.timeout_seconds):
                 raise WaitTimeoutError(
                     f"The previous step's update was not applied in time, and {why}. Pass "
                     "`propagation=FifoPropagation()`, which does not defer updates."
@@ -388,34 +293,55 @@ class RunController:
         self.settle()
 
     def end_input(self) -> None:
-        """Stops deferring updates until the next pass, because this one's input is ending.
-
-        The job decides where a pass ends from the steps that its workers have completed.
-        """
+        """Stops deferring updates, because the job derives a pass's end from the reported steps."""
         self.input.is_ending = True
         self.settle()
 
-    def explain_no_overlap(self, why: str) -> None:
-        """Records why an update is not deferred."""
-        self.why_not_deferred = why
-
     def drop_deferred_update(self) -> None:
-        """Discards the deferred update, because a restored state contains it."""
-        self._pending = None
+        self._handle(Signal.RESTORED)
 
-    def is_pending(self, variable: int) -> bool:
-        pending = None if self.is_running else self._pending
-        return pending is not None and variable in pending.site.deferral.variables
+    def abort(self) -> None:
+        """Drops the step in progress and any deferred update, because a `fit` has failed."""
+        with self._lock:
+            self.error = None
+            self._handle(Signal.ABORT)
+            self.state.freeze(False)
+
+    def abandon(self, until: int) -> None:
+        """Skips all steps before one, after `abort`. Every worker must skip to the same step."""
+        self._session.exchanges.abandon(until, self.reports.missed)
+        self._exchanges.reset()
+        self.input.restart(until)
+        self._handle(machine.Jump(until, forgets_last=True))
+
+    def forget_last_step(self) -> None:
+        self._handle(Signal.RELEASE)
+
+    def start_at(self, run: int) -> None:
+        """Continues at a later step, because this worker has joined a running job."""
+        self.run = max(self.run, run)
+
+    def answer_state_requests(self) -> None:
+        """Sends this worker's state to peers that have fallen behind. Not during a step."""
+        if self._session.state_requests and not self.step.sums.is_lost:
+            self.state.serve()
+
+    @property
+    def run(self) -> int:
+        """The number of the step in progress, or else of the next one."""
+        return self.step.number
+
+    @run.setter
+    def run(self, number: int) -> None:
+        self._handle(machine.Jump(number))
+
+    @property
+    def is_running(self) -> bool:
+        return self.step.phase is Phase.RUNNING
 
     @property
     def last_plans(self) -> list[ExchangePlan]:
-        """The all-reduces of the last step that had any."""
         return self._exchanges.last_plans
-
-    @property
-    def is_in_last_sum(self) -> bool:
-        """Whether the result of the last all-reduce contains any of this worker's values."""
-        return self._exchanges.is_in_last_sum
 
     @property
     def runs_done(self) -> tuple[int, int]:
@@ -432,8 +358,8 @@ class RunController:
         return not (self.is_ahead or self.state.lacks_script_state)
 
     def replays(self, run: int) -> bool:
-        """Returns whether a coming run is surely not going to be computed."""
-        site, started = self._exchanges.site, self._session.started
+        """Returns whether a later step is certain not to be computed."""
+        site, started = self.step.site, self._session.started
         if run < max(self.state.resume_at, started.run - 1 if started else 0):
             return True
         if site is None or site.unlike_replay or site.outputs is None:
@@ -454,92 +380,128 @@ class RunController:
             nonfinite=self._exchanges.nonfinite_rounds,
         )
 
-    def answer_state_requests(self) -> None:
-        """Gives this worker's variables to workers that fell too far behind.
+    # The driver.
 
-        Not while a run updates them. A worker that skips runs holds the state after these.
-        """
-        if self._session.state_requests and not self._exchanges.lost:
-            self.state.serve()
-
-    def abort(self) -> None:
-        """Drops the step in progress and any deferred update, because a `fit` has failed."""
+    def _handle(self, event: machine.Event) -> Step:
+        """Advances the state machine and executes its actions; returns the step after those."""
         with self._lock:
-            self.error, self.is_running = None, False
-            self._pending = None
-            self._lock.notify_all()
-            self.state.freeze(False)
+            before = self.step
+            self.step, actions = machine.advance(before, event)
+            if before.previous is not None:
+                self._changed.notify_all()
+        for action in actions:
+            self._execute(action, before)
+        return self.step
 
-    def abandon(self, until: int) -> None:
-        """Skips all steps before one, after `abort`. Every worker must skip to the same step."""
-        self._session.exchanges.abandon(until)
-        self._exchanges.begin(until, None)
-        self.input.restart(until)
-        self.run = until
+    def _execute(self, action: Action, step: Step) -> None:
+        """Executes an action. `step` is the value before the event that has caused it."""
+        match action:
+            case Action.SERVE_STATE:
+                self.answer_state_requests()
+            case Action.START_TIMER:
+                self._session.compute(step.number)
+            case Action.REPORT:
+                self._report(step)
+            case Action.REPORT_PREVIOUS if step.previous is not None:
+                self._report(step.previous)
+            case Action.CHECK_READERS if step.site is not None:
+                # A reader registers and then looks for a deferred update. Checking only after the
+                # update is visible ensures that one of the two threads applies it.
+                updated = step.site.deferral.variables
+                self.why_not_deferred = self._outside_reads.why_not_deferred(updated)
+                if self.why_not_deferred or self.input.is_ending:
+                    self.settle()
+            case Action.SETTLE:
+                self.settle()
+            case Action.APPLY:
+                self._apply_pending()
+            case Action.SEND_LATE:
+                self._session.send_late(step.number)
+            case Action.CATCH_UP:
+                self.state.catch_up()
+            case Action.RECOVER:
+                self.state.catch_up()
+                while not self.state.skips_step:
+                    # That state ends before this step, which the peers must now complete alone.
+                    self._session.send_late(step.number)
+                    self._session.wait_over(step.number)
+                    self.state.catch_up()
+            case Action.FOLLOW_MAJORITY:
+                self.state.follow_majority()
+            case Action.EXPLAIN if step.site is not None and step.site not in self._explained:
+                self._explained.add(step.site)
+                self._on_notice(
+                    f"worker {self._session.config.worker} executes the whole training function "
+                    "when it replays completed steps, so it will catch up more slowly. It cannot "
+                    f"skip the computation because {step.site.unlike_replay}"
+                )
 
-    def forget_last_step(self) -> None:
-        """Releases the last step's function, and so its variables, because a `fit` has ended."""
-        self._exchanges.site = None
+    def _check_round(self, site: StepRecord, is_past_input: bool) -> Round:
+        session, number = self._session, self.run
+        over = session.job_state.job_over
+        if over is not None and number >= over.step:
+            self.say_once(
+                f"the job ended after {over.step} step(s) because worker {over.worker}'s script "
+                "finished; further training steps do nothing",
+                is_common=False,
+            )
+            return Round.PAST_END
+        if is_past_input:
+            return Round.PAST_END
+        self.state.prepare(site)
+        if self.state.skips_step:
+            return Round.RESTORED
+        all_reduces = session.exchanges_of(number)
+        if all_reduces is None:
+            local = site.local_steps
+            rests = local is not None and site.outputs is not None and local.rests()
+            return Round.RESTING if rests else Round.OPEN
+        has_sums = all_reduces == 0 or session.wait_results(number)
+        if has_sums is None:
+            # The round has reopened, because all workers that completed it have failed.
+            return self._check_round(site, is_past_input)
+        return Round.CLOSED if has_sums else Round.GONE
 
-    def start_at(self, run: int) -> None:
-        """Counts this worker's runs from a later one: it has come while the job was in progress."""
-        self.run = max(self.run, run)
+    def _pending(self) -> tuple[Step, machine.Deferred]:
+        previous = self.step.previous
+        assert previous is not None and previous.sums.deferred is not None
+        return previous, previous.sums.deferred
 
-    # How.
+    def _apply_pending(self) -> None:
+        started = self._clock()
+        for number in reversed(range(len(self._pending()[1].plan.buckets))):
+            self.pending_part(number)
+        previous, update = self._pending()
+        if previous.site is not None and not previous.sums.is_lost:
+            previous.site.deferral.apply_pending(as_arrays(update.buffers), update.settings)
+            self.input.times.add_update(self._clock() - started)
+        self.finish_pending()
 
-    def _report_step(self, step: int, end: StepEnd) -> None:
-        session = self._session
-        if not session.is_first_step:
-            self.speed.add(session.step_seconds - session.wait_seconds, self.share)
-        outcome = self._outcomes.next(end)
-        used_fraction = end.used_fraction if end.is_partly_used else None
-        session.finish(step, end.all_reduces, outcome, end.nonfinite, used_fraction)
-        if end.all_reduces:
-            self.after_round(outcome)
+    def _report(self, step: Step) -> None:
+        if not self.reports.is_first:
+            self.speed.add(self.reports.step_seconds - self.reports.wait_seconds, self.share)
+        report = self.reports.completed(step)
+        self._session.finish(report)
+        if report.all_reduces:
+            self.after_round(report.outcome)
+
+    def _send_rest(
+        self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]
+    ) -> ExchangePlan:
+        used = self._used(plan)
+        self._exchanges.send(self.step, used, plan, plan.buckets[number:], arrays)
+        self._timeline.computed(self.run, self._begun_at)
+        return used
 
     def _used(self, plan: ExchangePlan) -> ExchangePlan:
-        """Returns how an exchange travels now, of which a trace knows how it may."""
+        """Adapts a traced plan to the step's schedule, and to the shards that are in use."""
         if self.has_schedules:
             # With `AutoPropagation`, only the plan of a deferred update differs from large buckets.
             large = self.large_buckets(plan.specs) or self.plan(plan.specs)
             layered = self.plan(plan.specs) if plan is large else plan
             if layered is not large:
                 # The coordinator takes 0 to mean that the step has a single schedule.
-                self._session.extra_slices = max(1, sum(layered.num_slices) - sum(large.num_slices))
-            plan = layered if self.is_layered else large
+                self.reports.extra_slices = max(1, sum(layered.num_slices) - sum(large.num_slices))
+            plan = layered if self.step.is_layered else large
         shares = self._session.shares
         return plan if shares is None else shares.shared_out(self.run, plan)
-
-    def _decide(self, site: StepRecord) -> Mode:
-        over = self._session.job_state.job_over
-        if over is not None and self.run >= over.step:
-            self._is_past_end = True
-            self.say_once(
-                f"the job ended after {over.step} step(s) because worker {over.worker}'s script "
-                "finished; further training steps do nothing",
-                is_common=False,
-            )
-        if self._is_past_end:
-            return Mode.SKIP
-        self.state.prepare(site)
-        if self.state.skips_step:
-            return Mode.SKIP
-        if self._session.exchanges_of(self.run) is None:
-            local = site.local_steps
-            rests = local is not None and site.outputs is not None and local.rests()
-            return Mode.REPLAY if rests else Mode.COMPUTE
-        there = self._session.exchanges_of(self.run) == 0 or self._session.wait_results(self.run)
-        if there is False:
-            self.state.catch_up()
-        if not there:
-            return self._decide(site)
-        return Mode.COMPUTE if site.outputs is None else Mode.REPLAY
-
-    def _explain(self, site: StepRecord) -> None:
-        if site not in self._explained:
-            self._explained.add(site)
-            self._on_notice(
-                f"worker {self._session.config.worker} executes the whole training function when "
-                "it replays completed steps, so it will catch up more slowly. It cannot skip the "
-                f"computation because {site.unlike_replay}"
-            )

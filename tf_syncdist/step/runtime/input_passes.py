@@ -4,6 +4,7 @@ import collections
 import time
 
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.step.runtime.step_reports import StepReports
 from tf_syncdist.transport.session.session import Session
 
 # Fetching a batch that is ready, and calling the step, can take this long.
@@ -21,8 +22,8 @@ class InputTimes:
         last_seconds: How long the input of the last run was waited for.
     """
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    def __init__(self, reports: StepReports) -> None:
+        self._reports = reports
         self._told: float | None = None
         self._since = self._began = self._update_seconds = 0.0
         self._waited = self._all = self.last_seconds = 0.0
@@ -40,7 +41,7 @@ class InputTimes:
         """Records a deferred update between two steps, which is step time and not input."""
         self._update_seconds += seconds
         self._all += seconds
-        self._session.step_seconds += seconds
+        self._reports.step_seconds += seconds
 
     def pause(self) -> None:
         """Is called when the program does something else before the next run."""
@@ -57,15 +58,15 @@ class InputTimes:
         self.last_seconds = reading
         self._waited += waited
         self._all += reading
-        self._session.input_seconds += waited
-        self._session.step_seconds += reading
+        self._reports.input_seconds += waited
+        self._reports.step_seconds += reading
 
     def end_run(self) -> None:
         self._update_seconds = 0.0
         previous, self._since = self._since, time.monotonic()
-        self._session.elapsed_seconds += self._since - (previous or self._began)
+        self._reports.elapsed_seconds += self._since - (previous or self._began)
         self._all += self._since - self._began
-        self._session.step_seconds += self._since - self._began
+        self._reports.step_seconds += self._since - self._began
 
 
 class InputPasses:
@@ -76,9 +77,9 @@ class InputPasses:
         times: How long this worker waits for input.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, reports: StepReports) -> None:
         self.is_ending = False
-        self.times = InputTimes(session)
+        self.times = InputTimes(reports)
         self._session = session
         self._pass: int | None = None
         self._before: int | None = None

@@ -79,5 +79,8 @@ class VariableStore(Protocol):
     def read(self) -> list[np.ndarray]:
         """Returns the values of the synchronized variables."""
 
+    def fingerprints(self, leave_out: set[int]) -> list[tuple[tuple[str, int], int]]:
+        """Returns the key and hash of each synchronized variable whose `id` is not left out."""
+
     def assign(self, values: Sequence[np.ndarray | None]) -> None:
         """Overwrites the synchronized variables, skipping `None` values."""

@@ -1,11 +1,8 @@
-"""The exchanges of one run: what a worker gives, what it keeps back, and what it is given.
-
-The result of the last one may be received in parts, where the next run begins.
-"""
+"""Sends a step's values and receives their sums, and passes the outcomes to the state machine."""
 
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -14,22 +11,24 @@ from tf_syncdist.errors import NonFiniteGradientError
 from tf_syncdist.observability.timeline import Timeline
 from tf_syncdist.propagation.rows import RowCollector, Rows
 from tf_syncdist.propagation.slices import Bucket, ExchangePlan, TensorSpec
-from tf_syncdist.step.runtime.interfaces import StepRecord
 from tf_syncdist.step.runtime.nan_origin import NanOrigin
-from tf_syncdist.step.runtime.step_outcomes import StepEnd
+from tf_syncdist.step.runtime.step_machine import Deferred, Event, Received, Signal, Step
+from tf_syncdist.step.runtime.step_reports import StepReports
 from tf_syncdist.transport.session.results import Output
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.wire.message_socket import SMALL_BYTES
 
+POLICIES = ("pass", "drop", "error")
+
 _ALIGNMENT = 64
-_MOST_BLOCKS = 8
+_MAX_BLOCKS = 8
 
 
 class _Block:
-    """Memory for the results of an exchange, used again once TensorFlow has forgotten them.
+    """Memory for the sums of an all-reduce, which is reused once TensorFlow has released them.
 
-    TensorFlow takes an array without a copy if it begins at a whole cache line. Fresh memory costs
-    as much as a copy: the system clears it page by page at the first use.
+    TensorFlow adopts an array without a copy if it starts at a cache line. Fresh memory costs as
+    much as a copy, because the system clears each page at its first use.
     """
 
     def __init__(self, specs: Sequence[TensorSpec]) -> None:
@@ -43,7 +42,7 @@ class _Block:
             memory[skip + start : skip + start + size].view(spec.dtype).reshape(spec.shape)
             for start, size, spec in zip(starts, sizes, specs, strict=False)
         ]
-        # A view of an array refers to the memory itself, and whoever was given the array to it.
+        # A view of an array refers to the memory, and any other user to the array.
         self._known = [memory, *self.arrays]
         del memory
         self._references = self._count()
@@ -60,9 +59,6 @@ class _Block:
         return [sys.getrefcount(array) for array in self._known]
 
 
-POLICIES = ("pass", "drop", "error")
-
-
 def first_nonfinite(tensors: Mapping[int, np.ndarray | Rows]) -> int | None:
     for number in sorted(tensors):
         tensor = tensors[number]
@@ -71,72 +67,52 @@ def first_nonfinite(tensors: Mapping[int, np.ndarray | Rows]) -> int | None:
     return None
 
 
-class RunExchanges:
-    """Sends this worker's values of the run in progress and receives the results.
+class StepExchanges:
+    """Holds the buffers of the all-reduce in progress. `handle` is the state machine's driver.
 
     Attributes:
-        looks: Whether values are looked at before any of them is sent; if so, an exchange is sent
-            when all of it is there.
-        nonfinite_rounds: In how many runs values were not finite, and
-        nonfinite: whether they were in this one.
-        is_in_last_sum: Whether any slice of the last result contains this worker's values.
+        nonfinite_rounds: The number of steps whose values were not finite.
         last_plans: The all-reduces of the last step that had any.
         weight: The weight of this worker's values in the next all-reduce, if they have one.
-        lost: Whether a result can no longer be had.
-        settings: What the update needs besides, such as a learning rate, if that waits for the next
-            run; `None` otherwise.
     """
 
-    def __init__(self, session: Session, nonfinite: str) -> None:
-        self.looks = nonfinite != "pass"
+    def __init__(
+        self,
+        session: Session,
+        nonfinite: str,
+        reports: StepReports,
+        handle: Callable[[Event], Step],
+    ) -> None:
         self.nonfinite_rounds = 0
-        self._raises = nonfinite == "error"
-        self._session = session
+        self.last_plans: list[ExchangePlan] = []
+        self._session, self._nonfinite = session, nonfinite
+        self._reports, self._handle = reports, handle
         self._nan_origin = NanOrigin(session.config.worker)
         self._blocks: list[_Block] = []
-        self.last_plans: list[ExchangePlan] = []
-        self.begin(0, None)
+        self.reset()
 
-    def begin(self, run: int, site: StepRecord | None) -> None:
-        self.count = 0
-        self._collected: dict[int, np.ndarray | Rows] = {}
-        # Where the result of the next exchange is going to be, and how that is cut.
-        self._awaited: tuple[ExchangePlan, list[Output]] | None = None
-        self.gives = self.is_in_last_sum = False
+    def reset(self) -> None:
+        """Prepares for the next all-reduce."""
         self.weight: float | None = None
-        self.lost = self.withheld = self.nonfinite = False
-        self._has_withheld = self._has_reported_late = False
-        self._used_slices = self._slices = 0
-        self.run = run
-        self.site = site
-        self._outputs: list[Output] = []
-        self.settings: list[np.ndarray] | None = None
-
-    @property
-    def ended(self) -> StepEnd:
-        """Summarizes the step. Its used fraction covers only the results received so far."""
-        is_replay = self.count > 0 and not self.gives
-        if is_replay or self._has_withheld:
-            used_fraction = 0.0
-        elif self._slices:
-            used_fraction = self._used_slices / self._slices
-        else:
-            used_fraction = float(not self._has_reported_late)
-        return StepEnd(self.count, is_replay, used_fraction, self.nonfinite)
+        self._collected: dict[int, np.ndarray | Rows] = {}
+        # The buffers into which the session already receives the result, and their plan.
+        self._awaited: tuple[ExchangePlan, list[Output]] | None = None
 
     def send(
         self,
+        step: Step,
         used: ExchangePlan,
         plan: ExchangePlan,
         buckets: Sequence[Bucket],
         arrays: Sequence[np.ndarray],
     ) -> None:
-        """Sends buckets of `plan`; by another plan, as far as that one's buckets are complete."""
-        if not self.gives:
+        """Takes the values of some buckets of `plan`, and sends the complete buckets of `used`."""
+        if not step.contributes or step.site is None:
             return
+        session, site, index = self._session, step.site, step.sums.all_reduces
         tensors = _by_number(plan, buckets, arrays)
-        if self.looks and not self.withheld:
-            self._look_at(tensors)
+        if self._nonfinite != "pass" and not step.sums.is_withholding:
+            step = self._check_finite(step, tensors)
         if used is not plan:
             before = set(self._collected)
             tensors = self._collected = self._collected | tensors
@@ -145,116 +121,97 @@ class RunExchanges:
                 for b in used.buckets
                 if not before.issuperset(b.tensors) and tensors.keys() >= set(b.tensors)
             ]
-        if self._session.exchanges_of(self.run) is not None:
-            if not self._has_reported_late:
-                self._session.send_late(self.run)
-            self._has_reported_late = True
+        if session.exchanges_of(step.number) is not None:
+            self._handle(Signal.LATE)
             return
         if self._awaited is None and sum(used.nbytes) > SMALL_BYTES:
-            self._awaited = (used, self._memory(used.specs))
-            self._session.expect(self.run, self.count, *self._awaited)
-        given = {} if self.withheld else tensors
+            self._awaited = (used, self._allocate(used.specs))
+            session.expect(step.number, index, *self._awaited)
+        sent = {} if step.sums.is_withholding else tensors
         started = time.monotonic()
-        self._session.send(self.run, self.count, used, given, buckets, self.weight)
-        self._session.wait_seconds += time.monotonic() - started
-        count = len(plan.specs)
-        if warning := self._nan_origin.on_sent(self.run, self.site, self.count, given, count):
-            self._session.on_warning(warning)
+        session.send(step.number, index, used, sent, buckets, self.weight)
+        self._reports.wait_seconds += time.monotonic() - started
+        if warning := self._nan_origin.on_sent(step.number, site, index, sent, len(plan.specs)):
+            session.on_warning(warning)
 
-    def _look_at(self, tensors: Mapping[int, np.ndarray | Rows]) -> None:
-        """Keeps the values of an exchange back if they are not finite, or raises an error."""
-        tensor = first_nonfinite(tensors)
+    def receive(self, step: Step, plan: ExchangePlan) -> list[np.ndarray]:
+        """Ends the all-reduce in progress, and returns its sums."""
+        results = self._end(step, plan)
+        in_place: dict[int, np.ndarray] = {}
+        slices = self._wait(step.number, step.sums.all_reduces, plan, results, in_place=in_place)
+        for tensor, array in in_place.items():
+            results[tensor] = array
+        self._nan_origin.on_result(step.number, results, range(len(results)))
+        return as_arrays(results, self._handle(Received(slices)).sums.is_lost)
+
+    def defer(self, step: Step, plan: ExchangePlan, settings: list[np.ndarray]) -> None:
+        """Ends the step's last all-reduce without waiting; `receive_part` returns its sums."""
+        self._handle(Deferred(plan, self._end(step, plan), settings))
+
+    def receive_part(self, previous: Step, bucket: Bucket) -> list[np.ndarray]:
+        """Returns the sums in one bucket of a deferred update."""
+        assert previous.sums.deferred is not None
+        (plan, results, _), is_lost = previous.sums.deferred, previous.sums.is_lost
+        if not is_lost:
+            index = previous.sums.all_reduces - 1
+            slices = self._wait(previous.number, index, plan, results, bucket.slices)
+            self._handle(Received(slices, is_deferred=True))
+            self._nan_origin.on_result(previous.number, results, bucket.tensors)
+            is_lost = slices is None
+        return as_arrays([results[t] for t in bucket.tensors], is_lost)
+
+    def _check_finite(self, step: Step, tensors: Mapping[int, np.ndarray | Rows]) -> Step:
+        index, tensor = step.sums.all_reduces, first_nonfinite(tensors)
         if tensor is None:
-            return
-        self.nonfinite_rounds += not self.nonfinite
-        self.nonfinite = True
-        if self._raises:
-            name = self.site.name_of(self.count, tensor)
+            return step
+        self.nonfinite_rounds += not step.sums.is_nonfinite
+        if self._nonfinite == "error":
+            name = step.site and step.site.name_of(index, tensor)
             variable = f" (variable {name!r})" if name else ""
             raise NonFiniteGradientError(
                 f"The gradients contain NaN or Inf in tensor {tensor}{variable} of all-reduce "
-                f"{self.count} in step {self.run} on worker {self._session.config.worker}, and "
+                f"{index} in step {step.number} on worker {self._session.config.worker}, and "
                 'nonfinite="error" is set. Check the input of that step and the learning rate, or '
                 'use nonfinite="drop" to discard such gradients and continue.'
             )
-        self.withhold()
+        return self._handle(Signal.NONFINITE)
 
-    def withhold(self) -> None:
-        if self.gives:
-            self.withheld = self._has_withheld = True
-
-    def _end(self, plan: ExchangePlan) -> list[Output]:
-        """Ends the current exchange; returns the memory for its results."""
-        awaited, self._awaited = self._awaited, None
-        self._collected, self.weight = {}, None
-        self.last_plans[self.count :] = [plan]
-        self.count += 1
+    def _end(self, step: Step, plan: ExchangePlan) -> list[Output]:
+        """Returns the buffers for the sums of the all-reduce in progress."""
+        awaited = self._awaited
+        self.reset()
+        self.last_plans[step.sums.all_reduces :] = [plan]
         if awaited is not None and awaited[0] is plan:
             return awaited[1]
-        return self._memory(plan.specs)
+        return self._allocate(plan.specs)
 
-    def receive(self, plan: ExchangePlan) -> list[np.ndarray]:
-        results = self._end(plan)
-        in_place: dict[int, np.ndarray] = {}
-        if self._receive(plan, results, in_place=in_place):
-            # If it has kept values back, all have, and one is to go on with the run.
-            self.withheld = False
-        for tensor, array in in_place.items():
-            results[tensor] = array
-        self._nan_origin.on_result(self.run, results, range(len(results)))
-        return self._as_arrays(results)
-
-    def leave(self, plan: ExchangePlan, settings: list[np.ndarray]) -> None:
-        """Ends the last exchange, of which `receive_part` is going to return the result."""
-        self.plan, self._outputs, self.settings = plan, self._end(plan), settings
-
-    def receive_part(self, number: int) -> list[np.ndarray]:
-        bucket = self.plan.buckets[number]
-        if not self.lost:
-            self._receive(self.plan, self._outputs, bucket.slices)
-            self._nan_origin.on_result(self.run, self._outputs, bucket.tensors)
-        return self._as_arrays([self._outputs[t] for t in bucket.tensors])
-
-    @property
-    def results(self) -> list[np.ndarray]:
-        """All results of the last exchange, once `receive_part` has received every bucket."""
-        return self._as_arrays(self._outputs)
-
-    def _as_arrays(self, outputs: Sequence[Output]) -> list[np.ndarray]:
-        """Returns results as the graph takes them: a sparse one as its indices, then its rows."""
-        arrays: list[np.ndarray] = []
-        for output in outputs:
-            arrays.extend(output.result() if isinstance(output, RowCollector) else [output])
-        return [np.zeros_like(array) for array in arrays] if self.lost else arrays
-
-    def _receive(self, plan: ExchangePlan, results: list[Output], *parts: Any, **how: Any) -> int:
-        """Returns in how many slices this worker's values are."""
+    def _wait(self, *args: Any, **kwargs: Any) -> tuple[int, int] | None:
         started = time.monotonic()
-        found = self._session.receive(self.run, self.count - 1, plan, results, *parts, **how)
-        self._session.wait_seconds += time.monotonic() - started
-        self.is_in_last_sum = self.gives and found is not None and found[0] > 0
-        if found is None:
-            # The service heard so late of this run that it had forgotten the results. What is made
-            # of zeros is overwritten by another worker's state.
-            self.lost = True
-            return 0
-        used, total = found
-        self._used_slices += used
-        self._slices += total
-        return used
+        slices = self._session.receive(*args, **kwargs)
+        self._reports.wait_seconds += time.monotonic() - started
+        return slices
 
-    def _memory(self, specs: Sequence[TensorSpec]) -> list[Output]:
+    def _allocate(self, specs: Sequence[TensorSpec]) -> list[Output]:
         """Returns one output per spec; a dense one is uninitialized, contiguous and aligned."""
         for block in self._blocks:
             if block.specs is specs and block.is_unused:
                 return block.outputs()
         block = _Block(specs)
-        self._blocks = [*self._blocks[1 - _MOST_BLOCKS :], block]
+        self._blocks = [*self._blocks[1 - _MAX_BLOCKS :], block]
         return block.outputs()
 
 
+def as_arrays(outputs: Sequence[Output], is_lost: bool = False) -> list[np.ndarray]:
+    """Returns sums as the graph takes them: a sparse one as its indices, then its rows."""
+    arrays: list[np.ndarray] = []
+    for output in outputs:
+        arrays.extend(output.result() if isinstance(output, RowCollector) else [output])
+    # A peer's state will overwrite the update that the graph computes from these zeros.
+    return [np.zeros_like(array) for array in arrays] if is_lost else arrays
+
+
 def zeros(plan: ExchangePlan) -> list[np.ndarray]:
-    """Returns an exchange's values of a worker that has none, as the graph gives them."""
+    """Returns the contribution of a worker without examples, in the graph's format."""
     found: list[np.ndarray] = []
     for spec in (plan.specs[t] for bucket in plan.buckets for t in bucket.tensors):
         if spec.by_rows:
@@ -270,21 +227,19 @@ def _by_number(
     found: dict[int, np.ndarray | Rows] = {}
     remaining = iter(arrays)
     for tensor in (t for bucket in buckets for t in bucket.tensors):
-        array = next(remaining)
+        found[tensor] = array = next(remaining)
         if plan.specs[tensor].by_rows:
             values = next(remaining)
             # NumPy cannot infer the width of zero rows.
             width = int(np.prod(values.shape[1:]))
-            array = Rows(array.astype(np.int64), values.reshape(len(array), width))
-        found[tensor] = array
+            found[tensor] = Rows(array.astype(np.int64), values.reshape(len(array), width))
     return found
 
 
-class RunTimeline:
-    """Records when a worker computed, and when it applied which results.
+class StepTimeline:
+    """Records when a worker computed, and when it applied which sums.
 
-    TensorFlow does not tell when an update is over. It is taken to end when the next bucket is
-    asked for, or the run.
+    TensorFlow does not report the end of an update, so the next request for sums counts as its end.
     """
 
     def __init__(self, timeline: Timeline | None) -> None:
@@ -293,8 +248,7 @@ class RunTimeline:
 
     def computed(self, run: int, begun_at: float) -> None:
         if self._timeline is not None:
-            now = time.monotonic()
-            self._timeline.record(f"run {run}", "compute", begun_at, now, run=run)
+            self._timeline.record(f"run {run}", "compute", begun_at, time.monotonic(), run=run)
 
     def applies(self, run: int, bucket: Bucket | None = None) -> None:
         self.applied()
@@ -303,7 +257,7 @@ class RunTimeline:
             self._applying = (run, priority, time.monotonic())
 
     def applied(self) -> None:
-        if self._applying is not None:
+        if self._timeline is not None and self._applying is not None:
             (run, priority, began), self._applying = self._applying, None
             now = time.monotonic()
             self._timeline.record(f"update {run}", "apply", began, now, run=run, priority=priority)

@@ -111,7 +111,7 @@ class AutoShares:
 
         controller.settle()
         starts_together = not (self._has_begun or self._call.input_start.is_late)
-        is_awaited = starts_together or controller.is_in_last_sum
+        is_awaited = starts_together or controller.step.is_in_last_sum
         status = WorkerStatus(controller.speed.batch_seconds, is_awaited, refill_seconds)
         place = (self._fit, epoch)
         self._choice = agree_on_shares(worker.session, controller, place, status, choose) or last

@@ -127,7 +127,7 @@ class FitDivision:
 
     def _use(self, parts: InputParts, shift: int, start: InputStart, is_in_epoch: bool) -> None:
         session = self.worker.session
-        session.is_first_step |= parts.shares != session.worker_shares
+        self.worker.controller.reports.is_first |= parts.shares != session.worker_shares
         session.worker_shares = parts.shares
         if self.call.order is not None:
             self.call.order.parts = parts

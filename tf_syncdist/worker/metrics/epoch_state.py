@@ -142,7 +142,7 @@ class EpochState:
 
     def hashes(self, excluded: Sequence[tf.Variable] = ()) -> list[tuple[VariableKey, int]]:
         """Returns the key and the hash of each of those variables."""
-        return self._state.fingerprints({*self._kept, *map(id, excluded)})
+        return self._controller.variables().fingerprints({*self._kept, *map(id, excluded)})
 
     def no_fingerprints(self) -> WeightFingerprints:
         """Stands in for `fingerprints` where comparing the weights would take too long."""
@@ -150,7 +150,6 @@ class EpochState:
 
     def compare_weights(self, collective: Collective) -> None:
         """Resyncs this worker if it has diverged. All workers must call it after the same step."""
-        self._controller.settle()
         weights = self.fingerprints()
         reduced = self._session.collectives.reduce(collective, weights.terms)
         weights.resync(weights.compare_with_majority(collective, reduced))

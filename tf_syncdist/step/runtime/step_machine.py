@@ -1,0 +1,307 @@
+"""The state machine of a worker's training step. It has no I/O, clock, lock or TensorFlow.
+
+    IDLE --> PREPARING --> RUNNING --> ENDING --> IDLE, with the next number
+                                         |
+                                         +--> DEFERRED <--> APPLYING, as that step's `previous`
+
+`controller.py` passes each event to `advance` with its lock held, and then executes the actions.
+"""
+
+import enum
+from typing import Any, NamedTuple
+
+from tf_syncdist.propagation.slices import ExchangePlan
+from tf_syncdist.step.runtime.interfaces import StepRecord
+
+
+class Mode(enum.IntEnum):
+    """What the graph executes in a step."""
+
+    COMPUTE = 0
+    REPLAY = 1  # Applies the round's sums without a forward and backward pass.
+    SKIP = 2
+    CONTINUE = 3  # Computes, and applies the previous step's deferred update on the way.
+
+
+class Phase(enum.Enum):
+    IDLE = enum.auto()  # Has the next step's number, and otherwise still describes the last step.
+    PREPARING = enum.auto()  # The mode has not been chosen yet.
+    RUNNING = enum.auto()  # Only the graph may write the variables.
+    ENDING = enum.auto()  # The worker may have to restore a peer's state.
+    DEFERRED = enum.auto()  # The step has ended, but is neither applied nor reported.
+    APPLYING = enum.auto()  # A thread applies that update outside of the graph.
+
+
+class Round(enum.Enum):
+    """What a step finds when it begins."""
+
+    OPEN = enum.auto()
+    RESTING = enum.auto()  # It is open, but this slow learner omits a local step.
+    CLOSED = enum.auto()  # Its sums have arrived.
+    GONE = enum.auto()  # It has closed, and the aggregator has discarded its sums.
+    RESTORED = enum.auto()  # The state that this worker has restored contains it.
+    PAST_END = enum.auto()  # The input or the job has ended before it.
+
+
+class Deferred(NamedTuple):
+    """The step has sent its last all-reduce, and leaves the update to the next step."""
+
+    plan: ExchangePlan
+    buffers: list[Any]  # They receive the sums.
+    settings: list[Any]  # The step's learning rate and iteration number.
+
+
+class Sums(NamedTuple):
+    """What has happened to a step's all-reduces so far."""
+
+    all_reduces: int = 0
+    slices: int = 0
+    used_slices: int = 0  # Those that contain this worker's values.
+    used_in_last: int = 0  # The same for the last result alone.
+    is_lost: bool = False  # Whether a result was unavailable, so that the variables are wrong.
+    is_late: bool = False
+    is_nonfinite: bool = False
+    is_withholding: bool = False  # Whether the worker sends empty contributions.
+    has_withheld: bool = False
+    deferred: Deferred | None = None
+
+
+class Step(NamedTuple):
+    number: int = 0
+    phase: Phase = Phase.IDLE
+    mode: Mode = Mode.COMPUTE
+    site: StepRecord | None = None
+    contributes: bool = False  # Whether it sends values; without examples, a replay sends zeros.
+    is_layered: bool = True
+    is_past_end: bool = False
+    sums: Sums = Sums()
+    previous: "Step | None" = None  # The step before, until its deferred update is applied.
+
+    def defers(self, variable: int) -> bool:
+        """Returns whether the previous step has yet to update a variable, given by its `id`."""
+        site = self.previous and self.previous.site
+        return bool(site and variable in site.deferral.variables)
+
+    @property
+    def is_in_last_sum(self) -> bool:
+        return self.contributes and self.sums.used_in_last > 0
+
+    @property
+    def is_replayed(self) -> bool:
+        return self.sums.all_reduces > 0 and not self.contributes
+
+    @property
+    def used_fraction(self) -> float:
+        """The fraction of the slices received so far that contain this worker's values."""
+        sums = self.sums
+        if self.is_replayed or sums.has_withheld:
+            return 0.0
+        return sums.used_slices / sums.slices if sums.slices else float(not sums.is_late)
+
+
+class Begin(NamedTuple):
+    site: StepRecord
+
+
+class Checked(NamedTuple):
+    """The driver has checked the round. It repeats that for as long as the step is `PREPARING`."""
+
+    round: Round
+    is_layered: bool = True
+    is_empty: bool = False  # Whether the worker has no examples, and may contribute zeros.
+    has_outputs: bool = True  # Whether the function has run before; a replay returns its outputs.
+    can_replay: bool = True
+
+
+class Received(NamedTuple):
+    """The result of an all-reduce has arrived, or a part of the previous step's deferred one."""
+
+    slices: tuple[int, int] | None  # The used and the total number; `None` if it is unavailable.
+    is_deferred: bool = False
+
+
+class Finish(NamedTuple):
+    is_stale: bool = False  # Whether the quorum has recomputed results that this worker applied.
+    has_diverged: bool = False  # Whether the majority has applied other results.
+
+
+class Jump(NamedTuple):
+    """The worker continues at another step."""
+
+    number: int
+    forgets_last: bool = False
+
+
+class Signal(enum.Enum):
+    """The events without data."""
+
+    OMIT = enum.auto()  # With `partial=True`, no time is left for this microbatch.
+    LATE = enum.auto()  # The round has closed before the worker could send its values.
+    NONFINITE = enum.auto()  # Those values contain NaN or Inf.
+    WITHHOLD = enum.auto()  # They have overflowed, and the other workers do not know that.
+    COMPLETED = enum.auto()  # The step has ended normally.
+    SKIPPED = enum.auto()  # It has ended, and a restored state contains it.
+    SETTLE = enum.auto()  # Some thread cannot wait for the next step to apply the update.
+    APPLIED = enum.auto()  # The graph or that thread has handled all sums of the deferred update.
+    RESTORED = enum.auto()  # The worker has received a peer's state.
+    ABORT = enum.auto()  # A `fit` has failed.
+    RELEASE = enum.auto()  # A `fit` has ended, and its function must not keep the model alive.
+
+
+Event = Begin | Checked | Received | Deferred | Finish | Jump | Signal
+
+
+class Action(enum.Enum):
+    SERVE_STATE = enum.auto()  # Send the training state to the peers that have requested it.
+    START_TIMER = enum.auto()  # Start to measure the compute time for the cutoff policy.
+    EXPLAIN = enum.auto()  # Log why the function is computed although its round has closed.
+    SEND_LATE = enum.auto()
+    CATCH_UP = enum.auto()  # Restore the state of a peer that is ahead.
+    RECOVER = enum.auto()  # Repeat that until the restored state contains this step.
+    FOLLOW_MAJORITY = enum.auto()
+    REPORT = enum.auto()  # Report the step as finished to the aggregators.
+    REPORT_PREVIOUS = enum.auto()
+    CHECK_READERS = enum.auto()  # Settle if the input ends, or a reader bypasses the hooks.
+    SETTLE = enum.auto()  # Send `Signal.SETTLE`.
+    APPLY = enum.auto()  # With the lock held, receive and apply the update, and send `APPLIED`.
+
+
+Transition = tuple[Step, tuple[Action, ...]]
+
+
+def advance(step: Step, event: Event) -> Transition:
+    """Returns the step after an event, and the actions to execute in order.
+
+    The graph sends its events in the order of the phases, so they need no check of the phase.
+    `SETTLE` can arrive from any thread in any phase. An event that matches no case has no effect.
+    """
+    match event:
+        case Begin():
+            return _begin(step, event.site)
+        case Checked():
+            return _choose_mode(step, event)
+        case Received() if not event.is_deferred:
+            return _with_result(step, event.slices, step.sums.all_reduces + 1), ()
+        case Received() if (previous := step.previous) is not None:
+            previous = _with_result(previous, event.slices, previous.sums.all_reduces)
+            return step._replace(previous=previous), ()
+        case Deferred():
+            return _with_sums(step, all_reduces=step.sums.all_reduces + 1, deferred=event), ()
+        case Finish():
+            return _finish(step, event)
+        case Jump() if event.forgets_last:
+            return step._replace(number=event.number, site=None, sums=Sums()), ()
+        case Jump():
+            return step._replace(number=event.number), ()
+        case Signal.COMPLETED:
+            return _complete(step)
+        case Signal.SKIPPED:
+            return step._replace(number=step.number + 1, phase=Phase.IDLE), ()
+        case Signal.OMIT:
+            # The worker still contributes the gradients that it has accumulated.
+            return step._replace(mode=Mode.REPLAY), ()
+        case Signal.LATE if not step.sums.is_late:
+            return _with_sums(step, is_late=True), (Action.SEND_LATE,)
+        case Signal.NONFINITE:
+            return _with_sums(step, is_nonfinite=True, is_withholding=True, has_withheld=True), ()
+        case Signal.WITHHOLD if step.contributes:
+            return _with_sums(step, is_withholding=True, has_withheld=True), ()
+        case Signal.SETTLE if step.previous is not None and step.phase is not Phase.RUNNING:
+            # The update itself reads variables, which sends this signal again.
+            if step.previous.phase is Phase.DEFERRED:
+                applying = step.previous._replace(phase=Phase.APPLYING)
+                return step._replace(previous=applying), (Action.APPLY,)
+        case Signal.APPLIED if step.previous is not None:
+            return _after_update(step, step.previous)
+        case Signal.RESTORED:
+            return step._replace(previous=None), ()
+        case Signal.ABORT:
+            return step._replace(phase=Phase.IDLE, previous=None), ()
+        case Signal.RELEASE:
+            return step._replace(site=None), ()
+    return step, ()
+
+
+def _begin(step: Step, site: StepRecord) -> Transition:
+    previous = step.previous
+    begun = Step(step.number, Phase.PREPARING, site=site, previous=previous)
+    # A graph contains only the deferred update of its own function.
+    if previous is not None and previous.site is not site:
+        return begun, (Action.SERVE_STATE, Action.SETTLE)
+    return begun, (Action.SERVE_STATE,)
+
+
+def _choose_mode(step: Step, found: Checked) -> Transition:
+    if found.round is Round.GONE:
+        return step, (Action.CATCH_UP,)
+    contributes = False
+    actions: tuple[Action, ...] = ()
+    if found.round in (Round.PAST_END, Round.RESTORED):
+        mode = Mode.SKIP
+    elif found.round is not Round.OPEN and found.has_outputs:
+        mode = Mode.REPLAY
+        if not found.can_replay:
+            mode, actions = Mode.COMPUTE, (Action.EXPLAIN,)
+    elif found.is_empty:
+        mode, contributes = Mode.REPLAY, True
+    else:
+        mode, contributes, actions = Mode.COMPUTE, True, (Action.START_TIMER,)
+    if step.previous is not None:
+        # Only a step that computes a contribution applies the deferred update itself.
+        if not (mode is Mode.COMPUTE and contributes):
+            return step, (Action.SETTLE,)
+        mode = Mode.CONTINUE
+    return step._replace(
+        phase=Phase.RUNNING,
+        mode=mode,
+        contributes=contributes,
+        is_layered=found.is_layered,
+        is_past_end=found.round is Round.PAST_END,
+    ), actions
+
+
+def _with_sums(step: Step, **changes: Any) -> Step:
+    return step._replace(sums=step.sums._replace(**changes))
+
+
+def _with_result(step: Step, slices: tuple[int, int] | None, count: int) -> Step:
+    sums, (used, total) = step.sums, slices or (0, 0)
+    return _with_sums(
+        step,
+        all_reduces=count,
+        slices=sums.slices + total,
+        used_slices=sums.used_slices + used,
+        used_in_last=used,
+        is_lost=sums.is_lost or slices is None,
+        # If an empty contribution was used, all workers have withheld, and the step continues.
+        is_withholding=sums.is_withholding and not used,
+    )
+
+
+def _finish(step: Step, event: Finish) -> Transition:
+    if step.is_past_end:
+        return step._replace(phase=Phase.IDLE), ()
+    ending = step._replace(phase=Phase.ENDING)
+    if step.sums.is_lost or event.is_stale:
+        return ending, (Action.RECOVER,)
+    return ending, (Action.FOLLOW_MAJORITY,) if event.has_diverged else ()
+
+
+def _complete(step: Step) -> Transition:
+    if step.sums.deferred is None:
+        return step._replace(number=step.number + 1, phase=Phase.IDLE), (Action.REPORT,)
+    deferred = step._replace(phase=Phase.DEFERRED, previous=None)
+    following = step._replace(number=step.number + 1, phase=Phase.IDLE, previous=deferred)
+    if step.is_layered:
+        return following, (Action.CHECK_READERS,)
+    return following, (Action.CHECK_READERS, Action.SETTLE)
+
+
+def _after_update(step: Step, previous: Step) -> Transition:
+    if not previous.sums.is_lost:
+        return step._replace(previous=None), (Action.REPORT_PREVIOUS,)
+    if previous.phase is Phase.APPLYING:
+        return step._replace(previous=previous._replace(phase=Phase.DEFERRED)), (Action.CATCH_UP,)
+    # The running step started from wrong weights, so it must send nothing. It recovers when it
+    # finishes, because until then the graph writes the variables.
+    return _with_sums(step, is_lost=True)._replace(contributes=False, previous=None), ()

@@ -1,0 +1,49 @@
+"""Collects a step's measurements, and builds the one message that reports it. No I/O or clocks."""
+
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.step.runtime.step_machine import Step
+
+
+class StepReports:
+    """The measurements since the last report. `pb.StepFinished` documents the attributes."""
+
+    def __init__(self) -> None:
+        self.rates = self.pieces = 0
+        self._remainder = 0.0
+        self._reset()
+
+    def _reset(self) -> None:
+        self.step_seconds = self.input_seconds = self.wait_seconds = self.elapsed_seconds = 0.0
+        self.is_first, self.extra_slices = False, 0
+
+    def completed(self, step: Step) -> pb.StepFinished:
+        """Returns the report of a step whose update has been applied."""
+        report, used = self.missed(step.number), step.used_fraction
+        report.all_reduces = step.sums.all_reduces
+        report.nonfinite = int(step.sums.is_nonfinite)
+        if 0 < used < 1:
+            # Each slice closes on its own, so even a healthy worker misses some. Reports count
+            # whole steps, and the rounding error is carried to the next one.
+            report.used_fraction = used
+            self._remainder += used
+            used = float(self._remainder > 0.5)
+            self._remainder -= used
+        report.outcome = pb.REPLAYED if step.is_replayed else pb.CONTRIBUTED if used else pb.LATE
+        return report
+
+    def missed(self, number: int) -> pb.StepFinished:
+        """Returns the report of an abandoned step."""
+        report = pb.StepFinished(
+            step=number,
+            outcome=pb.MISSED,
+            rates=self.rates,
+            pieces=self.pieces,
+            step_seconds=self.step_seconds,
+            input_seconds=self.input_seconds,
+            wait_seconds=self.wait_seconds,
+            elapsed_seconds=self.elapsed_seconds,
+            is_first=self.is_first,
+            extra_slices=self.extra_slices,
+        )
+        self._reset()
+        return report
