@@ -91,6 +91,7 @@ TRANSITIONS = {
         [Action.SERVE_STATE, Action.SETTLE],
     ),
     "the sums are gone": (PREPARING, Checked(Round.GONE), {}, [Action.CATCH_UP]),
+    "settled during the check": (PREPARING, Checked(Round.CLOSED, had_previous=True), {}, []),
     "an omitted microbatch": (RUNNING, Signal.OMIT, {"mode": Mode.REPLAY}, []),
     "late": (RUNNING, Signal.LATE, {"sums": Sums(is_late=True)}, [Action.SEND_LATE]),
     "late again": (RUNNING._replace(sums=Sums(is_late=True)), Signal.LATE, {}, []),

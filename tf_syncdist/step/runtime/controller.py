@@ -139,6 +139,7 @@ class RunController:
                     is_empty=not share and site.may_give_zeros,
                     has_outputs=site.outputs is not None,
                     can_replay=not site.unlike_replay,
+                    had_previous=step.previous is not None,
                 )
                 step = self._handle(checked)
             self._begun_at, self.share = self._clock(), share if step.contributes else 0.0

@@ -111,6 +111,7 @@ class Checked(NamedTuple):
     is_empty: bool = False  # Whether the worker has no examples, and may contribute zeros.
     has_outputs: bool = True  # Whether the function has run before; a replay returns its outputs.
     can_replay: bool = True
+    had_previous: bool = False  # Whether an update was still deferred when the check started.
 
 
 class Received(NamedTuple):
@@ -234,6 +235,9 @@ def _begin(step: Step, site: StepRecord) -> Transition:
 def _choose_mode(step: Step, found: Checked) -> Transition:
     if found.round is Round.GONE:
         return step, (Action.CATCH_UP,)
+    if found.had_previous and step.previous is None:
+        # Another thread has settled meanwhile, and may have restored a peer's state.
+        return step, ()
     contributes = False
     actions: tuple[Action, ...] = ()
     if found.round in (Round.PAST_END, Round.RESTORED):
