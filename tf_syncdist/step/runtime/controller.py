@@ -262,7 +262,7 @@ class RunController:
     # Called from outside of steps.
 
     def variables(self) -> VariableStore:
-        """Returns the worker's variables, with the updates of all completed steps."""
+        """Returns the worker's up-to-date variables. Call it only between two steps."""
         self.settle()
         return self._store
 

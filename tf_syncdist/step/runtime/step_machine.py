@@ -4,7 +4,8 @@
                                          |
                                          +--> DEFERRED <--> APPLYING, as that step's `previous`
 
-`controller.py` passes each event to `advance` with its lock held, and then executes the actions.
+The diagram shows the usual path; docs/architecture.md has all transitions. `controller.py` passes
+each event to `advance` with its lock held, and then executes the actions.
 """
 
 import enum
@@ -141,8 +142,8 @@ class Signal(enum.Enum):
     NONFINITE = enum.auto()  # Those values contain NaN or Inf.
     WITHHOLD = enum.auto()  # They have overflowed, and the other workers do not know that.
     COMPLETED = enum.auto()  # The step has ended normally.
-    SKIPPED = enum.auto()  # It has ended, and a restored state contains it.
-    SETTLE = enum.auto()  # Some thread cannot wait for the next step to apply the update.
+    SKIPPED = enum.auto()  # It has ended, and is not reported: a restored state contains it.
+    SETTLE = enum.auto()  # A thread needs the update now. A running step applies it instead.
     APPLIED = enum.auto()  # The graph or that thread has handled all sums of the deferred update.
     RESTORED = enum.auto()  # The worker has received a peer's state.
     ABORT = enum.auto()  # A `fit` has failed.
@@ -305,6 +306,7 @@ def _after_update(step: Step, previous: Step) -> Transition:
     if not previous.sums.is_lost:
         return step._replace(previous=None), (Action.REPORT_PREVIOUS,)
     if previous.phase is Phase.APPLYING:
+        # No graph is running, so the worker can restore a state at once. That sends `RESTORED`.
         return step._replace(previous=previous._replace(phase=Phase.DEFERRED)), (Action.CATCH_UP,)
     # The running step started from wrong weights, so it must send nothing. It recovers when it
     # finishes, because until then the graph writes the variables.
