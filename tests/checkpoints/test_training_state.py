@@ -81,6 +81,11 @@ def add_in_place(arrays):
         array += 1
 
 
+def advance_phases(phases):
+    phases[0][0].advance()
+    phases[1] += 1
+
+
 def draw(generator):
     generator.random()
 
@@ -121,6 +126,8 @@ VALUES = {
     "enum": (lambda: Phase.WARM_UP, lambda phase: Phase(3 - phase.value)),
     "object with slots": (Progress, Progress.advance),
     "objects in a list": (lambda: [Progress(), Progress()], lambda items: items[1].advance()),
+    "objects in nested lists": (lambda: [[Progress()], 0], advance_phases),
+    "objects in a list of dicts": (lambda: [{"a": Progress()}], lambda v: v[0]["a"].advance()),
     "metric": (keras.metrics.Sum, lambda metric: metric.update_state(1.0)),
     "Generator": (lambda: np.random.default_rng(0), draw),
     "RandomState": (lambda: np.random.RandomState(0), draw),
@@ -343,6 +350,8 @@ def test_get_backup_state_has_priority():
 UNSTORABLE = {
     "iterator": (itertools.count, lambda counter: [next(counter), counter][1]),
     "new object": (lambda: None, lambda _: Progress(1)),
+    "object in a deque": (lambda: collections.deque([Progress()]), lambda v: v[0].advance()),
+    "arrays by object": (lambda: {object(): np.zeros(2)}, lambda v: add_in_place(v.values())),
     "new function": (lambda: None, lambda _: lambda: None),
     "new model": (lambda: None, lambda _: new_model()),
     "too many parts": (list, lambda items: items.extend([[0]] * 60_000)),
@@ -359,6 +368,15 @@ def test_what_cannot_be_stored_is_named(name):
     assert state.read().gaps.describe().startswith("`Holder.value`. ")
     gaps = begin(Holder(create(), advance)).restore(stored(state))
     assert gaps.describe().startswith("`Holder.value`. ")
+
+
+def test_a_dict_whose_keys_differ_between_processes_is_named():
+    original = Holder({1: 0}, lambda counts: counts.update({1: 5}))
+    state = begin(original)
+    train(original, 1)
+    resumed = Holder({2: 0}, original.advance)
+    assert begin(resumed).restore(stored(state)).describe().startswith("`Holder.value`. ")
+    assert resumed.value == {2: 0}
 
 
 class Timer(keras.callbacks.Callback):

@@ -6,13 +6,15 @@ value. A *change* is a pair of an action and its argument:
     EDIT   ({key: change}, [removed key])   the object is the same, and some fields have changed
     FILL   an encoded value                 the object is the same, and its content has changed
     SET    an encoded value                 another object has replaced it
+    ADD    an encoded value                 the field is new
 """
 
 import collections
 import contextlib
 import dataclasses
 import io
-from collections.abc import Callable, Hashable, Iterator, Sized
+import itertools
+from collections.abc import Callable, Hashable, Iterator
 from typing import Any
 
 import numpy as np
@@ -22,11 +24,13 @@ from tf_syncdist.checkpoints.state.encoding import PLAIN, Encoder, UnsupportedVa
 from tf_syncdist.checkpoints.state.fields import Fields
 from tf_syncdist.tf_internals.known_code import code_objects
 
-EDIT, FILL, SET = "edit", "fill", "set"
+EDIT, FILL, SET, ADD = "edit", "fill", "set", "add"
 Change = tuple[str, Any]
 
 # Deeper objects are only compared by identity.
 _MAX_DEPTH = 16
+_MAX_OUTLINED = 2000
+_CONTAINERS = (collections.deque, dict, list, set, tuple)
 # The attributes of these libraries' objects change for reasons of their own.
 _UNWATCHED = {"keras", "logging", "tensorflow", "tf_syncdist", "threading", "tqdm"}
 
@@ -130,8 +134,8 @@ class Baseline:
             if key in originals:
                 change = self._compare(originals[key], part, name, lost)
             else:
-                change = self._encode(SET, part, name, lost)
-            if change is not None and change[0] == SET and not fields.accepts_values(owner):
+                change = self._encode(ADD, part, name, lost)
+            if change is not None and change[0] in (SET, ADD) and not fields.accepts_values(owner):
                 lost.append(name)
             elif change is not None:
                 changes[key] = change
@@ -177,8 +181,13 @@ class Baseline:
         originals = {} if before is None else before.parts or {}
         for key, inner in changes.items():
             name, part = fields.name_of(own, path, key), parts.get(key)
+            if key not in parts and inner[0] != ADD and isinstance(own, dict | list):
+                # The keys differ between processes, as those from `id` do.
+                misfits.append(path)
+                continue
+            known = len(misfits)
             value = self._apply(originals.get(key), part, inner, name, misfits)
-            if value is part and (key in parts or inner != (SET, None)):
+            if (key in parts and value is part) or (key not in parts and len(misfits) > known):
                 continue
             if fields.accepts_values(own):
                 fields.write(own, key, value)
@@ -249,16 +258,26 @@ def _is_of_process(value: Any) -> bool:
 
 
 def _outline(value: Any) -> tuple:
-    """Returns what can be seen of a value that cannot be encoded."""
-    if type(value).__module__.partition(".")[0] in _UNWATCHED:
-        return ()
-    attributes = code_objects.attributes_of(value)
-    numbers = {k: repr(v) for k, v in attributes.items() if isinstance(v, int | float)}
-    is_container = isinstance(value, Sized) and type(value).__module__ in (
-        "builtins",
-        "collections",
-    )
-    return numbers, len(value) if is_container else None
+    """Returns what can be seen of the first parts of a value that cannot be encoded."""
+    found: list[Any] = []
+    pending = collections.deque([value])
+    while pending and len(found) < _MAX_OUTLINED:
+        part, room = pending.popleft(), max(_MAX_OUTLINED - len(found) - len(pending), 0)
+        if isinstance(part, _CONTAINERS):
+            found.append(len(part))
+            pending += itertools.islice(part.values() if isinstance(part, dict) else part, room)
+        else:
+            found.append(_outline_of_item(part))
+    return tuple(found)
+
+
+def _outline_of_item(item: Any) -> Any:
+    with contextlib.suppress(UnsupportedValueError):
+        return repr(item) if type(item) is float else Encoder(is_summary=True).encode(item)
+    if type(item).__module__.partition(".")[0] in _UNWATCHED:
+        return None
+    attributes = code_objects.attributes_of(item).items()
+    return {name: repr(value) for name, value in attributes if isinstance(value, int | float)}
 
 
 def _may_have_changed(value: Any, outline: tuple) -> bool:

@@ -20,6 +20,7 @@ from tf_syncdist.tf_internals.known_code.project_files import is_of_project
 
 # A longer container counts as one value.
 _MAX_FIELDS = 1000
+_MAX_NESTING = 4
 _CLASS = "__class__"
 _HOLDS_VARIABLES = (keras.Layer, keras.Metric, keras.Optimizer, tf.Module)
 _NAMESPACES = (argparse.Namespace, types.SimpleNamespace)
@@ -56,8 +57,7 @@ class Fields(NamedTuple):
             is_short = len(value) <= _MAX_FIELDS and {*map(type, value)} <= PLAIN
             return dict(value) if is_short else None
         if isinstance(value, list | tuple):
-            has_objects = len(value) <= _MAX_FIELDS and any(map(_is_object, value))
-            return dict(enumerate(value)) if has_objects else None
+            return dict(enumerate(value)) if _holds_object(value) else None
         if isinstance(value, _HOLDS_VARIABLES):
             return dict(enumerate(value.variables))
         if is_input(value):
@@ -92,12 +92,13 @@ class Fields(NamedTuple):
 def accepts_values(owner: Any) -> bool:
     """Returns whether `write` can add a field to an object, or replace one."""
     is_function = isinstance(owner, types.FunctionType)
-    return is_function or isinstance(owner, dict | type | types.ModuleType) or _is_namespace(owner)
+    is_container = isinstance(owner, dict | list | type | types.ModuleType)
+    return is_function or is_container or _is_namespace(owner)
 
 
 def write(owner: Any, key: Any, value: Any) -> None:
     """Adds or replaces a field."""
-    if isinstance(owner, dict):
+    if isinstance(owner, dict | list):
         owner[key] = value
     elif not isinstance(owner, types.FunctionType):
         setattr(owner, key, value)
@@ -141,10 +142,14 @@ def _is_namespace(value: Any) -> bool:
     return is_callback or isinstance(value, _NAMESPACES) or is_of_project(type(value).__module__)
 
 
-def _is_object(value: Any) -> bool:
-    """Returns whether a value has an identity that a restored sequence must keep."""
+def _holds_object(value: Any, depth: int = 0) -> bool:
+    """Returns whether a value is or contains an object, which a restored sequence must keep."""
     if type(value) in PLAIN:
         return False
+    if isinstance(value, list | tuple | dict):
+        items = value.values() if isinstance(value, dict) else value
+        is_followed = depth < _MAX_NESTING and len(items) <= _MAX_FIELDS
+        return is_followed and any(_holds_object(item, depth + 1) for item in items)
     return callable(value) or isinstance(value, _HOLDS_VARIABLES) or _is_namespace(value)
 
 
