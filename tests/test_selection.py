@@ -86,13 +86,15 @@ def test_committed_modified_and_untracked_files_count_as_changed(tmp_path, git):
 
 
 def test_only_complete_and_passing_files_get_a_duration(tmp_path):
-    shutil.copy(TESTS / "durations.py", tmp_path)
+    (tmp_path / "suite").mkdir()
+    for name in ("durations.py", "selection.py", "tiers.py"):
+        shutil.copy(TESTS / name, tmp_path / "suite")
     before = {"test_skipping.py": {"seconds": 500.0, "cpu_seconds": 500.0}}
     before["test_whole.py slow"] = before["test_skipping.py"]
     obsolete = {"test_named.py slow": before["test_skipping.py"]}
-    (tmp_path / "durations.json").write_text(json.dumps(before | obsolete))
+    (tmp_path / "suite" / "durations.json").write_text(json.dumps(before | obsolete))
     (tmp_path / "conftest.py").write_text(
-        "import durations\n"
+        "from suite import durations\n"
         "def pytest_configure(config): config.pluginmanager.register(durations.Recorder())"
     )
     second_tests = {
@@ -118,7 +120,7 @@ def test_only_complete_and_passing_files_get_a_duration(tmp_path):
         *files,
     ]
     subprocess.run(command, cwd=tmp_path, timeout=200)
-    after = json.loads((tmp_path / "durations.json").read_text())
+    after = json.loads((tmp_path / "suite" / "durations.json").read_text())
     assert after.pop("test_whole.py") and after == before
 
 
