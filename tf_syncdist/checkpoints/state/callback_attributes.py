@@ -2,7 +2,8 @@
 
 The state of such a callback consists of its attributes, those of its class, and those of the
 script's objects that it holds. If the callback changes training, the closures and global variables
-of its functions count too. Those of other callbacks usually collect the output of one process.
+of its functions count too. Those of other callbacks usually collect the output of one process, and
+so do the lists of a callback that only stops training.
 """
 
 import collections
@@ -141,7 +142,7 @@ def _watch(
     use = use_of_datasets(filter(fields.is_input, reached), names, assigned)
     writes = is_scheduler or bool(assigned & _SETTINGS or names & _WRITERS or use.changes)
     stops = "stop_training" in assigned
-    reader = fields.Fields(others, writes or stops, use.attributes)
+    reader = fields.Fields(others, writes or stops, use.attributes, omits_lists=not writes)
     encoder = Encoder({name: read() for name, read in CLOCKS.items() if name in names})
     baseline = Baseline(callback, type(callback).__name__, reader, encoder, is_initial_weight)
     is_of_script = bool(functions) or is_of_project(type(callback).__module__)

@@ -34,11 +34,13 @@ class Fields(NamedTuple):
         restored_elsewhere: The IDs of the objects that must be left alone, such as the weights.
         follows_code: Whether the closures and global variables of functions count as fields.
         of_inputs: The attributes of a dataset that count; see `dataset_use.py`.
+        omits_lists: Whether the lists among those closures and global variables are left out.
     """
 
     restored_elsewhere: Collection[int]
     follows_code: bool
     of_inputs: Collection[str] = ()
+    omits_lists: bool = False
 
     def is_restored_elsewhere(self, value: Any) -> bool:
         if isinstance(value, list | tuple) and 0 < len(value) <= _MAX_FIELDS:
@@ -65,7 +67,8 @@ class Fields(NamedTuple):
             return {name: attributes[name] for name in self.of_inputs if name in attributes}
         if isinstance(value, types.FunctionType):
             is_followed = self.follows_code and is_function_of_script(value)
-            return _variables_of(value) if is_followed else {}
+            found = _variables_of(value) if is_followed else {}
+            return {k: v for k, v in found.items() if not (self.omits_lists and type(v) is list)}
         if isinstance(value, types.MethodType):
             return {"__self__": value.__self__, "__func__": value.__func__}
         if isinstance(value, functools.partial):
