@@ -235,6 +235,14 @@ def with_global(model):
     return keras.callbacks.LambdaCallback(on_train_batch_end=namespace["hook"])
 
 
+def with_default(model):
+    def on_batch_end(batch, logs=None, steps=[0]):  # noqa: B006 - the idiom under test
+        steps[0] += 1
+        model.optimizer.learning_rate = steps[0]
+
+    return keras.callbacks.LambdaCallback(on_train_batch_end=on_batch_end)
+
+
 def with_partial(model):
     hook = functools.partial(set_rate, model, Progress())
     return keras.callbacks.LambdaCallback(on_train_batch_end=hook)
@@ -251,7 +259,9 @@ def with_class_attribute(model):
     return type("Derived", (Base,), {"__module__": __name__})()
 
 
-@pytest.mark.parametrize("create", [with_closure, with_global, with_partial, with_class_attribute])
+@pytest.mark.parametrize(
+    "create", [with_closure, with_global, with_default, with_partial, with_class_attribute]
+)
 def test_a_callback_that_sets_the_rate_may_count_anywhere(create):
     models = new_model(), new_model()
     original, resumed = map(create, models)

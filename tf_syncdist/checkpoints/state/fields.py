@@ -59,7 +59,8 @@ class Fields(NamedTuple):
             is_short = len(value) <= _MAX_FIELDS and {*map(type, value)} <= PLAIN
             return dict(value) if is_short else None
         if isinstance(value, list | tuple):
-            return dict(enumerate(value)) if _holds_object(value) else None
+            has_fields = _holds_object(value) or _is_tuple_of_containers(value)
+            return dict(enumerate(value)) if has_fields else None
         if isinstance(value, _HOLDS_VARIABLES):
             return dict(enumerate(value.variables))
         if is_input(value):
@@ -156,6 +157,12 @@ def _holds_object(value: Any, depth: int = 0) -> bool:
     return callable(value) or isinstance(value, _HOLDS_VARIABLES) or _is_namespace(value)
 
 
+def _is_tuple_of_containers(value: list | tuple) -> bool:
+    """Such a tuple may be irreplaceable, as the default arguments of a function are."""
+    is_short = isinstance(value, tuple) and len(value) <= _MAX_FIELDS
+    return is_short and any(isinstance(item, dict | list | set) for item in value)
+
+
 def is_input(value: Any) -> bool:
     """Returns whether a value is a dataset that consists of Python code."""
     is_of_torch = any(
@@ -195,7 +202,8 @@ def _variables_of(function: types.FunctionType) -> dict[str, Any]:
     outer = function.__globals__
     names = sorted(_arguments_of(function.__code__, ("LOAD_GLOBAL", "STORE_GLOBAL")))
     found = {name: outer[name] for name in names if name in outer}
-    return found | code_objects.closure_of(function) | {"__defaults__": function.__defaults__}
+    defaults = {"__defaults__": function.__defaults__, "__kwdefaults__": function.__kwdefaults__}
+    return found | code_objects.closure_of(function) | defaults
 
 
 @functools.lru_cache(maxsize=1024)
