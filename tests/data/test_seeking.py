@@ -112,7 +112,7 @@ class QuietJob(JobInputs):
         reports = types.SimpleNamespace(send_batch=id)
         super().__init__(types.SimpleNamespace(input_reports=reports), controller)
 
-    def watch(self, dataset, *_):
+    def watch(self, dataset, *_, **__):
         return dataset
 
 
