@@ -180,10 +180,10 @@ class TrainingState:
             self._attributes.conflicts,
         )
 
-    def restore(self, state: ScriptState) -> Gaps:
+    def restore(self, state: ScriptState, has_all_steps: bool = False) -> Gaps:
         """Adopts the state of another process; returns the values that it has not restored."""
         missing = self.restore_variables(state)
-        misfits = self._attributes.restore(state.attributes)
+        misfits = self._attributes.restore(state.attributes, has_all_steps)
         callback_state.restore_states(self.trainee.callbacks(), state.callbacks)
         return Gaps(misfits | dict(state.lost_attributes), missing, state.lost_histories)
 

@@ -97,7 +97,7 @@ class LateCallbacks:
         self._adopt(ScriptState(**state))
 
     def _adopt(self, script: ScriptState) -> Gaps:
-        gaps = self._state.restore(script)
+        gaps = self._state.restore(script, has_all_steps=not self._is_late)
         if not (self._is_late and self._worker.has_rounds):
             return gaps
         gaps.attributes.update(self._state.unknown_writers(script))

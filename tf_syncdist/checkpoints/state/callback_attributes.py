@@ -95,15 +95,23 @@ class CallbackAttributes:
                 lost[key] = names
         return changes, lost
 
-    def restore(self, changes: Mapping[CallbackKey, Change | None]) -> dict[CallbackKey, list[str]]:
-        """Repeats the changes; returns the names of the values that do not fit the callbacks."""
+    def restore(
+        self, changes: Mapping[CallbackKey, Change | None], has_all_steps: bool
+    ) -> dict[CallbackKey, list[str]]:
+        """Repeats the changes; returns the names of the values that do not fit the callbacks.
+
+        Args:
+            changes: The result of `read`.
+            has_all_steps: Whether this process has called the hooks from the start of training. A
+                callback that only stops training then keeps what it has counted on this worker.
+        """
         misfits = {}
         for key, watched in self._watched.items():
             if key not in changes:
                 continue
             # This process may have changed a value that has returned to its original one in the
             # other. A callback that only reports may instead keep values of its own on each worker.
-            if watched.writes or watched.stops:
+            if watched.writes or (watched.stops and not has_all_steps):
                 watched.baseline.undo()
             change = changes[key]
             if change is not None and (names := watched.baseline.apply(change)):
