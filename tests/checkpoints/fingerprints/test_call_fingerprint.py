@@ -29,6 +29,8 @@ Dataset, callbacks, layers = tf.data.Dataset, keras.callbacks, keras.layers
 def _no_earlier_calls(monkeypatch):
     monkeypatch.setattr(call_fingerprint, "_changed_by_training", set())
     monkeypatch.setattr(call_fingerprint, "script_backups", ScriptBackups())
+    # An earlier test in this process may have seeded `random`, from which Keras then draws.
+    monkeypatch.setattr(call_fingerprint, "_other_seeds", dict)
 
 
 def inputs_of(layer=None, model=None, optimizer="sgd", loss="mse", callbacks=(), **arguments):
