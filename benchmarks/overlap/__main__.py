@@ -15,6 +15,7 @@ schedule. benchmarks/README.md has the method. The systems are:
 
     +insecure           no TLS
     +xla                jit_compile=True
+    +devices            two logical devices per worker, which share its core
     +fifo, +priority    FifoPropagation(), PriorityPropagation()
     +serial             FifoPropagation(overlap=False), with which XLA compiles a single segment
     +clipnorm, +scaled  global_clipnorm, loss scaling

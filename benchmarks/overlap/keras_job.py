@@ -41,6 +41,11 @@ def _optimizer(name: str, options: set[str]) -> keras.optimizers.Optimizer:
 
 def train(name: str, options: set[str], steps: int, pack_mb: float) -> None:
     """Trains for one epoch in each turn. `options` has the parts of the system's name."""
+    if "devices" in options:
+        (cpu,) = tf.config.list_physical_devices("CPU")
+        tf.config.set_logical_device_configuration(
+            cpu, [tf.config.LogicalDeviceConfiguration()] * 2
+        )
     strategy = _strategy(options, pack_mb)
     with strategy.scope():
         model, x, y = models.build(name, strategy.num_replicas_in_sync)

@@ -26,6 +26,7 @@ BASES = {
 FIXED_SCHEDULES = {"fifo", "serial", "priority"}
 SUFFIXES = FIXED_SCHEDULES | {
     "xla",
+    "devices",
     "insecure",
     "clipnorm",
     "scaled",

@@ -21,6 +21,8 @@ _LABELS = {
     "ours+insecure": "`insecure=True`",
     "ours+buffers": "default, with 32 MiB TCP buffers",
     "ours+xla": "default, XLA",
+    "ours+xla+devices": "default, XLA, two devices per worker",
+    "ours+xla+devices+serial": "`FifoPropagation(overlap=False)`, XLA, two devices per worker",
     "ours+fifo": "`FifoPropagation()`",
     "ours+serial": "`FifoPropagation(overlap=False)`",
     "ours+priority": "`PriorityPropagation()`",
