@@ -61,7 +61,6 @@ class Ability(enum.Enum):
     GATHER_FOR_METRICS = enum.auto()
     RUN_EAGERLY = enum.auto()
     OVERLAP = enum.auto()
-    DEFER = enum.auto()
 
 
 class Effect(enum.Enum):
@@ -227,7 +226,6 @@ TABLE: Mapping[Trait | Ability, Mapping[Trait, Rule]] = {
         ),
         Trait.NONFINITE: _limited("`nonfinite` checks all gradients before it sends any"),
     },
-    Ability.DEFER: {Trait.SEVERAL_DEVICES: _limited("workers have several devices")},
 }
 
 

@@ -74,6 +74,6 @@ def test_the_job_loses_the_host_of_its_chief_and_gets_it_back(
         assert len(weights) >= 3 and len(set(weights)) == 1, job.text
         assert (tmp_path / f"fold-{fold}.keras").exists()
     assert "from step 1 of epoch 2, without worker 0" in job.text
-    assert "switched off: deferred updates, because workers have several devices. " in job.text
+    assert "switched off" not in job.text
     # The launcher has a last line only if a worker has failed or was given up.
     assert "[launcher] job" not in job.text

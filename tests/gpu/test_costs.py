@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from tf_syncdist.propagation.layer_groups import NUM_GROUPS
+from tf_syncdist.propagation.layer_groups import NUM_GROUPS, layer_groups
+from tf_syncdist.step.runtime.step_exchanges import padded_bytes
 
 from ..multi_worker.harness import JobResult, Jobs
 from .gpu_jobs import on_gpus
@@ -41,13 +42,20 @@ def test_each_gradient_crosses_once_in_each_direction(job, schedule, model, shap
     for result in job.each(model):
         step = result[shapes][schedule]
         to_host, to_gpu = (
-            collections.Counter(n for n in sizes_of(step, direction) if n > SCALAR_BYTES)
+            [n for n in sizes_of(step, direction) if n > SCALAR_BYTES]
             for direction in ("to_host", "to_gpu")
         )
         # Prefetching copies a batch at any time.
-        for size in result["batch_bytes"]:
-            del to_gpu[size]
-        assert to_host == to_gpu == collections.Counter(result["gradient_bytes"])
+        to_gpu = [size for size in to_gpu if size not in result["batch_bytes"]]
+        gradients = result["gradient_bytes"]
+        padded = list(map(padded_bytes, gradients))
+        for copies in (to_host, to_gpu):
+            assert sum(gradients) <= sum(copies) <= sum(padded)
+        groups = layer_groups(gradients)
+        assert len(to_host) == len(groups) < len(gradients)
+        # On one host, large sums are read where they lie in shared memory.
+        alone = sum(size >= 2**16 for size in gradients) if schedule == "default" else 0
+        assert len(to_gpu) <= len(groups) + alone
 
 
 def test_shapes_and_conditions_do_not_pass_through_the_host(job, schedule, model, shapes):

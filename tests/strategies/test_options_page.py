@@ -40,9 +40,8 @@ _OPTIONS = {
 _NOTES = {
     "has no effect with `elastic=True`": 1,
     "no worker gets files of its own": 2,
-    "workers have several devices": 3,
-    "checks all gradients before it sends any": 4,
-    "timing decides which microbatches": 5,
+    "checks all gradients before it sends any": 3,
+    "timing decides which microbatches": 4,
 }
 
 
@@ -64,7 +63,7 @@ def _outcome(settings: frozenset[str]) -> _Outcome | None:
     with mock.patch.multiple(sync_replicas, InputDivision=mock.Mock(), StragglerAdvice=mock.Mock()):
         SyncReplicasStrategy._start_balancing(strategy, job.chosen)
     with mock.patch("tf_syncdist.step.deferred_update_graph.operation_threads", lambda: 2):
-        why_not_deferred = DeferredUpdate(strategy, strategy._controller, True).why_not
+        why_not_deferred = DeferredUpdate(strategy, strategy._controller, mock.Mock(), True).why_not
     reasons = strategy._switched_off._reasons(why_not_deferred)
     backward, forward = reasons[Optimization.OVERLAP], reasons[Optimization.DEFERRAL]
 
@@ -122,8 +121,8 @@ def _cell_of_table(first: str, second: str) -> str:
     pair = [validated(frozenset([name])).traits for name in (first, second)]
     rules = []
     for own, others in itertools.permutations(pair):
-        # Priorities are a request for both kinds of overlap.
-        requested = [Ability.OVERLAP, Ability.DEFER] if Trait.PRIORITIES in own else []
+        # Priorities are a request for overlap.
+        requested = [Ability.OVERLAP] if Trait.PRIORITIES in own else []
         rows = [TABLE.get(subject, {}) for subject in (*own, *requested)]
         rules += [row[other] for row in rows for other in others if other in row]
     if any(rule.effect in (Effect.REFUSED, Effect.REFUSED_IN_EFFECT) for rule in rules):

@@ -23,7 +23,7 @@ from tf_syncdist.step.stages.update_marker import (
     NotDivisibleError,
     without_update,
 )
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import adapter, subgraphs
 from tf_syncdist.tf_internals.datasets import composite_inputs
 from tf_syncdist.tf_internals.devices import are_gpus, local_devices
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
@@ -144,7 +144,7 @@ def compiled(
         pairs = updates[-1].tensors_by_variable()
         dense = (variable for variable, tensors in pairs if len(tensors) == 1)
         dense_bytes = sum(v.shape.num_elements() * v.dtype.size for v in dense)
-        if overlaps and dense_bytes > MAX_UNDIVIDED_BYTES:
+        if overlaps and dense_bytes > MAX_UNDIVIDED_BYTES and _can_segment(model, traced):
             tensors = filter(tf.is_tensor, tf.nest.flatten(arguments))
             on_gpu = are_gpus(model.distribute_strategy.extended.worker_devices)
             logs, gradients, weight = call_in_segments(traced, list(tensors), pairs, on_gpu)
@@ -157,6 +157,20 @@ def compiled(
         return logs
 
     return step
+
+
+def _can_segment(model: keras.Model, traced: Any) -> bool:
+    """Returns whether a compiled step may be cut, and otherwise records the reason in the step.
+
+    XLA's own collectives must not run beside those that sum the gradients, or NCCL can deadlock.
+    """
+    extended = model.distribute_strategy.extended
+    operations = subgraphs.operations_in(traced.graph) if len(extended.worker_devices) > 1 else ()
+    if not any(op.type.startswith("Collective") for op in operations):
+        return True
+    if (site := extended.tracer.site) is not None:
+        site.why_not_segmented = "the compiled step communicates between the worker's devices"
+    return False
 
 
 def _backward(model: keras.Model, step: Callable, updates: list[MarkedUpdate], data: Any) -> tuple:

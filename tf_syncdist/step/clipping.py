@@ -1,9 +1,11 @@
 """Clips aggregated gradients as Keras' optimizers do, with bit-identical results on all workers."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import tensorflow as tf
+
+from tf_syncdist.tf_internals import adapter
 
 
 def clips(optimizer: Any) -> bool:
@@ -12,19 +14,37 @@ def clips(optimizer: Any) -> bool:
     return any(limit and limit > 0 for limit in limits)
 
 
-def clipped(optimizer: Any, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-    """Returns the gradients clipped by an optimizer's settings; requires `clips(optimizer)`."""
+def clipped(optimizer: Any, gradients: Sequence[Any], devices: Sequence[str]) -> list[Any]:
+    """Returns the gradients clipped by an optimizer's settings; requires `clips(optimizer)`.
+
+    A gradient is a tensor, or has an identical copy on each of the `devices`, where it then stays.
+    """
     if optimizer.clipnorm:
-        return [one for g in gradients for one in _within(optimizer.clipnorm, [g])]
+        return [one for g in gradients for one in _within(optimizer.clipnorm, [g], devices)]
     if optimizer.global_clipnorm:
-        return _within(optimizer.global_clipnorm, gradients)
-    return [tf.clip_by_value(g, -optimizer.clipvalue, optimizer.clipvalue) for g in gradients]
+        return _within(optimizer.global_clipnorm, gradients, devices)
+    limit = optimizer.clipvalue
+    return [
+        _map_copies(lambda c: tf.clip_by_value(c, -limit, limit), g, devices) for g in gradients
+    ]
 
 
-def _within(limit: float, gradients: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-    norm = tf.cast(tf.sqrt(tf.add_n([_squares(g) for g in gradients])), tf.float32)
+def _within(limit: float, gradients: Sequence[Any], devices: Sequence[str]) -> list[Any]:
+    # All devices use the first one's norm, so that they cannot round differently.
+    squares = [_squares(adapter.select_replica(0, gradient)) for gradient in gradients]
+    norm = tf.cast(tf.sqrt(tf.add_n(squares)), tf.float32)
     factor = limit / tf.maximum(norm, limit)
-    return [g * tf.cast(factor, g.dtype) for g in gradients]
+    return [_map_copies(lambda c: c * tf.cast(factor, c.dtype), g, devices) for g in gradients]
+
+
+def _map_copies(function: Callable, gradient: Any, devices: Sequence[str]) -> Any:
+    if not isinstance(gradient, tf.distribute.DistributedValues):
+        return function(gradient)
+    results = []
+    for replica, device in enumerate(devices):
+        with tf.device(device):
+            results.append(function(adapter.select_replica(replica, gradient)))
+    return adapter.per_replica(results)
 
 
 def _squares(gradient: tf.Tensor) -> tf.Tensor:

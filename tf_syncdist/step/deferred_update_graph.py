@@ -4,7 +4,8 @@
     ->  send the gradients, and return without waiting
 
 The trace of the step contains no update, so the optimizer's slots do not pass through it. Each
-bucket's update is one function, which is never inlined. The graph around the step calls it:
+bucket's update is one function for all devices, which is never inlined. The other devices copy its
+sums from the first one, without a collective. The graph around the step calls it:
 
 * before the step, if the previous one has deferred its update. The step gets variable handles that
   become available only after their bucket, so each layer starts as soon as it is up to date.
@@ -16,6 +17,7 @@ optimizer's own, and any use of those applies it first.
 """
 
 import functools
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
@@ -23,11 +25,11 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.option_table import Ability, Trait, limit, present
 from tf_syncdist.propagation import policies
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.step import table_rows
 from tf_syncdist.step.host_transfers import HostTransfers
+from tf_syncdist.step.packs import Packs
 from tf_syncdist.step.runtime.controller import Mode, RunController
 from tf_syncdist.step.traced_updates import TracedUpdate
 from tf_syncdist.tf_internals import adapter, guarded_calls
@@ -56,6 +58,7 @@ class DeferredUpdate:
     Args:
         strategy: The strategy.
         controller: Executes the all-reduce.
+        transfers: Places the copies between host and GPU.
         is_requested: Whether to defer even an all-reduce that is too small to gain from it.
 
     Attributes:
@@ -66,12 +69,13 @@ class DeferredUpdate:
     """
 
     def __init__(
-        self, strategy: tf.distribute.Strategy, controller: RunController, is_requested: bool
+        self,
+        strategy: tf.distribute.Strategy,
+        controller: RunController,
+        transfers: HostTransfers,
+        is_requested: bool,
     ) -> None:
         self.why_not = ""
-        job = present({Trait.SEVERAL_DEVICES: len(strategy.extended.worker_devices) > 1})
-        if rule := limit(Ability.DEFER, job):
-            self.refuse(rule.why)
         if operation_threads() < 2:
             # An operation of the step may have to wait for the update, which needs another thread.
             self.refuse(
@@ -82,7 +86,7 @@ class DeferredUpdate:
         self.variables: dict[int, tf.Variable] = {}
         self._strategy, self._controller, self._is_requested = strategy, controller, is_requested
         self._dtypes: list[tf.DType] = []
-        self._device = strategy.extended.worker_devices[0]
+        self._device, self._transfers = strategy.extended.worker_devices[0], transfers
         # The learning rate, the step number and the sums for the next call of `whole_update`.
         self._results: list[np.ndarray] = []
 
@@ -170,16 +174,19 @@ class DeferredUpdate:
             self.variables = {id(v): v for v in (*variables, *(v.value for v in slots))}
             dtypes = (learning_rate.dtype, optimizer.iterations.value.dtype)
             self._settings = [tf.TensorSpec((), dtype) for dtype in dtypes]
-            self._updates = [self._trace_update(b.tensors) for b in self.plan.buckets]
+            buckets = [bucket.tensors for bucket in self.plan.buckets]
+            self._packs = list(map(self._packs_of, buckets))
+            self._updates = list(map(self._trace_update, buckets, self._packs))
             self.whole_update = self._trace_whole_update()
-        settings = HostTransfers(self._device).to_host(self._settings_of_step(learning_rate))
+        settings = self._transfers.to_host(self._settings_of_step(learning_rate))
+        wire, in_place = self._transfers.to_host(self._wire), self._transfers.uses_sums_in_place
 
         def send(send_rest: Callable, plan: ExchangePlan) -> list[tf.Tensor]:
-            return emitter.emit_buckets(site, plan, self._wire, send_rest, settings)
+            return emitter.emit_buckets(site, plan, wire, send_rest, settings)
 
         def exchange(plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
             given, gradients = arrays[: len(settings)], arrays[len(settings) :]
-            self._keep(given, self._controller.exchange_last(plan, number, gradients))
+            self._keep(given, self._controller.exchange_last(plan, number, gradients, in_place))
 
         layered = functools.partial(send, self._controller.offer_last)
         emitter.by_schedule(site, self.plan, layered, functools.partial(send, exchange))
@@ -236,9 +243,8 @@ class DeferredUpdate:
         # For each handle, the token of the last bucket whose update uses it.
         updated_at: dict[int, tf.Tensor] = {}
         for number, update in reversed(list(enumerate(self._updates))):
-            likes = table_rows.part_specs(self._specs(self.plan.buckets[number].tensors))
-            receive = _as_function(functools.partial(controller.pending_part, number), likes)
-            sums = calls.call(receive)
+            receive = functools.partial(self._pending_sums, number)
+            sums = calls.call(_as_function(receive, self._packs[number].specs))
             calls.call(update, [*sums, *settings])
             updated_at |= dict.fromkeys(map(id, update.captured_inputs), calls.done())
         calls.call(_as_function(controller.finish_pending, []))
@@ -271,28 +277,47 @@ class DeferredUpdate:
         self._keep(settings, arrays)
         self.whole_update()
 
+    def _pending_sums(self, bucket: int) -> list[np.ndarray]:
+        return self._packs[bucket].join_arrays(self._controller.pending_part(bucket))
+
     def _keep(self, settings: Sequence[np.ndarray], sums: Sequence[np.ndarray]) -> None:
         # TensorFlow may reuse the memory of the settings.
         self._results = [*map(np.array, settings), *sums]
 
     def _trace_whole_update(self) -> Any:
+        of_tensor = table_rows.part_numbers(self.plan.specs)
+        # In the order of the updates: the numbers of each bucket's parts, its packs and its update.
+        numbers = (
+            [n for t in bucket.tensors for n in of_tensor[t]] for bucket in self.plan.buckets
+        )
+        buckets = list(zip(numbers, self._packs, self._updates, strict=True))[::-1]
+
         def take_results() -> list[np.ndarray]:
-            results, self._results = self._results, []
+            (rate, step, *parts), self._results = self._results, []
+            results = [rate, step]
+            for own, packs, _ in buckets:
+                results += packs.join_arrays([parts[number] for number in own])
             return results
 
         def update_all() -> None:
             # As arguments, the sums would be copied, or cause empty transfers to a GPU.
-            likes = [*self._settings, *table_rows.part_specs(self.plan.specs)]
-            rate, step, *parts = adapter.call_python(take_results, [], likes)
-            sums = table_rows.from_parts(self.plan.specs, parts)
-            for bucket, update in zip(self.plan.buckets[::-1], self._updates[::-1], strict=True):
-                arguments = [*table_rows.to_parts(sums[t] for t in bucket.tensors), rate, step]
+            likes = [*self._settings, *(spec for _, packs, _ in buckets for spec in packs.specs)]
+            rate, step, *sums = adapter.call_python(take_results, [], likes)
+            remaining = iter(sums)
+            for _, packs, update in buckets:
+                arguments = [*itertools.islice(remaining, len(packs.specs)), rate, step]
                 adapter.call_with(update, arguments, update.captured_inputs)
 
         return adapter.never_inlined(update_all).get_concrete_function()
 
     def _specs(self, tensors: Sequence[int]) -> list[TensorSpec]:
         return [self.plan.specs[t] for t in tensors]
+
+    def _packs_of(self, tensors: Sequence[int]) -> Packs:
+        """Returns the packs of a bucket. A sparse gradient is alone in its bucket."""
+        # The sums arrive in memory that is ordered by their numbers.
+        order = sorted(range(len(tensors)), key=tensors.__getitem__)
+        return self._transfers.packs_of_sums(table_rows.part_specs(self._specs(tensors)), [order])
 
     def _gradients(self, tensors: Sequence[int], parts: Sequence[tf.Tensor]) -> list:
         """Returns the sums for some tensors in the form that the optimizer was given."""
@@ -308,19 +333,19 @@ class DeferredUpdate:
             gradients.append(tf.cast(result, dtype))
         return gradients
 
-    def _trace_update(self, tensors: Sequence[int]) -> Any:
-        """Returns the concrete function that updates some variables."""
+    def _trace_update(self, tensors: Sequence[int], packs: Packs) -> Any:
+        """Returns the concrete function that updates some variables, given their packed sums."""
 
-        def update(parts: list[tf.Tensor], learning_rate: tf.Tensor, step: tf.Tensor) -> None:
-            gradients = self._gradients(tensors, parts)
+        def update(sums: list[tf.Tensor], learning_rate: tf.Tensor, step: tf.Tensor) -> None:
+            on_each_gpu = self._transfers.on_each_gpu
+            gradients = on_each_gpu(lambda: self._gradients(tensors, packs.split(sums)))
             # The optimizer counts its iterations when the run is done, not when it is updated.
             with self._strategy.scope(), keras.StatelessScope([(self._optimizer.iterations, step)]):
                 self._update.apply(gradients, learning_rate, tensors)
 
-        likes = table_rows.part_specs(self._specs(tensors))
         key = tuple((t, self.plan.specs[t], self._dtypes[t], self._stay_sparse[t]) for t in tensors)
         function = self._update.functions.setdefault(key, adapter.never_inlined(update))
-        return function.get_concrete_function(likes, *self._settings)
+        return function.get_concrete_function(packs.specs, *self._settings)
 
 
 def _as_function(function: Callable[[], Any], likes: Sequence[tf.TensorSpec]) -> Any:

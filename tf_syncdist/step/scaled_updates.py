@@ -48,6 +48,8 @@ def _applies(tracer: StepTracer, inner: Any, variables: Sequence[Any]) -> bool:
         return False
     # In a custom loop, each replica clips its own gradients.
     clips_first = clipping.clips(inner) and not tracer.updates.clips_later(inner)
+    if inner.gradient_accumulation_steps:
+        return False
     # Scaled gradients may overflow float16.
     if not is_stock(inner) or clips_first or tracer.compression == tf.float16:
         return False
@@ -56,4 +58,4 @@ def _applies(tracer: StepTracer, inner: Any, variables: Sequence[Any]) -> bool:
         for v in variables
     )
     nbytes = sum(4 * tf.TensorShape(v.shape).num_elements() for v in variables)
-    return is_plain and nbytes > MAX_UNDIVIDED_BYTES and tracer.can_skip_all_reduce(inner)
+    return is_plain and nbytes > MAX_UNDIVIDED_BYTES

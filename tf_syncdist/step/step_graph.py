@@ -157,7 +157,9 @@ def _trace(runs: StepTracer, site: TracedStep, trace: Callable[[], Any]) -> Any:
     """Traces a training function, and defers its update if the job and the function allow it."""
     capabilities, weighting = runs.capabilities, runs.replica_weighting
     if not (capabilities.updates_at_once or runs.stays_local()):
-        site.deferral = DeferredUpdate(runs.strategy, runs.controller, capabilities.must_defer)
+        site.deferral = DeferredUpdate(
+            runs.strategy, runs.controller, runs.transfers, capabilities.must_defer
+        )
         if weighting is not None and weighting.planned.plan.has_several_updates:
             site.deferral.refuse("the step has several updates")
     traced = trace()

@@ -110,7 +110,8 @@ class StepTracer:
     @property
     def transfers(self) -> HostTransfers:
         """Places the transfers of the graph that is being traced."""
-        return HostTransfers(self.strategy.extended.worker_devices[0])
+        # A job that overlaps has slow links, so few of its sums are in shared memory.
+        return HostTransfers(self.strategy.extended.worker_devices, not self.capabilities.overlaps)
 
     @property
     def all_reduces_gradients(self) -> bool:
@@ -242,6 +243,11 @@ class StepTracer:
     def is_replaying(self) -> bool:
         return self.site is not None and self.site.replaying
 
+    def defers_update(self) -> bool:
+        """Returns whether the sums of the gradients reach only the step's `DeferredUpdate`."""
+        deferral = self.site and self.site.deferral
+        return deferral is not None and not deferral.why_not
+
     def leaves_worker(self) -> bool:
         """Returns whether a reduction now covers all workers, not only this one's devices."""
         is_in_step = self.controller is not None and self.site is not None
@@ -269,8 +275,6 @@ class StepTracer:
         wire = self._with_weight(site, self.updates.restore_sparsity(values))
         wire = [self._as_sent(value) for value in wire]
         wire = [v if v.shape.is_fully_defined() else tf.convert_to_tensor(v) for v in wire]
-        if site.schedule is not None and not site.replaying:
-            wire = self.transfers.to_host(wire)
         # Only an optimizer gets sparse results, and only in a traced step. An eager step is
         # replayed with dense ones, which might round differently.
         allows_sparse = self.updates.reduces_gradients and site.root.building_function
@@ -459,9 +463,11 @@ class StepTracer:
         # The numbers differ if the computed step has further all-reduces, which rules out a replay.
         if plan is None or [s.shape for s in plan.specs] != [s.shape for s in specs]:
             plan = controller.plan(specs)
-        likes = table_rows.part_specs(plan.specs)
-        parts = self._emit(site, lambda _: controller.stored(plan), [], likes)
-        return table_rows.from_parts(plan.specs, parts)
+        packs = self.transfers.packs_of_sums(table_rows.part_specs(plan.specs))
+        sums = self._emit(
+            site, lambda _: packs.join_arrays(controller.stored(plan)), [], packs.specs
+        )
+        return table_rows.from_parts(plan.specs, self.transfers.unpack(packs, sums))
 
     def _exchange(self, site: TracedStep, wire: Sequence[tf.Tensor]) -> list[tf.Tensor]:
         controller = self._active_controller
@@ -469,17 +475,19 @@ class StepTracer:
             return self._emit(site, controller.exchange, wire, wire)
         if not all(value.shape.is_fully_defined() for value in wire):
             return self._exchange_of_unknown_shapes(site, wire)
-        plan = controller.plan(table_rows.specs_of(wire))
-        emit = functools.partial(self._exchange_now, site, wire=wire)
-        parts = self.by_schedule(site, plan, emit, emit)
-        return table_rows.from_parts(plan.specs, parts)
+        plan, transfers = controller.plan(table_rows.specs_of(wire)), self.transfers
+        on_host = transfers.to_host(wire)
+        packs = transfers.packs_of_sums(table_rows.part_specs(plan.specs))
 
-    def _exchange_now(
-        self, site: TracedStep, plan: ExchangePlan, wire: Sequence[tf.Tensor]
-    ) -> list[tf.Tensor]:
-        likes = table_rows.part_specs(plan.specs)
-        send_rest = self._active_controller.exchange_last
-        return self.emit_buckets(site, plan, wire, send_rest, likes=likes)
+        def send_rest(*arguments: Any) -> list[np.ndarray]:
+            sums = controller.exchange_last(*arguments, in_place=transfers.uses_sums_in_place)
+            return packs.join_arrays(sums)
+
+        def emit(chosen: ExchangePlan) -> list[tf.Tensor]:
+            return self.emit_buckets(site, chosen, on_host, send_rest, likes=packs.specs)
+
+        sums = self.by_schedule(site, plan, emit, emit)
+        return table_rows.from_parts(plan.specs, transfers.unpack(packs, sums))
 
     def by_schedule(
         self,

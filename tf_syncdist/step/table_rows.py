@@ -3,6 +3,7 @@
 A sparse value passes between the graph and Python as two parts: its indices, then its rows.
 """
 
+import itertools
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -33,6 +34,12 @@ def part_specs(specs: Iterable[TensorSpec]) -> list[tf.TensorSpec]:
         else:
             parts.append(tf.TensorSpec(shape, dtype))
     return parts
+
+
+def part_numbers(specs: Iterable[TensorSpec]) -> list[range]:
+    """Returns the positions of each value's parts in the flat list."""
+    starts = itertools.accumulate((2 if spec.by_rows else 1 for spec in specs), initial=0)
+    return list(itertools.starmap(range, itertools.pairwise(starts)))
 
 
 def from_parts(specs: Iterable[TensorSpec], parts: Iterable[tf.Tensor]) -> list[Any]:

@@ -218,6 +218,9 @@ class UpdateSequence:
 
     def clips_later(self, optimizer: Any) -> bool:
         """Returns whether an optimizer's gradients are clipped after the all-reduce."""
+        if self._progress.has_unique_rows:
+            # The sums are already known, but Keras' own clipping is not reproducible.
+            return clipping.clips(optimizer)
         scale, shares_batch = self._context.replica_weighting, self._host.capabilities.shares_batch
         if scale is None or scale.replicas < 2 or not shares_batch or self.is_reduced:
             return False
@@ -265,20 +268,24 @@ class UpdateSequence:
         self._progress.can_decay_later = self._progress.owes_decay = False
         # Only the all-reduce merges repeated rows; other sparse gradients may still have them.
         is_from_aggregator = self._host.all_reduces_gradients and self._host.leaves_worker()
-        has_unique_rows = is_from_aggregator or self._progress.has_unique_rows
+        was_summed_earlier = self._progress.has_unique_rows
+        has_unique_rows = is_from_aggregator or was_summed_earlier
 
         # AutoGraph would slow this down, and also everything that the graph calls in Python.
         @adapter.own_code
         def update(strategy: tf.distribute.Strategy, pairs: Any, learning_rate: Any) -> Any:
             pairs = [(g, v) for g, v in pairs if g is not None]
             gradients, variables = [g for g, _ in pairs], [v for _, v in pairs]
+            if was_summed_earlier:
+                gradients = list(map(_one_copy_if_sparse, gradients))
 
             def apply(gradients: list, learning_rate: Any, indices: Sequence[int] = ()) -> Any:
                 if clips:
-                    sums = adapter.select_replica(0, gradients)
+                    sums = gradients
                     if not has_unique_rows:
-                        sums = list(map(tf.convert_to_tensor, sums))
-                    clipped = clipping.clipped(optimizer, list(map(table_rows.values_of, sums)))
+                        sums = list(map(tf.convert_to_tensor, adapter.select_replica(0, sums)))
+                    values = list(map(table_rows.values_of, sums))
+                    clipped = clipping.clipped(optimizer, values, strategy.extended.worker_devices)
                     gradients = list(map(table_rows.with_values, sums, clipped))
                 chosen = [variables[index] for index in indices] or variables
                 if decays:
@@ -382,6 +389,12 @@ def sums_gradients_first(optimizer: Any) -> bool:
     if stock_optimizers.stock_class(optimizer) is None:
         return False
     return not (optimizer.gradient_accumulation_steps or clipping.clips(optimizer))
+
+
+def _one_copy_if_sparse(total: Any) -> Any:
+    """Each device has unscaled the same sum, but a sparse update takes its rows from the first."""
+    first = adapter.select_replica(0, total)
+    return first if isinstance(first, tf.IndexedSlices) else total
 
 
 def _accumulates_on_devices(optimizer: Any) -> bool:

@@ -61,8 +61,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         self._collective_key_base = replicas.unused_collective_key()
         super().__init__(replicas.WorkerExtended(self, devices, tracer, hooks))
         self._lifted = replicas.Lifted(self.run)
-        # Several devices sum their gradients only after all of them are complete.
-        overlaps = bool(tracer.capabilities.overlaps) and len(devices) == 1
+        overlaps = tracer.capabilities.overlaps
         self._compiler = StepCompiler(self._worker, hooks.why_not_compiled, overlaps)
         self._inference = Inference(hooks)
         patches.install()

@@ -8,7 +8,6 @@ import enum
 from collections.abc import Mapping
 
 from tf_syncdist.data.training_input import ReplicaInput, find_repeated_work
-from tf_syncdist.keras_hooks import compiled_steps
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import TABLE, Trait, Traits, limit
@@ -53,23 +52,22 @@ class SwitchedOff:
     Args:
         worker: This worker.
         options: The effective options.
-        compiles_segments: Whether XLA compiles a step so that gradients are ready early.
     """
 
-    def __init__(self, worker: Worker, options: ReplicaOptions, compiles_segments: bool) -> None:
-        self._worker, self._options, self._compiles_segments = worker, options, compiles_segments
+    def __init__(self, worker: Worker, options: ReplicaOptions) -> None:
+        self._worker, self._options = worker, options
         self._of_step: dict[Optimization, str] = {}
         self._of_input: dict[Optimization, str] = {}
         # The controller's reason for which the line was composed; `None` if the line is outdated.
         self._composed_for: str | None = None
 
-    def record_step(self, step: TracedStep, call: KerasCall | None) -> None:
-        """Records what a newly traced step has switched off; `call` is `None` in a custom loop."""
+    def record_step(self, step: TracedStep) -> None:
+        """Records what a newly traced step has switched off."""
         self._composed_for = None
         if step.written is None:
             self._of_step = {Optimization.OVERLAP: _EAGER, Optimization.DEFERRAL: _EAGER}
         else:
-            self._of_step = {Optimization.OVERLAP: self._why_no_overlap(step, call)}
+            self._of_step = {Optimization.OVERLAP: self._why_no_overlap(step)}
 
     def record_input(self, call: KerasCall | None, divided: ReplicaInput) -> None:
         """Records what a new input has switched off; `call` is `None` in a custom loop."""
@@ -109,7 +107,7 @@ class SwitchedOff:
             return f"{why} ({rule.why})"
         return why
 
-    def _why_no_overlap(self, step: TracedStep, call: KerasCall | None) -> str:
+    def _why_no_overlap(self, step: TracedStep) -> str:
         """Returns why a step's gradients all become available at once, if they are large."""
         large = [number for number, plan in step.plans.items() if is_divided(plan.specs)]
         if not large:
@@ -118,6 +116,4 @@ class SwitchedOff:
             if step.scalers:
                 return "loss scaling checks all gradients before it sends any"
             return "the gradients are sent in a condition, as with gradient accumulation"
-        if call is not None and compiled_steps.compiles(call.model) and not self._compiles_segments:
-            return "XLA compiles the whole backward pass of a worker with several devices"
-        return ""
+        return step.why_not_segmented

@@ -406,7 +406,7 @@ class SyncReplicasStrategy(KerasStrategy):
         self._division = InputDivision(worker, layout, shares, drops_examples, self._begin_input)
         worker.turn_policy = TurnPolicy(shares.shares, may_measure=not chosen.deterministic)
         self._advice = StragglerAdvice(worker, chosen)
-        self._switched_off = SwitchedOff(worker, chosen, self._compiler.overlaps)
+        self._switched_off = SwitchedOff(worker, chosen)
         self._controller.after_round = self._after_round
 
     def _after_round(self, outcome: int) -> None:
@@ -422,7 +422,7 @@ class SyncReplicasStrategy(KerasStrategy):
         super()._on_traced(traced_step)
         of_step = traits_of_step(traced_step, call, self._has_own_data)
         self._worker.traits = self._traits | of_step
-        self._switched_off.record_step(traced_step, call)
+        self._switched_off.record_step(traced_step)
         self._final_report.record_step(traced_step)
 
     def scope(self) -> Any:

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import keras
 import tensorflow as tf
 
+from tf_syncdist.propagation.layer_groups import layer_groups
 from tf_syncdist.tf_internals import adapter, number_variables
 from tf_syncdist.tf_internals.devices import are_gpus
 from tf_syncdist.tf_internals.variables import BATCH_STATISTICS
@@ -21,9 +22,6 @@ _PLAIN_ITERATOR = tf.distribute.InputOptions(
     experimental_fetch_to_device=False,
     experimental_replication_mode=tf.distribute.InputReplicationMode.PER_REPLICA,
 )
-
-# Sums of gradients of several GPUs: a part can be sent while others are still being computed.
-_IN_PACKS = tf.distribute.experimental.CommunicationOptions(bytes_per_pack=16 * 2**20)
 
 _NO_GRADIENT = ("Const", "OnesLike", "StopGradient", "ZerosLike")
 
@@ -42,6 +40,9 @@ class UpdateHooks(Protocol):
     @property
     def reduces_gradients(self) -> bool: ...
 
+    @property
+    def is_reduced(self) -> bool: ...
+
 
 class ReplicaHooks(Protocol):
     """The part of `StepTracer` that TensorFlow's machinery of replicas calls."""
@@ -57,6 +58,8 @@ class ReplicaHooks(Protocol):
     def leaves_worker(self) -> bool: ...
 
     def is_replaying(self) -> bool: ...
+
+    def defers_update(self) -> bool: ...
 
     def all_reduce(self, reduce_op: tf.distribute.ReduceOp, values: list) -> list: ...
 
@@ -116,6 +119,9 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
     def _merge(self, merge_fn: Callable, args: Sequence, kwargs: dict | None = None) -> Any:
         if self._inner is None:
             return adapter.select_replica(0, super().merge_call(merge_fn, args, kwargs))
+        if self._hooks.updates.is_reduced:
+            # `LossScaleOptimizer` continues its update on other threads.
+            merge_fn = _continuing_update(self._hooks, merge_fn)
         try:
             with adapter.keeping_losses():
                 return self._inner._merge_call(merge_fn, args, kwargs or {})
@@ -149,11 +155,8 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
         def over_all(strategy: tf.distribute.Strategy, *values: Any) -> list:
             with carried():
                 results = strategy.extended.batch_reduce_to(reduce_op, [(v, v) for v in values])
-                return (
-                    strategy.extended.on_all_devices(results)
-                    if updates.reduces_gradients
-                    else results
-                )
+                is_applied_now = updates.reduces_gradients and not self._hooks.defers_update()
+                return strategy.extended.on_all_devices(results) if is_applied_now else results
 
         @adapter.custom_gradient
         def reduce(*values: tf.Tensor) -> tuple:
@@ -193,12 +196,6 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
 
         `pred` must be the same on all devices.
         """
-        step, update = self._hooks.carried(), self._hooks.updates.carried()
-
-        @adapter.own_code
-        def take(branch: Callable) -> Any:
-            with step(), update():
-                return branch()
 
         @adapter.own_code
         def merged(strategy: tf.distribute.Strategy, pred: Any, *branches: Any) -> Any:
@@ -206,9 +203,8 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
             if_true, if_false = (functools.partial(on_devices, (b,)) for b in branches)
             return cond(adapter.select_replica(0, pred), if_true, if_false)
 
-        return self._merge(
-            merged, (pred, *(functools.partial(take, f) for f in (true_fn, false_fn)))
-        )
+        branches = (_continuing_update(self._hooks, branch) for branch in (true_fn, false_fn))
+        return self._merge(merged, (pred, *branches))
 
     def all_gather(self, value: Any, axis: int, options: Any = None) -> Any:
         if self._hooks.leaves_worker():
@@ -222,6 +218,18 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
 @adapter.own_code
 def _call(function: Callable) -> Any:
     return function()
+
+
+def _continuing_update(hooks: ReplicaHooks, function: Callable) -> Callable:
+    """Returns a function that has this thread's step and update, whichever thread calls it."""
+    step, update = hooks.carried(), hooks.updates.carried()
+
+    @adapter.own_code
+    def continued(*args: Any, **kwargs: Any) -> Any:
+        with step(), update():
+            return function(*args, **kwargs)
+
+    return continued
 
 
 def _may_have_gradient(tensor: tf.Tensor) -> bool:
@@ -254,6 +262,11 @@ def _is_table(value: Any) -> bool:
         and value.shape.is_fully_defined()
         and value.shape.rank > 1
     )
+
+
+def _dense_bytes(value: Any) -> int:
+    is_sparse = isinstance(value, tf.IndexedSlices)
+    return 0 if is_sparse else (value.shape.num_elements() or 0) * value.dtype.size
 
 
 def zero_unless_finite(optimizer: keras.optimizers.LossScaleOptimizer, gradients: list) -> list:
@@ -376,6 +389,8 @@ class WorkerExtended(adapter.MirroredExtended):
             return self._lifted(fn)(*args, **kwargs)
 
         carried = self._hooks.carried()
+        if self._hooks.updates.is_reduced:
+            fn = _continuing_update(self._hooks, fn)
 
         @adapter.own_code
         def replica(*args: Any, **kwargs: Any) -> Any:
@@ -445,20 +460,27 @@ class WorkerExtended(adapter.MirroredExtended):
         return [results[number] for number in range(len(pairs))]
 
     def sums_over_devices(self, values: Sequence[Any]) -> list[Any]:
-        """Sums per-replica values. Dense sums are mirrored; sparse ones are on the first device."""
+        """Sums per-replica values. Dense sums are mirrored; sparse ones are on the first device.
+
+        Each group of layers has its own collective, so that it can be sent while the backward pass
+        continues. TensorFlow executes each device's collectives in the order in which they are
+        emitted here, which keeps NCCL from deadlocking.
+        """
+        firsts = adapter.select_replica(0, list(values))
         batches: dict[Any, list[int]] = {}
         sums: dict[int, Any] = {}
-        for number, value in enumerate(values):
-            first = adapter.select_replica(0, value)
-            if isinstance(first, tf.IndexedSlices):
-                sums[number] = self._concatenated_rows(value)
-                continue
-            # TensorFlow joins tensors of a batch, and leaves int32 out of it, which is on the host.
-            key = (first.dtype, number if first.dtype == tf.int32 else 0)
-            batches.setdefault(key, []).append(number)
+        for group in reversed(layer_groups(list(map(_dense_bytes, firsts)))):
+            for number in group:
+                first = firsts[number]
+                if isinstance(first, tf.IndexedSlices):
+                    sums[number] = self._concatenated_rows(values[number])
+                    continue
+                # TensorFlow joins a batch's tensors, but not int32 ones, which are on the host.
+                key = (group, first.dtype, number if first.dtype == tf.int32 else 0)
+                batches.setdefault(key, []).append(number)
         for numbers in batches.values():
             pairs = [(values[number], values[number]) for number in numbers]
-            reduced = self._reduce_over_devices(tf.distribute.ReduceOp.SUM, pairs, _IN_PACKS)
+            reduced = self._reduce_over_devices(tf.distribute.ReduceOp.SUM, pairs, None)
             sums |= zip(numbers, reduced, strict=True)
         return [sums[number] for number in range(len(values))]
 
@@ -470,7 +492,7 @@ class WorkerExtended(adapter.MirroredExtended):
         return tf.IndexedSlices(rows, indices, parts[0].dense_shape)
 
     def on_all_devices(self, values: Sequence[Any]) -> list[Any]:
-        """Sends dense values from the first GPU to the others, with one collective for each pack.
+        """Sends dense values from the first GPU to the others, with a collective for each group.
 
         The others add zeros in an all-reduce. A broadcast operation would have no place in the
         order that TensorFlow gives its all-reduces, and unordered NCCL calls can deadlock.

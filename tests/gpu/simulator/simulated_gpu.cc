@@ -125,6 +125,9 @@ struct Gpu : ThreadPoolDevice {
     std::string what = absl::StrCat(kernel->type_string(), " ", kernel->name());
     bool is_xla = strstr(typeid(*kernel).name(), "Xla");
     Record(is_xla ? "xla" : "kernel", 0, what);
+    if (kernel->type_string() == "CollectiveReduceV2")  // Input 3 is the instance key.
+      Record("collective", context->input(0).TotalBytes(),
+             absl::StrCat(name(), " ", context->input(3).flat<int32_t>()(0)));
     for (int i = 0; i < context->num_inputs(); ++i) {
       if (!context->has_input(i) || context->input_is_ref(i)) continue;
       const Tensor& input = context->input(i);

@@ -24,10 +24,11 @@ class Event(NamedTuple):
     """A kernel or a copy.
 
     Attributes:
-        kind: "kernel", "xla", "to_gpu", "to_host" or "between_gpus". For a kernel's input in the
-            wrong memory, "not_on_gpu" or "not_on_host".
+        kind: "kernel", "xla", "collective", "to_gpu", "to_host" or "between_gpus". For a kernel's
+            input in the wrong memory, "not_on_gpu" or "not_on_host".
         size: The tensor's bytes.
-        description: The operation's type and name, or the tensor's dtype.
+        description: The operation's type and name, or the tensor's dtype. For a collective, the
+            device and the key that its counterparts on the other devices share.
     """
 
     kind: str

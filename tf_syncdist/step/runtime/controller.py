@@ -178,11 +178,12 @@ class RunController:
             self._exchanges.send(self.step, self._used(plan), plan, buckets, arrays)
 
     def exchange_last(
-        self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]
+        self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray], in_place: bool = True
     ) -> list[np.ndarray]:
-        """Sends the buckets from `number` on, and returns the sums of all buckets."""
+        """Sends the buckets from `number` on, and returns all sums; see `StepExchanges.receive`."""
         with remember_first_error(self):
-            sums = self._exchanges.receive(self.step, self._send_rest(plan, number, arrays))
+            step = self.step
+            sums = self._exchanges.receive(step, self._send_rest(plan, number, arrays), in_place)
             self._timeline.applies(self.run)
             return sums
 

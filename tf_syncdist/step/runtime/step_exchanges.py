@@ -24,6 +24,11 @@ _ALIGNMENT = 64
 _MAX_BLOCKS = 8
 
 
+def padded_bytes(nbytes: int) -> int:
+    """Returns the space that a sum takes, so that the next one starts at a cache line."""
+    return -(-nbytes // _ALIGNMENT) * _ALIGNMENT
+
+
 class _Block:
     """Memory for the sums of an all-reduce, which is reused once TensorFlow has released them.
 
@@ -35,7 +40,7 @@ class _Block:
         self.specs = specs
         specs = [spec for spec in specs if not spec.by_rows]
         sizes = [np.dtype(s.dtype).itemsize * s.elements for s in specs]
-        starts = np.cumsum([0, *(-(-n // _ALIGNMENT) * _ALIGNMENT for n in sizes)]).tolist()
+        starts = np.cumsum([0, *map(padded_bytes, sizes)]).tolist()
         memory = np.empty(starts[-1] + _ALIGNMENT, np.uint8)
         skip = -memory.ctypes.data % _ALIGNMENT
         self.arrays = [
@@ -134,12 +139,16 @@ class StepExchanges:
         if warning := self._nan_origin.on_sent(step.number, site, index, sent, len(plan.specs)):
             session.on_warning(warning)
 
-    def receive(self, step: Step, plan: ExchangePlan) -> list[np.ndarray]:
-        """Ends the all-reduce in progress, and returns its sums."""
+    def receive(self, step: Step, plan: ExchangePlan, in_place: bool = True) -> list[np.ndarray]:
+        """Ends the all-reduce in progress, and returns its sums.
+
+        Large sums may stay `in_place` in shared memory. All other dense ones follow each other in
+        one block.
+        """
         results = self._end(step, plan)
-        in_place: dict[int, np.ndarray] = {}
-        slices = self._wait(step.number, step.sums.all_reduces, plan, results, in_place=in_place)
-        for tensor, array in in_place.items():
+        shared: dict[int, np.ndarray] | None = {} if in_place else None
+        slices = self._wait(step.number, step.sums.all_reduces, plan, results, in_place=shared)
+        for tensor, array in (shared or {}).items():
             results[tensor] = array
         self._nan_origin.on_result(step.number, results, range(len(results)))
         return as_arrays(results, self._handle(Received(slices)).sums.is_lost)

@@ -15,16 +15,13 @@ class StepCompiler:
     Args:
         worker: Logs the reason.
         why_not_compiled: Runs a trial compilation for a model and one replica's batch.
-        overlaps: Whether gradients can be sent during the backward pass.
-
-    Attributes:
-        overlaps: The argument; it decides whether a step is compiled in segments.
+        overlaps: Whether gradients can be sent during the backward pass, which needs segments.
     """
 
     def __init__(
         self, worker: Worker, why_not_compiled: Callable[[Any, Any], str], overlaps: bool
     ) -> None:
-        self._worker, self._why_not_compiled, self.overlaps = worker, why_not_compiled, overlaps
+        self._worker, self._why_not_compiled, self._overlaps = worker, why_not_compiled, overlaps
 
     def compiled(
         self, request: StepRequest, step: Callable, weighting: ReplicaWeighting | None
@@ -33,7 +30,7 @@ class StepCompiler:
         communicates = weighting is not None and weighting.planned.plan.all_reduces_in_step
         if request.call is None or not self.decide(request, communicates):
             return step
-        return compiled_steps.compiled(request.call.model, step, weighting, self.overlaps)
+        return compiled_steps.compiled(request.call.model, step, weighting, self._overlaps)
 
     def decide(self, request: StepRequest, communicates: bool) -> bool:
         """Returns whether to compile a step. If that would fail, disables XLA for its model.
