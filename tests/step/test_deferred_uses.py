@@ -13,7 +13,15 @@ AFTER = [-RATE * (step + 1) for step in range(STEPS)]
 LAST = AFTER[-1]
 
 
-JOBS = {"uses": {"workers": 2}}
+JOBS = {
+    "uses": {"workers": 2},
+    "devices": {"workers": 2, "arguments": {"gpu_host": True}},
+}
+
+
+@pytest.fixture(params=JOBS)
+def job(jobs, request):
+    return jobs[request.param]
 
 
 def test_after_every_run_the_update_is_seen(job: JobResult) -> None:

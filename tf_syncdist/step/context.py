@@ -33,9 +33,11 @@ class StepContext(ThreadState):
         replica_weighting: How the losses of its replicas add up; `None` in a custom loop.
         piece: In an elastic job, the index of the piece of the batch that stands for a replica.
         is_probe: Whether the trace is only analyzed, and never executed.
+        is_inference: On a device's own thread, whether the step is one of `evaluate` or `predict`.
     """
 
     site: TracedStep | None = None
     replica_weighting: ReplicaWeighting | None = None
     piece: tf.Tensor | None = None
     is_probe: bool = False
+    is_inference: bool = False

@@ -188,7 +188,10 @@ class StepTracer:
     def carried(self) -> Callable[[], contextlib.AbstractContextManager]:
         """Returns a context factory that copies this thread's step state to a replica's thread."""
         return functools.partial(
-            self.context.changed, site=self.site, replica_weighting=self.replica_weighting
+            self.context.changed,
+            site=self.site,
+            replica_weighting=self.replica_weighting,
+            is_inference=self.stays_local(),
         )
 
     @contextlib.contextmanager
@@ -388,7 +391,7 @@ class StepTracer:
                 tf.distribute.has_strategy() and not tf.distribute.in_cross_replica_context()
             )
             # `keras_hooks/inference_functions.py` covers the functions that Keras traces for it.
-            is_inference_step = is_in_replica and self.stays_local()
+            is_inference_step = is_in_replica and (self.stays_local() or self.context.is_inference)
             if not adapter.in_symbolic_scope() and not is_inference_step:
                 # Later calls of this function cannot be observed.
                 self.forbid_deferral(variable, "a tf.function outside of strategy.run")
