@@ -46,6 +46,7 @@ class AllReduce(JobPart):
         shard.route(
             contribution=self._on_contribution,
             late=self._on_late,
+            compiling=self._on_compiling,
             heard=self._on_heard,
             ack=self._on_ack,
             segment=self._on_segment,
@@ -198,6 +199,11 @@ class AllReduce(JobPart):
     def _on_late(self, worker: int, message: pb.LateContribution, *_: object) -> tuple[Closed, ...]:
         contributions.check_seconds(message.elapsed_seconds, worker)
         return self._rounds.late(worker, message.step, self._clock(), message.elapsed_seconds)
+
+    def _on_compiling(self, worker: int, message: pb.Compiling, *_: object) -> tuple[Closed, ...]:
+        seconds = message.max_wait_seconds
+        contributions.check_seconds(seconds, worker)
+        return self._rounds.announce_compilation(worker, message.step, self._clock(), seconds)
 
     def _on_heard(self, worker: int, message: pb.StepOver, *_: object) -> tuple[Closed, ...]:
         return self._rounds.hear(worker, message.step, self._clock())

@@ -131,7 +131,7 @@ SCRIPT_ENDS: Change
 SCRIPT_EXITS: Change
 
 class ToAggregator(_message.Message):
-    __slots__ = ("hello", "contribution", "late", "step_finished", "manifest", "state_chunk", "state_request", "goodbye", "collective_part", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_collective", "state_manifest", "ack", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack", "termination_grace", "fit_completed", "fit_result_request", "fit_result_chunk", "fit_label", "scattered_chunk", "input_outline", "layer_means")
+    __slots__ = ("hello", "contribution", "late", "step_finished", "manifest", "state_chunk", "state_request", "goodbye", "collective_part", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_collective", "state_manifest", "ack", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack", "termination_grace", "fit_completed", "fit_result_request", "fit_result_chunk", "fit_label", "scattered_chunk", "input_outline", "layer_means", "compiling")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -169,6 +169,7 @@ class ToAggregator(_message.Message):
     SCATTERED_CHUNK_FIELD_NUMBER: _ClassVar[int]
     INPUT_OUTLINE_FIELD_NUMBER: _ClassVar[int]
     LAYER_MEANS_FIELD_NUMBER: _ClassVar[int]
+    COMPILING_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     contribution: Contribution
     late: LateContribution
@@ -206,7 +207,8 @@ class ToAggregator(_message.Message):
     scattered_chunk: ScatteredChunk
     input_outline: InputOutline
     layer_means: LayerMeans
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., step_finished: _Optional[_Union[StepFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., collective_part: _Optional[_Union[CollectivePart, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_collective: _Optional[_Union[CollectiveResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[StepOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ..., termination_grace: _Optional[_Union[TerminationGrace, _Mapping]] = ..., fit_completed: _Optional[_Union[FitCompleted, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ..., fit_label: _Optional[_Union[FitLabel, _Mapping]] = ..., scattered_chunk: _Optional[_Union[ScatteredChunk, _Mapping]] = ..., input_outline: _Optional[_Union[InputOutline, _Mapping]] = ..., layer_means: _Optional[_Union[LayerMeans, _Mapping]] = ...) -> None: ...
+    compiling: Compiling
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., step_finished: _Optional[_Union[StepFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., collective_part: _Optional[_Union[CollectivePart, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_collective: _Optional[_Union[CollectiveResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[StepOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ..., termination_grace: _Optional[_Union[TerminationGrace, _Mapping]] = ..., fit_completed: _Optional[_Union[FitCompleted, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ..., fit_label: _Optional[_Union[FitLabel, _Mapping]] = ..., scattered_chunk: _Optional[_Union[ScatteredChunk, _Mapping]] = ..., input_outline: _Optional[_Union[InputOutline, _Mapping]] = ..., layer_means: _Optional[_Union[LayerMeans, _Mapping]] = ..., compiling: _Optional[_Union[Compiling, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
     __slots__ = ("welcome", "result", "step_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "collective_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "cutoff_plan", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term", "commit_reply", "want_state", "scattered_chunk", "fit_result_request", "fit_result_chunk", "input_error")
@@ -935,6 +937,14 @@ class LocalResult(_message.Message):
     wanted: bool
     def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., failed: bool = ..., wanted: bool = ...) -> None: ...
 
+class Compiling(_message.Message):
+    __slots__ = ("step", "max_wait_seconds")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    MAX_WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    max_wait_seconds: float
+    def __init__(self, step: _Optional[int] = ..., max_wait_seconds: _Optional[float] = ...) -> None: ...
+
 class LateContribution(_message.Message):
     __slots__ = ("step", "elapsed_seconds")
     STEP_FIELD_NUMBER: _ClassVar[int]
@@ -952,7 +962,7 @@ class CutoffPlan(_message.Message):
     def __init__(self, count: _Optional[int] = ..., limit_seconds: _Optional[float] = ...) -> None: ...
 
 class StepFinished(_message.Message):
-    __slots__ = ("step", "all_reduces", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage", "wait_seconds", "elapsed_seconds", "is_first", "extra_slices", "used_fraction")
+    __slots__ = ("step", "all_reduces", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage", "wait_seconds", "elapsed_seconds", "is_first", "extra_slices", "used_fraction", "has_compiled")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCES_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
@@ -968,6 +978,7 @@ class StepFinished(_message.Message):
     IS_FIRST_FIELD_NUMBER: _ClassVar[int]
     EXTRA_SLICES_FIELD_NUMBER: _ClassVar[int]
     USED_FRACTION_FIELD_NUMBER: _ClassVar[int]
+    HAS_COMPILED_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduces: int
     outcome: Outcome
@@ -983,7 +994,8 @@ class StepFinished(_message.Message):
     is_first: bool
     extra_slices: int
     used_fraction: float
-    def __init__(self, step: _Optional[int] = ..., all_reduces: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ..., wait_seconds: _Optional[float] = ..., elapsed_seconds: _Optional[float] = ..., is_first: bool = ..., extra_slices: _Optional[int] = ..., used_fraction: _Optional[float] = ...) -> None: ...
+    has_compiled: bool
+    def __init__(self, step: _Optional[int] = ..., all_reduces: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ..., wait_seconds: _Optional[float] = ..., elapsed_seconds: _Optional[float] = ..., is_first: bool = ..., extra_slices: _Optional[int] = ..., used_fraction: _Optional[float] = ..., has_compiled: bool = ...) -> None: ...
 
 class CollectiveKey(_message.Message):
     __slots__ = ("name", "index")

@@ -17,9 +17,11 @@ from typing import Any, NamedTuple
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.step.runtime.compilations import StepFunction
 from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep
+from tf_syncdist.step.xla_shapes import XlaShapes
 from tf_syncdist.tf_internals import adapter, guarded_calls, op_types, subgraphs
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 
@@ -48,7 +50,7 @@ def emit_step(
         replay: The one that replays it; `None` if the step must always be computed.
         inputs: The step's arguments. An iterator that has reached its end must not begin a step.
     """
-    decision, deferral = _emit_decision(tracer, site, inputs), site.deferral
+    decision, deferral = _emit_decision(tracer, site, traced, inputs), site.deferral
     schedule, captured = decision.schedule, traced.captured_inputs
     if deferral is not None:
         captured, updated = deferral.emit_before_step(decision.updates_before, captured)
@@ -82,11 +84,15 @@ def call_trace(traced: Any, schedule: tf.Tensor | int = 0, captured: Any = None)
     return adapter.call_with(traced, arguments, captured or traced.captured_inputs)
 
 
-def _emit_decision(tracer: StepTracer, site: TracedStep, inputs: Any) -> _Decision:
+def _emit_decision(tracer: StepTracer, site: TracedStep, traced: Any, inputs: Any) -> _Decision:
     controller: Any = tracer.controller
+    shapes = XlaShapes(traced, inputs, len(tracer.strategy.extended.worker_devices))
+    function = StepFunction(shapes.uses_xla, map(id, site.variables))
+    num_shapes = len(shapes.tensors)
 
-    def begin(*shares: float) -> list[np.ndarray]:
-        mode = controller.begin(site, *shares)
+    def begin(*arrays: np.ndarray) -> list[np.ndarray]:
+        controller.compilations.expect(function, shapes.signatures(arrays[:num_shapes]))
+        mode = controller.begin(site, *arrays[num_shapes:])
         decision = _Decision(
             computes=mode in (Mode.COMPUTE, Mode.CONTINUE),
             replays=mode is Mode.REPLAY,
@@ -106,7 +112,8 @@ def _emit_decision(tracer: StepTracer, site: TracedStep, inputs: Any) -> _Decisi
         tf.cond(is_cold, warm_up, lambda: None)
         ready.append(subgraphs.latest(op_types.CONDITIONS))
     with tf.control_dependencies(ready):
-        return _Decision(*adapter.call_python(begin, tracer.shares, _Decision(), "begin_run"))
+        arguments = [*shapes.tensors, *tracer.shares]
+        return _Decision(*adapter.call_python(begin, arguments, _Decision(), "begin_run"))
 
 
 def _emit_finish(tracer: StepTracer, site: TracedStep, outputs: Any) -> None:

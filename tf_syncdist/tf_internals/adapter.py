@@ -536,6 +536,12 @@ def is_compiled() -> bool:
     return not tf.executing_eagerly() and _in_xla(tf.compat.v1.get_default_graph())
 
 
+def must_compile(call: tf.Operation) -> bool:
+    """Returns whether XLA compiles the function of a call; only a private attribute says so."""
+    attributes = call.node_def.attr
+    return "_XlaMustCompile" in attributes and attributes["_XlaMustCompile"].b
+
+
 def set_components(variable: tf.Variable, components: tuple[tf.Variable, ...]) -> None:
     variable._values = components
 

@@ -60,15 +60,15 @@ class CutoffPlans(JobPart):
             trace = TraceFile(path, num_workers, self._log) if path else None
             self._planning = Planning(planner, on_plan, on_planner_failed, self._log, trace)
 
-    def ended(self, times: tuple[RoundTimes, ...]) -> None:
-        """Takes note of rounds that are over."""
+    def ended(self, times: tuple[RoundTimes, ...], has_compiled: bool = False) -> None:
+        """Records completed rounds. The planner and the trace omit those with a compilation."""
         for one in times:
             if self._reasons is not None:
                 plan = self._rounds.last_plan
                 self._recent.append((one, plan))
                 if plan is not None:
                     self._reason = plan.reason
-            if self._planning is not None:
+            if self._planning is not None and not has_compiled:
                 self._planning.tell(one)
 
     def look(self, closed: tuple[Closed, ...]) -> None:

@@ -61,12 +61,14 @@ class Progress(NamedTuple):
         evicted: Those that may be forgotten.
         times: How long the workers took for the rounds that ended now, as far as that is known.
         is_alike: Whether the worker had the same learning rates as the first that has done the run.
+        has_compiled: Whether `times` include a worker's trace or compilation.
     """
 
     over: tuple[tuple[int, int], ...] = ()
     evicted: tuple[int, ...] = ()
     times: tuple[RoundTimes, ...] = ()
     is_alike: bool = True
+    has_compiled: bool = False
 
 
 class RoundError(ValueError):

@@ -5,6 +5,7 @@ import itertools
 import math
 from collections.abc import Collection, Iterable
 
+from tf_syncdist.aggregation.rounds.compiling_workers import CompilingWorkers
 from tf_syncdist.aggregation.rounds.round_events import SliceKey, SliceSpec, WorkerCounts
 from tf_syncdist.aggregation.rounds.round_timer import RoundTimer
 from tf_syncdist.aggregation.rounds.update_times import UpdateTimes
@@ -170,6 +171,7 @@ class RoundState:
         # The last run that was over when a worker wanted one more exchange in it.
         self._too_short: int | None = None
         self.stalled: set[int] = set()
+        self._compiling = CompilingWorkers()
         self._runs: dict[int, Run] = {}
         self.runs_over = 0
         self.runs_announced = 0

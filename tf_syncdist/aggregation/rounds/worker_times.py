@@ -43,6 +43,8 @@ class WorkerTimes:
         if step.is_first:
             self._updates.clear()
             return
+        if step.has_compiled:
+            return
         busy = max(0.0, step.elapsed_seconds - step.wait_seconds)
         self._busy[worker, step.outcome == pb.REPLAYED].append(busy)
         compute = min(busy, max(0.0, step.step_seconds - step.input_seconds - step.wait_seconds))

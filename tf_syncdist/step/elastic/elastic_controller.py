@@ -221,7 +221,8 @@ class ElasticController(RunController):
                 so that the assignment stays the same within the step.
         """
         with remember_first_error(self):
-            self._since = self._clock() if is_timed else None
+            is_typical = is_timed and not self.compilations.is_compiling
+            self._since = self._clock() if is_typical else None
             self._pieces.filled, self._is_new = filled, False
             is_open = self.step.contributes and self._session.exchanges_of(self.run) is None
             self._computes = self._pieces.mine if is_open else ()

@@ -1,5 +1,6 @@
 """Drives the state machine in `step_machine.py`: turns calls into events, and executes actions."""
 
+import contextlib
 import threading
 import time
 import weakref
@@ -14,6 +15,8 @@ from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime import step_machine as machine
 from tf_syncdist.step.runtime.common_notices import CommonNotices
+from tf_syncdist.step.runtime.compilation_notices import CompilationNotices
+from tf_syncdist.step.runtime.compilations import Compilations
 from tf_syncdist.step.runtime.hidden_waits import HiddenWaits
 from tf_syncdist.step.runtime.hook_position import Hook as Hook
 from tf_syncdist.step.runtime.input_passes import InputPasses
@@ -26,6 +29,8 @@ from tf_syncdist.step.runtime.step_exchanges import StepExchanges, StepTimeline,
 from tf_syncdist.step.runtime.step_machine import Action, Mode, Phase, Round, Signal, Step
 from tf_syncdist.step.runtime.step_reports import StepReports
 from tf_syncdist.transport.session.session import Session
+
+_COMPUTING = (Mode.COMPUTE, Mode.CONTINUE)
 
 
 class remember_first_error:
@@ -54,6 +59,7 @@ class RunController:
         offers_early: Whether buckets may be offered before all gradients have been computed.
         has_schedules: Whether the job chooses between large buckets and the layered schedule.
         share: The fraction of the last step's batch that this worker has computed.
+        compilations: Knows whether a step must be compiled, and how long that takes.
         why_not_deferred: Why the last update could not be deferred, if there was a reason.
         after_round: Called with the outcome of each step that had an all-reduce.
     """
@@ -79,6 +85,8 @@ class RunController:
         self.notices = CommonNotices(session, on_notice)
         self.say_once = self.notices.say_once
         self.reports, self.speed = StepReports(), SpeedMeter()
+        self.compilations = Compilations()
+        self._compilation_notices = CompilationNotices(session, self.compilations, clock)
         self.input = InputPasses(session, self.reports)
         self._session, self._store, self._cut = session, store, cut
         self._on_begin, self._on_notice, self._clock = on_begin, on_notice, clock
@@ -92,7 +100,7 @@ class RunController:
         self._plans: dict[tuple, ExchangePlan] = {}
         self._large_buckets: dict[tuple, ExchangePlan | None] = {}
         self._begun_at = self._applied_at = self._first_end = self._last_end = 0.0
-        self._computed = 0
+        self._computed, self._waited_before = 0, 0.0
         session.on_state_request = self.answer_state_requests
 
     def plan(
@@ -113,6 +121,10 @@ class RunController:
             large = self._cut(key, None, layered=False)
             self._large_buckets[key] = None if large == self.plan(key) else large
         return self._large_buckets[key]
+
+    def tracing(self) -> contextlib.AbstractContextManager:
+        """Returns a context in which to trace a step, so that the job does not see a straggler."""
+        return self._compilation_notices.tracing(self.run, self.state.fit)
 
     # Called by the graph, in this order.
 
@@ -143,6 +155,10 @@ class RunController:
                 )
                 step = self._handle(checked)
             self._begun_at, self.share = self._clock(), share if step.contributes else 0.0
+            self._waited_before = self._exchanges.wait_seconds
+            self.compilations.begin(step.mode in _COMPUTING)
+            if self.compilations.is_compiling:
+                self._compilation_notices.announce(step.number, self.state.fit)
             return step.mode
 
     def set_weight(self, weight: float) -> None:
@@ -217,6 +233,7 @@ class RunController:
         with remember_first_error(self):
             self.input.times.end_run()
             self._timeline.applied()
+            self._measure_compilation()
             results = self._session.exchanges
             has_diverged = results.differs and not self.is_ahead
             step = self._handle(machine.Finish(results.is_void, has_diverged))
@@ -225,13 +242,14 @@ class RunController:
             if self.state.skips_step:
                 self._handle(Signal.SKIPPED)
                 return
-            computed = step.mode in (Mode.COMPUTE, Mode.CONTINUE)
+            computed = step.mode in _COMPUTING
             if computed:
                 site.outputs = None if outputs is None else [np.array(o) for o in outputs]
                 self._computed += 1
             if site.local_steps is not None:
                 is_in_time = step.used_fraction >= 0.5
                 site.local_steps.note(computed, step.sums.all_reduces > 0, is_in_time)
+            self.reports.has_compiled = self.compilations.is_compiling
             self._handle(Signal.COMPLETED)
             self._last_end = self._clock()
             self._first_end = self._first_end or self._last_end
@@ -479,8 +497,15 @@ class RunController:
             self.input.times.add_update(self._clock() - started)
         self.finish_pending()
 
+    def _measure_compilation(self) -> None:
+        now, waited = self._clock(), self._exchanges.wait_seconds - self._waited_before
+        self.compilations.end(self.step.mode in _COMPUTING, now - self._begun_at - waited)
+        if self.compilations.is_compiling and self._first_end:
+            if advice := self.compilations.take_advice(now - self._first_end):
+                self.say_once(advice)
+
     def _report(self, step: Step) -> None:
-        if not self.reports.is_first:
+        if not (self.reports.is_first or self.reports.has_compiled):
             self.speed.add(self.reports.step_seconds - self.reports.wait_seconds, self.share)
         report = self.reports.completed(step)
         self._session.finish(report)

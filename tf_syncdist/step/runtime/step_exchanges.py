@@ -78,6 +78,7 @@ class StepExchanges:
     Attributes:
         nonfinite_rounds: The number of steps whose values were not finite.
         last_plans: The all-reduces of the last step that had any.
+        wait_seconds: The total time that this worker has waited for sums.
         weight: The weight of this worker's values in the next all-reduce, if they have one.
     """
 
@@ -88,7 +89,7 @@ class StepExchanges:
         reports: StepReports,
         handle: Callable[[Event], Step],
     ) -> None:
-        self.nonfinite_rounds = 0
+        self.nonfinite_rounds, self.wait_seconds = 0, 0.0
         self.last_plans: list[ExchangePlan] = []
         self._session, self._nonfinite = session, nonfinite
         self._reports, self._handle = reports, handle
@@ -197,7 +198,9 @@ class StepExchanges:
     def _wait(self, *args: Any, **kwargs: Any) -> tuple[int, int] | None:
         started = time.monotonic()
         slices = self._session.receive(*args, **kwargs)
-        self._reports.wait_seconds += time.monotonic() - started
+        seconds = time.monotonic() - started
+        self._reports.wait_seconds += seconds
+        self.wait_seconds += seconds
         return slices
 
     def _allocate(self, specs: Sequence[TensorSpec]) -> list[Output]:

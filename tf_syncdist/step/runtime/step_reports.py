@@ -14,7 +14,7 @@ class StepReports:
 
     def _reset(self) -> None:
         self.step_seconds = self.input_seconds = self.wait_seconds = self.elapsed_seconds = 0.0
-        self.is_first, self.extra_slices = False, 0
+        self.is_first, self.has_compiled, self.extra_slices = False, False, 0
 
     def completed(self, step: Step) -> pb.StepFinished:
         """Returns the report of a step whose update has been applied."""
@@ -43,6 +43,7 @@ class StepReports:
             wait_seconds=self.wait_seconds,
             elapsed_seconds=self.elapsed_seconds,
             is_first=self.is_first,
+            has_compiled=self.has_compiled,
             extra_slices=self.extra_slices,
         )
         self._reset()

@@ -25,7 +25,7 @@ class ReplicaRunner:
 
     def run(self, request: StepRequest) -> Any:
         # 1. Plan the loss, so that the replicas' weighted gradients sum to that of one process.
-        with self.losses.planned(request) as weighting:
+        with self.executor.announcing_trace(), self.losses.planned(request) as weighting:
             if adapter.is_tf_function(request.fn):
                 return self.executor.run_inside_function(request)
 

@@ -1,5 +1,6 @@
 """The last phase of the replica and elastic runners: makes a function a step of the job."""
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable
@@ -22,6 +23,11 @@ class StepExecutor:
     eager_steps: EagerSteps
     call_on_devices: CallOnDevices
     lifted: Lifted
+
+    def announcing_trace(self) -> contextlib.AbstractContextManager:
+        """Returns a context for `strategy.run`, which notifies the job if the call is a trace."""
+        controller: Any = self.tracer.controller
+        return contextlib.nullcontext() if tf.executing_eagerly() else controller.tracing()
 
     def compute_or_replay(self, request: StepRequest, step: Callable) -> Any:
         """Computes `step` if its round is still open, and otherwise applies the stored sums.
