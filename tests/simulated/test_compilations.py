@@ -98,10 +98,10 @@ def test_all_shards_wait_for_a_compilation_and_the_planner_ignores_it(policy):
 
 def test_a_pause_right_after_many_compilations_is_still_hidden():
     shapes = [(2.3 if n else 8.0, new_shape(n % 4)) for n in range(8)]
-    pause = (3.0, lambda job: job.hosts[2].hang("compute", 3.0))
+    pause = (6.0, lambda job: job.hosts[2].hang("compute", 3.0))
     job = CompilingJob(*shapes, pause, (5.0, nothing), policy=LearnedCutoff())
     assert not job.run().wrong
-    assert job.longest_step(since=27.4) < 2.5 * STEP_SECONDS
+    assert job.longest_step(since=30.1) < 2.5 * STEP_SECONDS
 
 
 def test_a_compilation_does_not_make_the_job_wait_for_a_paused_worker():
@@ -131,6 +131,13 @@ def test_the_job_waits_neither_for_a_worker_that_dies_compiling_nor_for_its_rest
     assert job.steps_after(13.0)[0] < COMPILE_SECONDS / 2
     assert len(job.functions[job.hosts[2].worker].compiled) == 2
     assert job.used_everything(since=30.0)
+
+
+def test_full_sync_does_not_wait_for_the_first_compilation_of_a_restarted_worker():
+    job = CompilingJob((8.0, lambda job: job.hosts[2].kill_worker()), (15.0, nothing))
+    assert not job.run().wrong
+    assert job.steps_after(8.0)[0] < COMPILE_SECONDS / 2
+    assert job.used_everything(since=20.0)
 
 
 def test_a_new_coordinator_learns_of_a_compilation_in_progress():
