@@ -135,8 +135,11 @@ def test_the_job_waits_neither_for_a_worker_that_dies_compiling_nor_for_its_rest
 
 def test_full_sync_does_not_wait_for_the_first_compilation_of_a_restarted_worker():
     job = CompilingJob((8.0, lambda job: job.hosts[2].kill_worker()), (15.0, nothing))
-    assert not job.run().wrong
-    assert job.steps_after(8.0)[0] < COMPILE_SECONDS / 2
+    result = job.run()
+    assert not result.wrong
+    # The failover of that host's shard does delay a step, before the worker is back.
+    restored_at = next(at for at, _, text in result.log if "restored its training state" in text)
+    assert job.steps_after(restored_at)[0] < COMPILE_SECONDS / 2
     assert job.used_everything(since=20.0)
 
 
