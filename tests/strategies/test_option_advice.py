@@ -42,12 +42,15 @@ DEFAULTS: dict[str, Any] = {
     "history_bytes": 0,
     "min_workers": 1,
     "connection": options.ConnectionOptions.checked(
-        insecure=True,
-        detection_seconds=3.0,
-        connect_timeout_seconds=30.0,
-        timeout_seconds=600.0,
-        print_report=False,
-        status_port=0,
+        {
+            "insecure": True,
+            "detection_seconds": 3.0,
+            "connect_timeout_seconds": 30.0,
+            "timeout_seconds": 600.0,
+            "print_report": False,
+            "status_port": 0,
+            **dict.fromkeys(("tls_cert", "tls_key", "tls_ca", "token")),
+        }
     ),
 }
 # What a user can write, and the arguments for which that stands.

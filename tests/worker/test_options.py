@@ -34,16 +34,18 @@ def test_a_path_is_that_of_the_task(tmp_path: Path) -> None:
 
 def connection(port: int) -> ConnectionOptions:
     return ConnectionOptions.checked(
-        insecure=False,
-        tls_cert="",
-        tls_key="",
-        tls_ca="",
-        token="",
-        detection_seconds=3.0,
-        connect_timeout_seconds=30.0,
-        timeout_seconds=600.0,
-        print_report=True,
-        status_port=port,
+        {
+            "insecure": False,
+            "tls_cert": "",
+            "tls_key": "",
+            "tls_ca": "",
+            "token": "",
+            "detection_seconds": 3.0,
+            "connect_timeout_seconds": 30.0,
+            "timeout_seconds": 600.0,
+            "print_report": True,
+            "status_port": port,
+        }
     )
 
 

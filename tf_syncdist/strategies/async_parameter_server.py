@@ -76,20 +76,7 @@ class AsyncStrategy(NonblockingStrategy):
         status_port: int | None = None,
     ) -> None:
         self._policy = AsyncCenter(max_staleness)
-        connection = ConnectionOptions.checked(
-            insecure=insecure,
-            tls_cert=tls_cert,
-            tls_key=tls_key,
-            tls_ca=tls_ca,
-            token=token,
-            transport=transport,
-            limit_gbps=limit_gbps,
-            detection_seconds=detection_seconds,
-            connect_timeout_seconds=connect_timeout_seconds,
-            timeout_seconds=timeout_seconds,
-            print_report=print_report,
-            status_port=status_port,
-        )
+        connection = ConnectionOptions.checked(locals())
         super().__init__(cluster_resolver, 1, connection)
 
     def _session_config(self) -> SessionConfig:

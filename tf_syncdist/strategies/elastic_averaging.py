@@ -78,20 +78,7 @@ class ElasticAveragingStrategy(NonblockingStrategy):
         if moving_rate is not None:
             ElasticCenter(moving_rate)
         self._moving_rate = moving_rate
-        connection = ConnectionOptions.checked(
-            insecure=insecure,
-            tls_cert=tls_cert,
-            tls_key=tls_key,
-            tls_ca=tls_ca,
-            token=token,
-            transport=transport,
-            limit_gbps=limit_gbps,
-            detection_seconds=detection_seconds,
-            connect_timeout_seconds=connect_timeout_seconds,
-            timeout_seconds=timeout_seconds,
-            print_report=print_report,
-            status_port=status_port,
-        )
+        connection = ConnectionOptions.checked(locals())
         super().__init__(cluster_resolver, period, connection)
 
     @property

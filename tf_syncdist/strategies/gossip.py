@@ -105,18 +105,7 @@ class GossipStrategy(NonblockingStrategy):
         self._partners = partners
         self._partner_timeout = partner_timeout_seconds
         self._server: PeerServer | None = None
-        connection = ConnectionOptions.checked(
-            insecure=insecure,
-            tls_cert=tls_cert,
-            tls_key=tls_key,
-            tls_ca=tls_ca,
-            token=token,
-            detection_seconds=detection_seconds,
-            connect_timeout_seconds=connect_timeout_seconds,
-            timeout_seconds=timeout_seconds,
-            print_report=print_report,
-            status_port=status_port,
-        )
+        connection = ConnectionOptions.checked(locals())
         try:
             super().__init__(cluster_resolver, period, connection)
         except BaseException:

@@ -175,20 +175,7 @@ class ModelAveragingStrategy(MixingStrategy):
         self._min_workers = min_workers
         super().__init__(
             cluster_resolver,
-            ConnectionOptions.checked(
-                insecure=insecure,
-                tls_cert=tls_cert,
-                tls_key=tls_key,
-                tls_ca=tls_ca,
-                token=token,
-                transport=transport,
-                limit_gbps=limit_gbps,
-                detection_seconds=detection_seconds,
-                connect_timeout_seconds=connect_timeout_seconds,
-                timeout_seconds=timeout_seconds,
-                print_report=print_report,
-                status_port=status_port,
-            ),
+            ConnectionOptions.checked(locals()),
             learners_per_device=1 if self._tunes else learners_per_device,
             compression=compression,
         )

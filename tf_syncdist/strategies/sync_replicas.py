@@ -279,20 +279,7 @@ class SyncReplicasStrategy(KerasStrategy):
             history_bytes=history_bytes,
             min_workers=min_workers,
             timeline=timeline,
-            connection=ConnectionOptions.checked(
-                insecure=insecure,
-                tls_cert=tls_cert,
-                tls_key=tls_key,
-                tls_ca=tls_ca,
-                token=token,
-                transport=transport,
-                limit_gbps=limit_gbps,
-                detection_seconds=detection_seconds,
-                connect_timeout_seconds=connect_timeout_seconds,
-                timeout_seconds=timeout_seconds,
-                print_report=print_report,
-                status_port=status_port,
-            ),
+            connection=ConnectionOptions.checked(locals()),
         )
         role = joining.resolve(cluster_resolver, given.connection, elastic, max_workers)
         chosen = given.in_cluster(role)

@@ -2,7 +2,7 @@
 
 import math
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from numbers import Integral
 from typing import Any, NamedTuple
 
@@ -162,6 +162,7 @@ def check_faults(min_workers: int, detection_seconds: float, num_workers: int) -
 
 
 CONNECT_TIMEOUT_VARIABLE = "TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS"
+_CREDENTIALS = ("insecure", "tls_cert", "tls_key", "tls_ca", "token")
 
 
 class ConnectionOptions(NamedTuple):
@@ -177,36 +178,27 @@ class ConnectionOptions(NamedTuple):
     status_port: int
 
     @classmethod
-    def checked(
-        cls,
-        *,
-        detection_seconds: float,
-        connect_timeout_seconds: float,
-        timeout_seconds: float,
-        print_report: bool,
-        status_port: int | None,
-        transport: str = "grpc",
-        limit_gbps: float | None = None,
-        **credentials: Any,
-    ) -> "ConnectionOptions":
-        """Validates a strategy's arguments, and completes them from the environment.
+    def checked(cls, arguments: Mapping[str, Any]) -> "ConnectionOptions":
+        """Validates a strategy's common arguments, and completes them from the environment.
 
-        The two defaults are for gossip, which sends almost nothing through the aggregator.
+        `arguments` are its constructor's `locals()`, so that only this method lists their names.
+        Gossip has neither `transport` nor `limit_gbps`: it sends little through the aggregator.
         """
+        transport, limit_gbps = arguments.get("transport", "grpc"), arguments.get("limit_gbps")
         check_choice("transport", transport, TRANSPORTS)
         if limit_gbps is not None and not 0 < limit_gbps <= 1000:
             raise ValueError(
                 f"`limit_gbps` must be above 0 and at most 1000. Received: limit_gbps={limit_gbps}."
             )
         return cls(
-            Credentials.from_environment(**credentials),
+            Credentials.from_environment(**{name: arguments[name] for name in _CREDENTIALS}),
             transport,
-            detection_seconds,
+            arguments["detection_seconds"],
             limit_gbps or 0.0,
-            max(connect_timeout_seconds, _least_connect_timeout()),
-            timeout_seconds,
-            print_report,
-            port_of_page(status_port),
+            max(arguments["connect_timeout_seconds"], _least_connect_timeout()),
+            arguments["timeout_seconds"],
+            arguments["print_report"],
+            port_of_page(arguments["status_port"]),
         )
 
     def session(self, role: ClusterRole) -> dict[str, Any]:
