@@ -18,24 +18,16 @@ class CountsAhead:
 
     def __init__(self, batch: Any, totals: tf.Tensor) -> None:
         self._graph, self._totals = totals.graph, totals
-        self._batch = [tensor.name for tensor in _tensors(batch)]
+        self._batch = _tensors(batch)
         self._counts: list[str] = []
         self._nodes: dict[str, Any] = {}
 
     def total_of(self, count: tf.Tensor) -> tf.Tensor | None:
         """Returns a count summed over replicas; `None` if it depends on weights or randomness."""
-        reached, pending = {}, [count]
-        while pending:
-            op = (tensor := pending.pop()).op
-            if tensor.graph is not self._graph:
-                return None
-            if tensor.name in self._batch or op.name in reached:
-                continue
-            if op.type == "Placeholder" or op.op_def.is_stateful:
-                return None
-            reached[op.name] = op.node_def
-            pending += op.inputs
-        self._nodes |= reached
+        operations = graph_parts.operations_between(self._batch, count)
+        if operations is None or count.graph is not self._graph:
+            return None
+        self._nodes |= {op.name: op.node_def for op in operations}
         self._counts.append(count.name)
         return self._totals[len(self._counts) - 1]
 
@@ -43,7 +35,7 @@ class CountsAhead:
         """Computes a batch's counts, such as unmasked tokens, and sums them over the replicas."""
         if not self._counts:
             return tf.zeros([0], tf.float64)
-        given = dict(zip(self._batch, _tensors(batch), strict=True))
+        given = {own.name: new for own, new in zip(self._batch, _tensors(batch), strict=True)}
         library, nodes = self._graph.as_graph_def().library, self._nodes.values()
         return all_sum(tf.stack(graph_parts.emit(self._graph, nodes, library, given, self._counts)))
 

@@ -1,6 +1,6 @@
-"""Copies a subset of a traced graph's operations into another graph."""
+"""Finds a subset of a traced graph's operations, and copies it into another graph."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -17,6 +17,32 @@ def name_of(given: str) -> str:
 def inputs_of(node: Any) -> list[str]:
     """Returns the names of a node's input tensors, without control dependencies."""
     return [name_of(given) for given in node.input if not given.startswith("^")]
+
+
+def functions_in(node: Any) -> list[Any]:
+    """Returns the functions in a `NodeDef`'s attributes, ordered by attribute."""
+    values = [node.attr[key] for key in sorted(node.attr)]
+    return [f for value in values for f in (value.func, *value.list.func) if f.name]
+
+
+def sources(
+    tensors: Iterable[tf.Tensor], follows: Callable[[tf.Tensor], bool] = lambda tensor: True
+) -> Iterator[tf.Tensor]:
+    """Yields tensors and all that they are computed from, as far as `follows` holds."""
+    seen, pending = set(), list(tensors)
+    while pending:
+        tensor = pending.pop()
+        if id(tensor) not in seen and follows(tensor):
+            seen.add(id(tensor))
+            yield tensor
+            pending += tensor.op.inputs
+
+
+def operations_between(given: Iterable[tf.Tensor], result: tf.Tensor) -> list[tf.Operation] | None:
+    """Returns the operations that compute `result`; `None` unless it depends on `given` alone."""
+    known = set(map(id, given))
+    found = list(dict.fromkeys(t.op for t in sources([result], lambda t: id(t) not in known)))
+    return None if any(op.type == "Placeholder" or op.op_def.is_stateful for op in found) else found
 
 
 def in_order(nodes: Sequence[Any]) -> list[Any]:

@@ -12,7 +12,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.propagation.layer_groups import layer_groups
-from tf_syncdist.tf_internals import adapter, number_variables
+from tf_syncdist.tf_internals import adapter, graph_parts, number_variables
 from tf_syncdist.tf_internals.devices import are_gpus
 from tf_syncdist.tf_internals.variables import BATCH_STATISTICS
 
@@ -241,17 +241,11 @@ def _may_have_gradient(tensor: tf.Tensor) -> bool:
     """
     if not tf.is_symbolic_tensor(tensor):
         return True
-    pending, seen = [tensor], set()
-    while pending:
-        current = pending.pop()
-        op, dtype = current.op, current.dtype
-        if current.ref() in seen or dtype.is_integer or dtype.is_bool or op.type in _NO_GRADIENT:
-            continue
-        seen.add(current.ref())
-        if not op.inputs:
-            return True
-        pending += op.inputs
-    return False
+
+    def is_differentiable(each: tf.Tensor) -> bool:
+        return not (each.dtype.is_integer or each.dtype.is_bool or each.op.type in _NO_GRADIENT)
+
+    return any(not each.op.inputs for each in graph_parts.sources([tensor], is_differentiable))
 
 
 def _is_table(value: Any) -> bool:

@@ -7,7 +7,7 @@ computes that mean for whichever workers a cutoff accepts.
 """
 
 import enum
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 
 import tensorflow as tf
 
@@ -15,7 +15,7 @@ from tf_syncdist.loss_weighting.analysis import linearity, size_rules
 from tf_syncdist.loss_weighting.analysis.plan import SUMMED, Treatment
 from tf_syncdist.loss_weighting.analysis.step_trace import StepTrace
 from tf_syncdist.loss_weighting.analysis.values import Form, TensorValue
-from tf_syncdist.tf_internals import subgraphs
+from tf_syncdist.tf_internals import graph_parts, subgraphs
 
 ValueOf = Callable[[tf.Tensor], TensorValue]
 
@@ -43,7 +43,7 @@ def find_divisions(trace: StepTrace, value_of: ValueOf) -> list[tf.Operation]:
     ((loss, _),) = trace.targets.values()
     divisions = [
         tensor.op
-        for tensor in _sources([loss])
+        for tensor in graph_parts.sources([loss])
         if tensor.op.type in linearity.QUOTIENTS and _is_count(tensor.op.inputs[1], value_of)
     ]
     masks = {id(mask): mask for mask in (_summands(op.inputs[1])[-1] for op in divisions)}
@@ -92,7 +92,7 @@ class MaskedMeans:
 
     def reads_examples(self, gradients: Iterable[tf.Tensor]) -> bool:
         """Returns whether gradients depend on examples in another way than through the tape."""
-        sources = _sources(gradients)
+        sources = graph_parts.sources(gradients)
         return any(self._value_of(t).has_rows or self.is_divided(t) for t in sources)
 
     def _is_masked(self, tensor: tf.Tensor) -> bool:
@@ -185,18 +185,5 @@ def _may_have_gradient(mask: tf.Tensor, trace: StepTrace) -> bool:
 
     # Variables, and the outputs of layers that were not traced, are placeholders.
     batch = set(map(id, trace.batch))
-    sources = _sources([mask], is_differentiable)
+    sources = graph_parts.sources([mask], is_differentiable)
     return any(t.op.type == "Placeholder" and id(t) not in batch for t in sources)
-
-
-def _sources(
-    tensors: Iterable[tf.Tensor], follows: Callable[[tf.Tensor], bool] = lambda tensor: True
-) -> Iterator[tf.Tensor]:
-    """Yields tensors and all that they are computed from, as far as `follows` holds."""
-    seen, pending = set(), list(tensors)
-    while pending:
-        tensor = pending.pop()
-        if id(tensor) not in seen and follows(tensor):
-            seen.add(id(tensor))
-            yield tensor
-            pending += tensor.op.inputs

@@ -30,7 +30,7 @@ from tf_syncdist.loss_weighting.analysis.values import (
     merged,
 )
 from tf_syncdist.loss_weighting.analysis.varying_constants import VaryingConstants
-from tf_syncdist.tf_internals import adapter, subgraphs, variables
+from tf_syncdist.tf_internals import adapter, graph_parts, subgraphs, variables
 
 
 @dataclasses.dataclass(frozen=True)
@@ -325,17 +325,8 @@ def _operations_of(trace: StepTrace) -> dict[StepPosition, tf.Operation]:
 
 
 def _follows_from_batch(trace: StepTrace, tensor: tf.Tensor, edits: Collection[InputEdit]) -> bool:
-    batch, edited = set(map(id, trace.batch)), {edit.position for edit in edits}
-    seen, pending = set(), [tensor]
-    while pending:
-        current = pending.pop()
-        op = current.op
-        if id(current) in batch or id(op) in seen:
-            continue
-        if op.type == "Placeholder" or op.op_def.is_stateful:
-            return False
-        if trace.positions.get(id(op)) in edited:
-            return False
-        seen.add(id(op))
-        pending += op.inputs
-    return True
+    operations = graph_parts.operations_between(trace.batch, tensor)
+    edited = {edit.position for edit in edits}
+    if operations is None:
+        return False
+    return not any(trace.positions.get(id(op)) in edited for op in operations)

@@ -11,7 +11,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, op_types, subgraphs
+from tf_syncdist.tf_internals import adapter, graph_parts, op_types, subgraphs
 from tf_syncdist.tf_internals.variables import is_random_state
 
 # Datasets that take their seeds as inputs; other random operations have them as attributes.
@@ -162,7 +162,7 @@ class DatasetFunction:
             definition.CopyFrom(original)
             definition.signature.name += suffix
             for node in sorted(definition.node_def, key=lambda node: node.name):
-                for called in _functions_in(node):
+                for called in graph_parts.functions_in(node):
                     called.name += suffix
                 edit(definition, node)
             made._definitions.append(definition)
@@ -194,16 +194,11 @@ class DatasetFunction:
         pending = [self._traced.function_def]
         while pending:
             for node in sorted(pending.pop().node_def, key=lambda node: node.name):
-                for called in _functions_in(node):
+                for called in graph_parts.functions_in(node):
                     if called.name not in found:
                         found[called.name] = library[called.name]
                         pending.append(library[called.name])
         return list(found.values())
-
-
-def _functions_in(node: Any) -> list[Any]:
-    values = [node.attr[key] for key in sorted(node.attr)]
-    return [f for value in values for f in (value.func, *value.list.func) if f.name]
 
 
 def shift_seeds(shift: int) -> Edit:

@@ -49,7 +49,7 @@ def sources_of(logs: Any, graph: tf.Graph, variables: Sequence[tf.Variable]) -> 
     for key, value in flattened(logs if isinstance(logs, Mapping) else {}):
         if not tf.is_symbolic_tensor(value):
             continue
-        operations = _ancestors(value.op)
+        operations = {tensor.op for tensor in graph_parts.sources([value])}
         reads = [op for op in operations if any(t.name in handles for t in op.inputs)]
         others = [op for op in operations - set(reads) if op.name + ":0" not in handles]
         if not reads:
@@ -60,15 +60,6 @@ def sources_of(logs: Any, graph: tf.Graph, variables: Sequence[tf.Variable]) -> 
         elif any(op.type == "Placeholder" for op in others):
             mixed.add(key)
     return LogSources(formulas, frozenset(of_batch), frozenset(mixed))
-
-
-def _ancestors(last: tf.Operation) -> set[tf.Operation]:
-    found, pending = {last}, [last]
-    while pending:
-        new = {tensor.op for tensor in pending.pop().inputs} - found
-        found |= new
-        pending += new
-    return found
 
 
 def _is_pure(op: tf.Operation) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import tensorflow as tf
 
-from tf_syncdist.tf_internals import adapter, op_types
+from tf_syncdist.tf_internals import adapter, graph_parts, op_types
 from tf_syncdist.tf_internals.variables import VariableRegistry, is_kept, is_local
 
 
@@ -193,16 +193,10 @@ def effects_of(node: Any, library: dict[str, Any], handles: Collection[int]) -> 
     while left:
         one = left.pop()
         kinds.add(one.op)
-        for name in _called_by(one) if one.op in op_types.CONTAINERS else ():
-            left += library[name].node_def
+        for called in graph_parts.functions_in(one) if one.op in op_types.CONTAINERS else ():
+            left += library[called.name].node_def
     is_random = any(op_types.is_random(kind) and "Stateless" not in kind for kind in kinds)
     return Effects([n - 1 for n in reader.writes], is_random, any(map(_LASTS.search, kinds)))
-
-
-def _called_by(node: Any) -> list[str]:
-    return [
-        f.name for value in node.attr.values() for f in (value.func, *value.list.func) if f.name
-    ]
 
 
 def joint(rules: set[UpdateRule]) -> UpdateRule:
@@ -276,7 +270,7 @@ class _Reader:
             return self._function(node.attr["f"].func.name, inputs)
         chooses, *given = inputs
         before, self._conditions = self._conditions, self._conditions | set(chooses)
-        branches = [self._function(name, given) for name in _called_by(node)]
+        branches = [self._function(f.name, given) for f in graph_parts.functions_in(node)]
         self._conditions = before
         chosen = dict.fromkeys(chooses, _OTHER)
         return [_combined(_EITHER, values) | chosen for values in zip(*branches, strict=True)]
