@@ -13,7 +13,7 @@ import types
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from tf_syncdist.tf_internals.known_code.code_objects import parts_of
+from tf_syncdist.tf_internals.known_code import code_objects
 from tf_syncdist.tf_internals.known_code.project_files import is_of_project
 
 # The methods through which Keras enters the script's code in a step.
@@ -64,10 +64,6 @@ def assigned_by(owners: Iterable[Any]) -> list[AssignedNumber]:
     return list(found.values())
 
 
-def _is_script_function(value: Any) -> bool:
-    return type(value) is types.FunctionType and is_of_project(value.__module__)
-
-
 def _script_classes(owner: Any) -> list[type]:
     return [kind for kind in type(owner).__mro__ if is_of_project(kind.__module__)]
 
@@ -84,13 +80,13 @@ def _functions_of(owner: Any, names: Collection[str]) -> list[tuple[types.Functi
             if name in names or name == "__call__"
         ]
     functions = (inspect.unwrap(each) for each in members if type(each) is types.FunctionType)
-    return [(function, owner) for function in functions if _is_script_function(function)]
+    return [(each, owner) for each in functions if code_objects.is_function_of_script(each)]
 
 
 @functools.lru_cache(maxsize=1024)
 def _names_in(code: types.CodeType) -> _CodeNames:
     names = _CodeNames(set(), set(), set(), set())
-    for part in parts_of(code):
+    for part in code_objects.parts_of(code):
         names.mentioned.update(part.co_names)
         for instruction in dis.get_instructions(part):
             if instruction.opname in ("STORE_GLOBAL", "STORE_DEREF"):
@@ -102,18 +98,11 @@ def _names_in(code: types.CodeType) -> _CodeNames:
     return names
 
 
-def _cells_of(function: types.FunctionType) -> dict[str, types.CellType]:
-    return dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
-
-
 def _named_values(function: types.FunctionType) -> dict[str, Any]:
     """Returns the global and enclosing variables that a function mentions."""
     mentioned = _names_in(function.__code__).mentioned & function.__globals__.keys()
     named = {name: function.__globals__[name] for name in mentioned}
-    for name, cell in _cells_of(function).items():
-        with contextlib.suppress(ValueError):  # The variable has not been assigned yet.
-            named[name] = cell.cell_contents
-    return named
+    return named | code_objects.closure_of(function)
 
 
 def _holders(function: types.FunctionType, owner: Any) -> list[tuple[str, Any]]:
@@ -131,7 +120,8 @@ def _assigned_in(
     function: types.FunctionType, holders: list[tuple[str, Any]]
 ) -> Iterator[AssignedNumber]:
     """Yields the places that a function may assign, whatever they hold."""
-    names, cells = _names_in(function.__code__), _cells_of(function)
+    names = _names_in(function.__code__)
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     for name in names.variables & _named_values(function).keys():
         if name in cells:
             yield _cell(name, cells[name])

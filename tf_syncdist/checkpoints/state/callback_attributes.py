@@ -18,6 +18,7 @@ from tf_syncdist.checkpoints.state.changes import EDIT, FILL, Baseline, Change
 from tf_syncdist.checkpoints.state.dataset_use import use_of_datasets
 from tf_syncdist.checkpoints.state.encoding import CLOCKS, Encoder
 from tf_syncdist.tf_internals.known_code import code_objects
+from tf_syncdist.tf_internals.known_code.code_objects import is_function_of_script
 from tf_syncdist.tf_internals.known_code.project_files import is_of_project
 
 # The name of a callback's class, and how many callbacks of that class precede it.
@@ -143,7 +144,7 @@ def _watch(
     is_initial_weight: Callable[[np.ndarray], bool],
 ) -> _Watched:
     reached = list(fields.Fields(others, follows_code=True).walk(callback))
-    functions = [*filter(fields.is_function_of_script, reached)]
+    functions = [*filter(is_function_of_script, reached)]
     names = set().union(*(code_objects.names_in(function.__code__) for function in functions))
     assigned = fields.assigned_attributes(functions)
     is_scheduler = isinstance(callback, keras.callbacks.LearningRateScheduler)

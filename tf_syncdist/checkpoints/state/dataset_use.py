@@ -60,7 +60,7 @@ def _methods(data: Any, names: Iterable[str]) -> list[types.FunctionType]:
     while pending:
         name = pending.pop()
         method = code_objects.function_in(inspect.getattr_static(type(data), name, None))
-        if name not in found and fields.is_function_of_script(method):
+        if name not in found and code_objects.is_function_of_script(method):
             found[name] = method
             pending += code_objects.names_in(method.__code__)
     return list(found.values())

@@ -4,7 +4,6 @@ It executes none of the script's code.
 """
 
 import argparse
-import dis
 import enum
 import functools
 import types
@@ -67,7 +66,7 @@ class Fields(NamedTuple):
             attributes = code_objects.attributes_of(value)
             return {name: attributes[name] for name in self.of_inputs if name in attributes}
         if isinstance(value, types.FunctionType):
-            is_followed = self.follows_code and is_function_of_script(value)
+            is_followed = self.follows_code and code_objects.is_function_of_script(value)
             found = _variables_of(value) if is_followed else {}
             return {k: v for k, v in found.items() if not (self.omits_lists and type(v) is list)}
         if isinstance(value, types.MethodType):
@@ -132,11 +131,7 @@ def name_of(owner: Any, path: str, key: Any) -> str:
 
 def assigned_attributes(functions: Iterable[types.FunctionType]) -> set[str]:
     """Returns the names of the attributes that some functions assign, on any object."""
-    return set().union(*(_arguments_of(each.__code__, ("STORE_ATTR",)) for each in functions))
-
-
-def is_function_of_script(value: Any) -> bool:
-    return isinstance(value, types.FunctionType) and is_of_project(value.__module__)
+    return {name for f in functions for name in code_objects.operands_of(f.__code__, "STORE_ATTR")}
 
 
 def _is_namespace(value: Any) -> bool:
@@ -200,13 +195,7 @@ def _members_of(kind: type) -> dict[str, Any]:
 
 def _variables_of(function: types.FunctionType) -> dict[str, Any]:
     outer = function.__globals__
-    names = sorted(_arguments_of(function.__code__, ("LOAD_GLOBAL", "STORE_GLOBAL")))
+    names = sorted(code_objects.operands_of(function.__code__, "LOAD_GLOBAL", "STORE_GLOBAL"))
     found = {name: outer[name] for name in names if name in outer}
     defaults = {"__defaults__": function.__defaults__, "__kwdefaults__": function.__kwdefaults__}
     return found | code_objects.closure_of(function) | defaults
-
-
-@functools.lru_cache(maxsize=1024)
-def _arguments_of(code: types.CodeType, operations: tuple[str, ...]) -> frozenset[str]:
-    instructions = (i for part in code_objects.parts_of(code) for i in dis.get_instructions(part))
-    return frozenset(each.argval for each in instructions if each.opname in operations)

@@ -1,6 +1,8 @@
 """Reads what functions and objects refer to, without executing any of their code."""
 
 import contextlib
+import dis
+import functools
 import types
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -22,6 +24,18 @@ def names_in(code: types.CodeType) -> set[str]:
     for part in parts_of(code):
         found.update(part.co_names, (c for c in part.co_consts if isinstance(c, str)))
     return found
+
+
+@functools.lru_cache(maxsize=1024)
+def operands_of(code: types.CodeType, *operations: str) -> frozenset[str]:
+    """Unlike `co_names`, it can tell `self.model` from a global variable `model`."""
+    instructions = (each for part in parts_of(code) for each in dis.get_instructions(part))
+    return frozenset(each.argval for each in instructions if each.opname in operations)
+
+
+def is_function_of_script(value: Any) -> bool:
+    # Unlike `isinstance`, this does not ask a proxy for its `__class__`.
+    return type(value) is types.FunctionType and is_of_project(value.__module__)
 
 
 def closure_of(function: types.FunctionType) -> dict[str, Any]:

@@ -2,8 +2,10 @@
 
 import functools
 import types
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
+
+from tf_syncdist.tf_internals.known_code.code_objects import closure_of, parts_of
 
 # These limit the time of one search.
 _MAX_DEPTH, _MAX_OBJECTS, _MAX_ITEMS = 10, 20_000, 64
@@ -24,10 +26,10 @@ def reachable(function: Any) -> Iterator[Any]:
 
 def _references(value: Any) -> Iterator[Any]:
     if isinstance(value, types.FunctionType):
-        yield from _contents(value.__closure__ or ())
+        yield from closure_of(value).values()
         yield from value.__defaults__ or ()
         if not _is_of_library(value):
-            names = sorted(_global_names(value.__code__))
+            names = sorted({name for part in parts_of(value.__code__) for name in part.co_names})
             yield from _named(value.__globals__, names)
     elif isinstance(value, types.MethodType):
         yield from (value.__self__, value.__func__)
@@ -54,19 +56,6 @@ def _named(namespace: dict[str, Any], names: list[str], depth: int = 0) -> Itera
             yield value
         elif depth < _MAX_MODULE_DEPTH and value.__name__.partition(".")[0] not in _LIBRARIES:
             yield from _named(vars(value), names, depth + 1)
-
-
-def _contents(cells: Sequence[types.CellType]) -> Iterator[Any]:
-    for cell in cells:
-        try:
-            yield cell.cell_contents
-        except ValueError:  # The variable has not been assigned yet.
-            continue
-
-
-def _global_names(code: types.CodeType) -> set[str]:
-    inner = (constant for constant in code.co_consts if isinstance(constant, types.CodeType))
-    return set(code.co_names).union(*map(_global_names, inner))
 
 
 def _is_of_library(definition: Any) -> bool:

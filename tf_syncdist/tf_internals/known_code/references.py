@@ -11,7 +11,6 @@ mention. `eager_steps.py` detects the variables that it misses.
 
 import collections
 import contextlib
-import dis
 import functools
 import numbers
 import types
@@ -101,7 +100,9 @@ class _ReferenceWalk:
         outer = function.__globals__
         if is_of_project(outer.get("__name__")):
             self._pending += [function.__defaults__, function.__kwdefaults__]
-            self._pending += map(outer.get, _globals_in(function.__code__))
+            self._pending += map(
+                outer.get, code_objects.operands_of(function.__code__, "LOAD_GLOBAL")
+            )
             self._mention(code_objects.names_in(function.__code__))
 
     def _visit_class(self, kind: type) -> None:
@@ -144,10 +145,3 @@ def _is_of_model(kind: type) -> bool:
         return False
     is_of_keras = any(base.__module__.startswith(("keras.", "tf_keras.")) for base in kind.__mro__)
     return is_of_keras or issubclass(kind, tf.Variable | adapter.AutoTrackable)
-
-
-@functools.lru_cache(maxsize=1024)
-def _globals_in(code: types.CodeType) -> frozenset[str]:
-    """Unlike `co_names`, it does not confuse `self.model` with a global variable `model`."""
-    instructions = (i for part in code_objects.parts_of(code) for i in dis.get_instructions(part))
-    return frozenset(i.argval for i in instructions if i.opname == "LOAD_GLOBAL")
