@@ -180,8 +180,7 @@ def _keeps_all_examples(node: tf.data.Dataset) -> bool:
         return True
     if kind in nodes.BATCHES:
         return not nodes.Batching(node).drops_remainder
-    unchanged = ("AssertCardinality", "Cache", "Options", "Prefetch", "Repeat", "Shuffle")
-    return kind in (*unchanged, *nodes.MAPS, *nodes.ALIASES, *nodes.INTERLEAVES, "FlatMap")
+    return kind in (*nodes.ONE_TO_ONE, *nodes.INTERLEAVES, "Cache", "FlatMap", "Repeat", "Shuffle")
 
 
 def _has_independent_calls(function: DatasetFunction) -> bool:

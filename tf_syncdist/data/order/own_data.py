@@ -15,12 +15,9 @@ from tf_syncdist.tf_internals.graph_analysis.tensor_kinds import UNKNOWN
 
 # Transformations that cannot select a worker's elements by their position.
 _NOT_PARTITIONING = (
-    *nodes.ALIASES,
-    *nodes.BATCHES,
-    *nodes.CACHES,
-    *nodes.INTERLEAVES,
-    *"""AssertCardinality Concatenate DirectedInterleave Filter FlatMap GroupByWindow IgnoreErrors
-    Options Prefetch Rebatch Repeat Shuffle Unbatch Window""".split(),
+    *nodes.REARRANGING,
+    *nodes.EXPANDING,
+    *("DirectedInterleave", "Filter", "GroupByWindow", "IgnoreErrors"),
 )
 
 

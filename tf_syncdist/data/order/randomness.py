@@ -28,13 +28,7 @@ _NONE: Labels = frozenset()
 _ARGUMENT: Labels = frozenset([0])
 
 # Transformations that never look at the values of elements, and keep their components apart.
-_VALUE_BLIND = (
-    *nodes.ALIASES,
-    *nodes.BATCHES,
-    *nodes.CACHES,
-    *"""AssertCardinality Concatenate IgnoreErrors Options Prefetch Rebatch Repeat Shard Shuffle
-    Skip Take Window""".split(),
-)
+_VALUE_BLIND = (*nodes.REARRANGING, "IgnoreErrors", "Shard", "Skip", "Take")
 _VALUE_BLIND_OPS = """BatchDatasetV2 Identity MapDataset OptionsDataset PaddedBatchDatasetV2
     ParallelMapDatasetV2 PrefetchDataset RepeatDataset ShuffleDatasetV3 SkipDataset
     TakeDataset""".split()

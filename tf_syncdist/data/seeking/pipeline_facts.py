@@ -17,11 +17,9 @@ from tf_syncdist.tf_internals.datasets.resources import ShuffleGenerator
 
 # These yield the same elements for any order of their input, though in another order.
 _ELEMENT_WISE = (
-    *nodes.MAPS,
-    *nodes.ALIASES,
-    *nodes.INTERLEAVES,
-    *"""AssertCardinality Concatenate Filter FlatMap IgnoreErrors Options Prefetch Shuffle
-    Unbatch""".split(),
+    *nodes.ONE_TO_ONE,
+    *nodes.EXPANDING,
+    *("Concatenate", "Filter", "IgnoreErrors", "Shuffle"),
 )
 # Dividing a pipeline moves or rebuilds these.
 _REBUILT = (

@@ -34,11 +34,8 @@ from tf_syncdist.data.sources.source_plan import (
 )
 from tf_syncdist.tf_internals.datasets import nodes
 
-_UNCHANGED = (*nodes.ALIASES, "AssertCardinality", "Options", "Prefetch")
-_EXPANDING = (*nodes.INTERLEAVES, "FlatMap", "Unbatch")
 _KEEPS_SHUFFLE = (
-    *_UNCHANGED,
-    *nodes.MAPS,
+    *nodes.ONE_TO_ONE,
     *nodes.BATCHES,
     *nodes.CACHES,
     *("Filter", "IgnoreErrors", "Repeat", "Skip", "Take", "Zip"),
@@ -186,7 +183,7 @@ class _SourcePlanner:
     def _pass(self, node: tf.data.Dataset, later: _Later) -> SourcePlan | None:
         """Returns a plan with a cut before `node`, or `None` for a cut right after it."""
         kind = nodes.kind(node)
-        if kind in _UNCHANGED:
+        if kind in nodes.UNCHANGED:
             return self._own_if_useful(node, later)
         if kind in nodes.MAPS:
             sees_batches = later.sees_batches or (later.is_batched and depends_on_batch(node))
@@ -227,7 +224,7 @@ class _SourcePlanner:
         of_examples = dataclasses.replace(later, is_batched=False, block=1)
         if kind == "GroupByWindow" and later.is_batched:
             return self._own(node, of_examples)
-        return self._pass_expansion(node, of_examples) if kind in _EXPANDING else None
+        return self._pass_expansion(node, of_examples) if kind in nodes.EXPANDING else None
 
     def _own(self, node: tf.data.Dataset, later: _Later) -> OwnNode:
         return OwnNode(node, tuple(self.plan(source, later) for source in nodes.inputs(node)))
@@ -317,7 +314,7 @@ class _SourcePlanner:
         self, names: tf.data.Dataset, reader: tf.data.Dataset, later: _Later
     ) -> SourcePlan | None:
         kind, limits, is_repeated = nodes.kind(names), self._limits, later.is_repeated
-        if kind in (*_UNCHANGED, "Repeat", "Shuffle"):
+        if kind in (*nodes.UNCHANGED, "Repeat", "Shuffle"):
             is_repeated |= bool(names.cardinality() == tf.data.INFINITE_CARDINALITY)
             later = dataclasses.replace(later, is_repeated=is_repeated)
             below = self._own_files(nodes.inputs(names)[0], reader, later)

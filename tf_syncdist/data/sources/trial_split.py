@@ -26,7 +26,6 @@ from tf_syncdist.tf_internals.datasets import nodes
 TRIAL_STEPS = 10
 # The head takes records from this many of each worker's files.
 _HEAD_FILES = 16
-_KEEP_THE_COUNT = (*nodes.MAPS, *nodes.ALIASES, "AssertCardinality", "Options", "Prefetch")
 
 
 def head_steps(num_workers: int) -> int:
@@ -38,7 +37,7 @@ def can_split(plan: SourcePlan) -> bool:
     """Returns whether a number of elements at the plan's cut yields a known number of batches."""
     cut, *others = cuts_of(plan)
     # Errors are rare enough.
-    allowed = (*_KEEP_THE_COUNT, "IgnoreErrors", "Shuffle")
+    allowed = (*nodes.ONE_TO_ONE, "IgnoreErrors", "Shuffle")
     remaining = [node for node in own_nodes(plan) if nodes.kind(node) not in allowed]
     if cut.own_files and remaining and record_files.reads_records(remaining[0]):
         del remaining[0]

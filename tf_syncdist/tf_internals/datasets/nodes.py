@@ -29,6 +29,15 @@ _ALIASES = {
     "DatasetV1Adapter": "_dataset",
 }
 ALIASES = tuple(_ALIASES)
+# These yield exactly the elements of their input, in its order.
+UNCHANGED = (*ALIASES, "AssertCardinality", "Options", "Prefetch")
+# These yield one element for each element of their input, in its order.
+ONE_TO_ONE = (*UNCHANGED, *MAPS)
+# These yield a sequence of elements for each element of their input.
+EXPANDING = (*INTERLEAVES, "FlatMap", "Unbatch")
+GROUPING = (*BATCHES, "Rebatch", "Window")
+# These only store, group, repeat or reorder elements, whatever their values are.
+REARRANGING = (*UNCHANGED, *CACHES, *GROUPING, "Concatenate", "Repeat", "Shuffle")
 _RENAMED = {"ParallelInterleaveDataset": "LegacyParallelInterleave", "RandomDatasetV2": "Random"}
 
 # For each kind: the operation, and which of its arguments the node holds as `_<argument>`.
