@@ -29,12 +29,17 @@ _PORTS = range(20_000, 30_000)
 _OF_A_SERVICE = ("tcp://", "udp://", "sctp://")
 
 
-def is_loopback(host: str, flags: int = 0) -> bool:
+def addresses_of(host: str, flags: int = 0) -> list[str]:
+    """Returns the IP addresses of a name; none if it cannot be resolved."""
     try:
-        infos = socket.getaddrinfo(host, None, flags=flags)
+        return [str(info[4][0]) for info in socket.getaddrinfo(host, None, flags=flags)]
     except (OSError, UnicodeError):  # The latter for a name with an empty part, as in "a..b".
-        return False
-    return all(ipaddress.ip_address(str(i[4][0]).split("%")[0]).is_loopback for i in infos)
+        return []
+
+
+def is_loopback(host: str, flags: int = 0) -> bool:
+    found = addresses_of(host, flags)
+    return bool(found) and all(ipaddress.ip_address(a.split("%")[0]).is_loopback for a in found)
 
 
 def address_towards(host: str) -> str:
@@ -49,10 +54,8 @@ def address_towards(host: str) -> str:
 
 def is_own(host: str) -> bool:
     """Returns whether a name or an address leads to this machine."""
-    with contextlib.suppress(OSError):
-        found = {str(info[4][0]) for info in socket.getaddrinfo(host, None)}
-        return is_loopback(host) or address_towards(host) in found
-    return False
+    found = addresses_of(host)
+    return bool(found) and (is_loopback(host) or address_towards(host) in found)
 
 
 def host_of(address: str) -> str:

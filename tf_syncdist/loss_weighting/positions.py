@@ -13,6 +13,7 @@ from tf_syncdist.loss_weighting import builtin_layers
 from tf_syncdist.loss_weighting.analysis.plan import StepPosition
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.replacing import replaced_here
+from tf_syncdist.tf_internals.replicas import current_tracer
 
 # The events of a step that have positions.
 GRADIENT, LOG, UPDATE, ALL_REDUCE = ("gradient",), ("log",), ("update",), ("all-reduce",)
@@ -23,16 +24,15 @@ class PositionCounter:
     """Assigns positions while one replica traces or executes its step.
 
     Args:
-        is_current: Returns whether the thread is in this step, and not in a trace of its own
-            that this package makes in between.
+        owner: The step's `ReplicaWeighting` or `StepProbe`.
 
     Attributes:
         counts: How often each signature has occurred in the current branch.
     """
 
-    def __init__(self, is_current: Callable[[], bool]) -> None:
+    def __init__(self, owner: object) -> None:
         self.counts: collections.Counter[tuple] = collections.Counter()
-        self._is_current = is_current
+        self._owner = owner
         self._is_eager = tf.executing_eagerly()
         self._branches: tuple[tuple[int, bool], ...] = ()
         self._graph = _current_graph()
@@ -43,8 +43,9 @@ class PositionCounter:
         """Whether the current operation belongs to the part of the step that is analyzed."""
         if self._suspensions or tf.executing_eagerly() != self._is_eager:
             return False
-        # Only the first trace builds layers.
-        return self._is_current() and not adapter.in_symbolic_scope()
+        # This package may make a trace of its own in between. Only the first trace builds layers.
+        is_current = getattr(current_tracer(), "replica_weighting", None) is self._owner
+        return is_current and not adapter.in_symbolic_scope()
 
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
@@ -174,7 +175,8 @@ def with_rows_of(inputs: Any, outputs: Any) -> Any:
     return tf.nest.map_structure(hidden, outputs)
 
 
-def _attached_like(original: tf.Tensor, copy: tf.Tensor) -> tf.Tensor:
+def attached_like(original: tf.Tensor, copy: tf.Tensor) -> tf.Tensor:
+    """Returns `copy` with the mask and the logits of `original`."""
     for name, attached in adapter.attachments(original).items():
         adapter.attach(copy, name, attached)
     return copy
@@ -188,4 +190,4 @@ def _marked_as_result(value: Any) -> Any:
     """Adds an operation to a `tf.cond` branch's result, at which it can later be rescaled."""
     if not isinstance(value, tf.Tensor) or not value.dtype.is_floating:
         return value
-    return _attached_like(value, tf.raw_ops.EnsureShape(input=value, shape=value.shape))
+    return attached_like(value, tf.raw_ops.EnsureShape(input=value, shape=value.shape))

@@ -18,7 +18,6 @@ from tf_syncdist.tf_internals.datasets import composite_inputs
 from tf_syncdist.tf_internals.graph_analysis.log_formulas import flattened
 from tf_syncdist.tf_internals.known_code import stock_optimizers
 from tf_syncdist.tf_internals.replacing import replaced_here
-from tf_syncdist.tf_internals.replicas import current_tracer
 
 # Larger examples are not sent to all workers for the sake of a loss or a metric.
 MAX_EXAMPLE_BYTES = 2**20
@@ -71,7 +70,7 @@ class StepProbe:
         self.trace = step_trace.StepTrace(adapter.FuncGraph("loss_probe"))
         self.rows, self._replicas, self._replicas_in_update = rows, replicas, replicas_in_update
         with self.trace.graph.as_default():
-            self._counter = positions.PositionCounter(self._is_current)
+            self._counter = positions.PositionCounter(self)
 
     @property
     def replicas(self) -> int:
@@ -172,10 +171,6 @@ class StepProbe:
         ]
 
     # Hooks.
-
-    def _is_current(self) -> bool:
-        tracer = current_tracer()
-        return tracer is not None and tracer.replica_weighting is self
 
     def _create_operation(self, op_type: str, inputs: list[tf.Tensor], create: Callable) -> Any:
         position = self._counter.of_operation(op_type, inputs)

@@ -95,7 +95,7 @@ class ReplicaWeighting:
         self._has_all_reduced = False
         self.gathers = self.planned.plan.gathers
         self._plan = self.planned.plan
-        self._counter = positions.PositionCounter(self._is_current)
+        self._counter = positions.PositionCounter(self)
         self._editor = InputEditor(self)
         self._reached: set[StepPosition] = set()
         self._last_log: StepPosition | None = None
@@ -432,10 +432,6 @@ class ReplicaWeighting:
         ]
 
     # Positions.
-
-    def _is_current(self) -> bool:
-        tracer = current_tracer()
-        return tracer is not None and tracer.replica_weighting is self
 
     def _before_operation(self, op_type: str, inputs: list[tf.Tensor]) -> list[tf.Tensor]:
         position = self._counter.of_operation(op_type, inputs)

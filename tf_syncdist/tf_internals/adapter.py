@@ -381,13 +381,11 @@ def call_python(
     inputs: Sequence[tf.Tensor],
     outputs: Sequence[tf.DType | tf.TensorSpec | tf.Tensor],
     name: str | None = None,
-    stateful: bool = True,
 ) -> Any:
     """Emits what `tf.numpy_function` emits into a graph, with less work for each call.
 
     `fn` is called with arrays, and returns a list of contiguous arrays, one for each output. Of
-    these the dtype has to be known; specs and other tensors tell the shape, too. If it is not
-    stateful, it is only called if somebody uses its results.
+    these the dtype has to be known; specs and other tensors tell the shape, too.
 
     Returns a list of tensors, or the operation if there are no outputs.
     """
@@ -395,7 +393,7 @@ def call_python(
         return [
             tf.convert_to_tensor(r) for r in fn(*(tf.convert_to_tensor(i).numpy() for i in inputs))
         ]
-    made = tf.numpy_function(fn, inputs, [getattr(o, "dtype", o) for o in outputs], stateful, name)
+    made = tf.numpy_function(fn, inputs, [getattr(o, "dtype", o) for o in outputs], name=name)
     operation = made[0].op if outputs else made
     for tensor, output in zip(made if outputs else (), outputs, strict=True):
         tensor.set_shape(getattr(output, "shape", None))

@@ -11,10 +11,9 @@ import keras
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.propagation.variable_matching import Spec
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.transport.session import state_transfer
-
-Spec = tuple[str, str, tuple[int, ...]]
 
 
 def variables_sha256(variables: Iterable[Any]) -> str:

@@ -7,11 +7,10 @@ name that the user gave and the host's other interfaces are tried next.
 import contextlib
 import ipaddress
 import math
-import socket
 from collections.abc import Iterable, Mapping, Sequence
 
 from tf_syncdist.cluster.agent import probes, protocol
-from tf_syncdist.cluster.ports import HOST, address_towards
+from tf_syncdist.cluster.ports import HOST, address_towards, addresses_of
 from tf_syncdist.cluster.remote.failed_checks import FailedCheck, abbreviate, firewall_fix
 from tf_syncdist.cluster.remote.remote_host import RemoteHost
 
@@ -80,7 +79,7 @@ def _candidates(
         return [*_usable(preferred), HOST]
     connected_to = host.channel.login.server_address if host.channel.login else ""
     everything = (address for addresses in own.values() for address in addresses)
-    return _usable([*preferred, connected_to, *_resolve(host.spec.hostname), *everything])
+    return _usable([*preferred, connected_to, *addresses_of(host.spec.hostname), *everything])
 
 
 def _usable(texts: Iterable[str], allow_loopback: bool = False) -> list[str]:
@@ -97,13 +96,6 @@ def _usable(texts: Iterable[str], allow_loopback: bool = False) -> list[str]:
             if not needs_zone and (allow_loopback or not address.is_loopback):
                 usable.append(str(address))
     return list(dict.fromkeys(usable))
-
-
-def _resolve(name: str) -> list[str]:
-    try:
-        return [str(info[4][0]) for info in socket.getaddrinfo(name, None)]
-    except (OSError, UnicodeError):
-        return []
 
 
 def _probe(

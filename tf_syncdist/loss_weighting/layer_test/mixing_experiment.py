@@ -18,6 +18,7 @@ from tf_syncdist.loss_weighting import builtin_layers, derivatives
 from tf_syncdist.loss_weighting.analysis.assumptions import Boundary
 from tf_syncdist.loss_weighting.layer_test import row_changes
 from tf_syncdist.loss_weighting.layer_test.isolation import Isolation
+from tf_syncdist.loss_weighting.positions import attached_like
 from tf_syncdist.loss_weighting.probe import layer_keys
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.nested_metrics import each_metric
@@ -233,9 +234,7 @@ class MixingExperiment:
                 return value
             result = next(earlier)
             if value.shape[:1] == [self._examples]:
-                result = tf.concat([value[:1], result[1:]], 0)
-                for name, attached in adapter.attachments(value).items():
-                    adapter.attach(result, name, attached)
+                return attached_like(value, tf.concat([value[:1], result[1:]], 0))
             return result
 
         return tf.nest.map_structure(reset, outputs)

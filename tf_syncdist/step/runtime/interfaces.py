@@ -8,8 +8,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-# The name, dtype and shape of a variable.
-VariableSpec = tuple[str, str, tuple[int, ...]]
+from tf_syncdist.propagation.variable_matching import Spec
 
 
 class StepRecord(Protocol):
@@ -49,7 +48,7 @@ class ScriptStore(Protocol):
 class VariableStore(Protocol):
     """A worker's synchronized variables, and the new ones that await their initial broadcast."""
 
-    def unsynchronized(self, traced_step: Any) -> list[VariableSpec]:
+    def unsynchronized(self, traced_step: Any) -> list[Spec]:
         """Marks the variables that a step uses for the first time as new; returns their specs."""
 
     def read_new(self) -> list[np.ndarray]:
@@ -67,7 +66,7 @@ class VariableStore(Protocol):
     def reset(self) -> None:
         """Marks all variables as unsynchronized."""
 
-    def specs(self) -> list[VariableSpec]:
+    def specs(self) -> list[Spec]:
         """Describes the synchronized variables."""
 
     def record_step(self, traced_step: Any) -> bool:

@@ -7,14 +7,10 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from tf_syncdist.propagation.variable_matching import Spec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.hook_position import Hook, HookPosition
-from tf_syncdist.step.runtime.interfaces import (
-    ScriptStore,
-    StepRecord,
-    VariableSpec,
-    VariableStore,
-)
+from tf_syncdist.step.runtime.interfaces import ScriptStore, StepRecord, VariableStore
 from tf_syncdist.transport.collectives import value_trees
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.session.state_transfer import GivenVariables
@@ -34,7 +30,7 @@ class _State(NamedTuple):
     """A training state. Outside of a `fit`, it has only variables."""
 
     values: list[np.ndarray]
-    specs: list[VariableSpec]
+    specs: list[Spec]
     last_sections: list[int]
     position: HookPosition | None = None
     script: Any = None
@@ -160,7 +156,7 @@ class StateSync:
         if has_missed or self.lacks_state:
             self._join()
 
-    def _broadcast(self, specs: list[VariableSpec]) -> bool:
+    def _broadcast(self, specs: list[Spec]) -> bool:
         """Takes part in the broadcast of new variables; returns `False` if it has missed that."""
         session, store, step = self._session, self._store, self._steps.run
         while not session.agree(step, specs, store.read_new(), store.assign_new):
