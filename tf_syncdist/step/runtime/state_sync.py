@@ -21,7 +21,7 @@ class _Steps(Protocol):
 
     run: int
 
-    def settle(self) -> None: ...
+    def variables(self) -> VariableStore: ...
 
     def drop_deferred_update(self) -> None: ...
 
@@ -242,7 +242,6 @@ class StateSync:
 
     def resync(self, source: int, names: Sequence[str]) -> None:
         """Restores the state of a worker from which the named variables have diverged."""
-        self._steps.settle()
         self.warn_of_divergence(source, names)
         self._restore(source)
 
@@ -298,8 +297,8 @@ class StateSync:
             self._frozen = None
             return
         self.before_meeting()
-        script = self._script
-        self._frozen = self._read(omits_script=script is not None and not script.is_cheap_to_read)
+        omits_script = self._script is not None and not self._script.is_cheap_to_read
+        self._frozen = self._read(self._steps.variables(), omits_script)
 
     def serve(self) -> None:
         """Sends this worker's state to the workers that have requested it. Not during a step."""
@@ -312,9 +311,9 @@ class StateSync:
         if not (position is None or position.is_exact or frozen or self._awaited):
             # No wait in the middle of a hook depends on the receiver, so a later one serves it.
             return
-        self._steps.settle()
+        store = self._steps.variables()
         # Applying a deferred update may have led to a state transfer.
-        state = frozen if frozen is not None and frozen is self._frozen else self._read()
+        state = frozen if frozen is not None and frozen is self._frozen else self._read(store)
         if state.omits_script and self._script is not None:
             state = state._replace(script=self._script.read_for_peer())
         # On the input's thread, the callbacks may have run while it was reading.
@@ -332,9 +331,9 @@ class StateSync:
                 request, step, state.values, state.specs, self.rounds, sections, attachment
             )
 
-    def _read(self, omits_script: bool = False) -> _State:
+    def _read(self, store: VariableStore, omits_script: bool = False) -> _State:
         # The values come first: a variable that is freed meanwhile then has no name.
-        values, store, awaited = self._store.read(), self._store, self._awaited
+        values, awaited = store.read(), self._awaited
         position, script = self._position, None
         if awaited is not None:
             pairs = zip(values, awaited.values, strict=True)
