@@ -202,15 +202,15 @@ def test_an_aggregator_is_killed_during_the_initial_broadcast(is_elastic):
     def scenario(job):
         late = job.hosts[2]
         wait_for(job, lambda: late.session, "worker 2 to connect")
-        receive = late.session.receive_variables
+        receive = late.session.states.receive_variables
 
         def receive_after_failure(*args):
-            late.session.receive_variables = receive
+            late.session.states.receive_variables = receive
             job.world.at(0.2, job.hosts[0].kill_service)
             job.world.sleep(8.0)
             return receive(*args)
 
-        late.session.receive_variables = receive_after_failure
+        late.session.states.receive_variables = receive_after_failure
         expect_training(job)
         job.hosts[1].kill_worker()
         expect_training(job)

@@ -38,7 +38,7 @@ class Peer:
         self.config = SimpleNamespace(
             worker=worker, num_workers=3, credentials=mesh.credentials, addresses=("",)
         )
-        self.job_seed = SEED
+        self.job_seed, self.center = SEED, self
         self.key: tuple[int, int] | None = None
         self.came_again = None
         self.server = PeerServer(credentials=mesh.credentials)

@@ -38,7 +38,7 @@ def opened(
     """Lets all workers begin with the center, and returns what each was given."""
 
     def begin(session: Session) -> list[np.ndarray]:
-        given, _ = session.open_center(SPECS, way, model(session.config.worker))
+        given, _ = session.center.open_center(SPECS, way, model(session.config.worker))
         return [v.copy() for v in given]
 
     return service.together(*(functools.partial(begin, s) for s in sessions))
@@ -58,7 +58,7 @@ def test_elastic_averaging_is_the_rule_of_the_paper(
     center, models = model(0), [model(0), model(1)]
     for step in range(5):
         mine = models[step % 2]
-        before, mixed = sessions[step % 2].mix(mine)
+        before, mixed = sessions[step % 2].center.mix(mine)
         assert same(before, center)
         assert mixed.slices == len(way.slices) and not mixed.too_stale
         for c, m in zip(center, mine, strict=True):
@@ -67,7 +67,7 @@ def test_elastic_averaging_is_the_rule_of_the_paper(
             c += difference
             m -= difference
             assert np.sum(c, dtype="f8") + np.sum(m, dtype="f8") == pytest.approx(total, abs=1e-5)
-    assert same(sessions[0].read_center(), center)
+    assert same(sessions[0].center.read_center(), center)
     report = sessions[0].report()
     assert [w.mixed for w in report.workers] == [3, 2]
     if shards == 1:
@@ -82,12 +82,12 @@ def test_differences_are_added_and_their_staleness_is_counted(serve: Serve) -> N
     one = [np.ones_like(v) for v in model(0)]
     expected = model(0)
     for count in range(3):
-        now, mixed = first.mix(one)
+        now, mixed = first.center.mix(one)
         expected = [e + 1 for e in expected]
         assert same(now, expected) and mixed.staleness == 0, count
-    now, mixed = second.mix([2 * v for v in one])
+    now, mixed = second.center.mix([2 * v for v in one])
     assert same(now, [e + 2 for e in expected]) and mixed.staleness == 3
-    assert first.mix(one)[1].staleness == 1
+    assert first.center.mix(one)[1].staleness == 1
     reported = second.report().workers
     assert [w.mixed for w in reported] == [4, 1]
     assert [w.staleness_sum for w in reported] == [1, 3]
@@ -99,22 +99,22 @@ def test_what_is_too_stale_is_left_out(serve: Serve) -> None:
     first, second = service.sessions()
     opened(service, [first, second], cut())
     one = [np.ones_like(v) for v in model(0)]
-    first.mix(one)
-    assert second.mix(one)[1].too_stale == 0
-    first.mix(one)
-    first.mix(one)
-    before = [v.copy() for v in first.read_center()]
+    first.center.mix(one)
+    assert second.center.mix(one)[1].too_stale == 0
+    first.center.mix(one)
+    first.center.mix(one)
+    before = [v.copy() for v in first.center.read_center()]
     # As for an evaluation: it goes on with what it had.
-    second.read_center()
-    now, mixed = second.mix(one)
+    second.center.read_center()
+    now, mixed = second.center.mix(one)
     assert mixed.too_stale == mixed.slices and mixed.staleness == 2
     # It is told the present parameters, and goes on from there.
     assert same(now, before)
-    assert second.mix(one)[1].too_stale == 0
+    assert second.center.mix(one)[1].too_stale == 0
     assert [w.too_stale for w in first.report().workers] == [0, 1]
-    first.mix(one)
-    second.read_center(goes_on_from_it=True)
-    assert second.mix(one)[1].staleness == 0
+    first.center.mix(one)
+    second.center.read_center(goes_on_from_it=True)
+    assert second.center.mix(one)[1].staleness == 0
 
 
 @pytest.mark.parametrize("breaks", [False, True])
@@ -129,13 +129,13 @@ def test_slices_serve_one_request_at_a_time(serve: Serve, breaks: bool) -> None:
     steps = 25
 
     def work(session: Session) -> None:
-        session.open_center(specs, way, zero)
+        session.center.open_center(specs, way, zero)
         mine = [np.full_like(v, session.config.worker + 1) for v in zero]
         last = 0.0
         for step in range(steps):
             if breaks and step % 5 == 2:
                 session.connections[step % 2].abandon()
-            now, _ = session.mix(mine)
+            now, _ = session.center.mix(mine)
             for part in way.slices:
                 values = {float(v) for t, a, b in part.spans for v in now[t][a:b]}
                 assert len(values) == 1, "a slice has values of two moments"
@@ -144,18 +144,18 @@ def test_slices_serve_one_request_at_a_time(serve: Serve, breaks: bool) -> None:
 
     service.together(*(functools.partial(work, s) for s in sessions))
     total = steps * (1 + 2 + 3 + 4)
-    assert all(np.all(v == total) for v in sessions[0].read_center())
+    assert all(np.all(v == total) for v in sessions[0].center.read_center())
 
 
 def test_who_comes_when_all_others_have_ended_begins_with_the_center(serve: Serve) -> None:
     service = serve(2, center=serialize(AsyncCenter()))
     first, second = service.sessions()
     way = cut()
-    first.open_center(SPECS, way, model(0))
-    trained, _ = first.mix([np.ones_like(v) for v in model(0)])
+    first.center.open_center(SPECS, way, model(0))
+    trained, _ = first.center.mix([np.ones_like(v) for v in model(0)])
     trained = [v.copy() for v in trained]
     first.goodbye(pb.FINISHED, 1)
-    given, _ = second.open_center(SPECS, way, model(1))
+    given, _ = second.center.open_center(SPECS, way, model(1))
     assert same(given, trained) and same(given, [v + 1 for v in model(0)])
 
 
@@ -164,14 +164,14 @@ def test_a_new_process_begins_with_the_center(serve: Serve) -> None:
     sessions = service.sessions()
     opened(service, sessions, cut())
     one = [np.ones_like(v) for v in model(0)]
-    sessions[0].mix(one)
+    sessions[0].center.mix(one)
     sessions[0].close()
     service.until(lambda: any("disconnected" in n for n in service.notices[1]))
-    sessions[1].mix(one)
+    sessions[1].center.mix(one)
     again = service.session(0)
     # Worker 0's own variables are the center at the start only.
-    assert same(again.open_center(SPECS, cut(), model(7))[0], [v + 1 + 1 for v in model(0)])
-    assert again.mix(one)[1].staleness == 0
+    assert same(again.center.open_center(SPECS, cut(), model(7))[0], [v + 1 + 1 for v in model(0)])
+    assert again.center.mix(one)[1].staleness == 0
 
 
 def test_another_one_gives_the_first_center_if_worker_0_is_gone(serve: Serve) -> None:
@@ -184,7 +184,7 @@ def test_another_one_gives_the_first_center_if_worker_0_is_gone(serve: Serve) ->
         zero.close()
 
     def begin(session: Session) -> list[np.ndarray]:
-        given, _ = session.open_center(SPECS, cut(), model(session.config.worker))
+        given, _ = session.center.open_center(SPECS, cut(), model(session.config.worker))
         return [v.copy() for v in given]
 
     begun = time.monotonic()
@@ -197,15 +197,15 @@ def test_another_one_gives_the_first_center_if_worker_0_is_gone(serve: Serve) ->
 def test_other_variables_are_an_error_that_names_the_first(serve: Serve) -> None:
     service = serve(2, center=serialize(ElasticCenter(0.2)))
     first, second = service.sessions()
-    first.open_center(SPECS, cut(), model(0))
+    first.center.open_center(SPECS, cut(), model(0))
     other = [SPECS[0], ("w1", "float32", (8,)), SPECS[2]]
     way = plan([TensorSpec("float32", s) for _, _, s in other], 24, 1)
     values = [np.zeros(np.prod(s), "f4") for _, _, s in other]
     match = r"variable 1 is v1 \(float32, shape \[7\]\) on worker 0 and w1 \(float32, shape \[8\]\)"
     with pytest.raises(ModelMismatchError, match=match):
-        second.open_center(other, way, values)
+        second.center.open_center(other, way, values)
     # The other one goes on.
-    first.mix(model(0))
+    first.center.mix(model(0))
 
 
 def test_every_training_has_a_center_that_its_first_worker_gives(serve: Serve) -> None:
@@ -214,18 +214,18 @@ def test_every_training_has_a_center_that_its_first_worker_gives(serve: Serve) -
     way = cut(2)
     opened(service, [first, second], way)
     one = [np.ones_like(v) for v in model(0)]
-    first.mix(one)
+    first.center.mix(one)
     # Worker 1 goes on to the next training, of other variables, and does not wait for worker 0.
     other = [("w", "float32", (6,))]
     cut_anew = plan([TensorSpec("float32", (6,))], 8, 2)
-    begun, _ = second.open_center(other, cut_anew, [np.full(6, 3, "f4")], key=(1, 0))
+    begun, _ = second.center.open_center(other, cut_anew, [np.full(6, 3, "f4")], key=(1, 0))
     assert same(begun, [np.full(6, 3, "f4")])
-    second.mix([np.ones(6, "f4")])
-    assert first.mix(one)[1].staleness == 0
+    second.center.mix([np.ones(6, "f4")])
+    assert first.center.mix(one)[1].staleness == 0
     model_bytes = sum(v.nbytes for v in model(0))
     reply = [s.job.report().center_bytes for s in service.servers]
     assert sum(reply) == model_bytes + 24
-    joined, _ = first.open_center(other, cut_anew, [np.zeros(6, "f4")], key=(1, 0))
+    joined, _ = first.center.open_center(other, cut_anew, [np.zeros(6, "f4")], key=(1, 0))
     assert same(joined, [np.full(6, 4, "f4")])
     # Nobody is at the first one any more.
     assert sum(s.job.report().center_bytes for s in service.servers) == 24
@@ -245,7 +245,7 @@ def test_a_center_is_one_workers_on_all_shards(serve: Serve) -> None:
         def begin(session: Session, fit: int = fit) -> tuple[tuple[int, int], list[np.ndarray]]:
             worker = session.config.worker
             key = (0, 0) if worker == 3 else (fit, 0)
-            values, key = session.open_center(SPECS, way, model(10 * fit + worker), key)
+            values, key = session.center.open_center(SPECS, way, model(10 * fit + worker), key)
             return key, [v.copy() for v in values]
 
         found = service.together(*(functools.partial(begin, s) for s in sessions))
@@ -266,10 +266,10 @@ def test_the_first_shard_decides_who_gives_what_others_have_nothing_of_yet(serve
     small = [("w", "float32", (2,))]
     whole = plan([TensorSpec("float32", (2,))], 24, 2)
     for session in (first, second):
-        session.open_center(small, whole, [np.ones(2, "f4")])
+        session.center.open_center(small, whole, [np.ones(2, "f4")])
     for session in (second, first):
         values = model(session.config.worker)
-        found, _ = session.open_center(SPECS, cut(2), values, (1, 0))
+        found, _ = session.center.open_center(SPECS, cut(2), values, (1, 0))
         assert same(found, model(1))
 
 
@@ -291,13 +291,13 @@ def test_who_finds_a_center_on_the_first_shard_only_begins_with_the_next_one(
     opened(service, others, way)
 
     def begin() -> tuple[list[np.ndarray], tuple[int, int]]:
-        found, key = late.open_center(SPECS, way, model(2), (0, 0))
+        found, key = late.center.open_center(SPECS, way, model(2), (0, 0))
         return [v.copy() for v in found], key
 
     def go_on() -> None:
         assert told.wait(10)
         for session in others:
-            session.open_center(SPECS, way, model(5), (1, 0))
+            session.center.open_center(SPECS, way, model(5), (1, 0))
         gone_on.set()
 
     (found, key), _ = service.together(begin, go_on)
@@ -309,10 +309,10 @@ def test_who_has_missed_what_a_program_wrote_is_given_the_newest(serve: Serve) -
     sessions = service.sessions()
     opened(service, sessions, cut())
     for session in sessions:
-        written, key = session.open_center(SPECS, cut(), model(5), (3, 2))
+        written, key = session.center.open_center(SPECS, cut(), model(5), (3, 2))
         assert same(written, model(5)) and key == (3, 2)
     sessions[0].close()
     service.until(lambda: any("disconnected" in n for n in service.notices[1]))
     again = service.session(0)
-    found, key = again.open_center(SPECS, cut(), model(0), (4, 0))
+    found, key = again.center.open_center(SPECS, cut(), model(0), (4, 0))
     assert same(found, model(5)) and key == (3, 2)

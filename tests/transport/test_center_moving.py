@@ -41,12 +41,12 @@ def test_the_next_machine_gets_the_newest_center(serve: Serve) -> None:
         left = sessions[1:]
         for session in (*sessions, left[0]):
             expected = [v + 1 for v in expected]
-            assert same(session.mix(ONE)[0], expected)
+            assert same(session.center.mix(ONE)[0], expected)
         lose(service, sessions[0])
         # The one that had the newest center is not the first to ask.
         for session in reversed(left):
             expected = [v + 1 for v in expected]
-            assert same(session.mix(ONE)[0], expected)
+            assert same(session.center.mix(ONE)[0], expected)
         service.until(lambda left=left: {s.chief for s in left} == {left[0].config.worker})
         sessions = left
 
@@ -58,7 +58,7 @@ def test_a_center_goes_with_a_job_that_has_begun_anew(serve: Serve) -> None:
     before = service.servers[0].job
     assert before.report().center_bytes
     before.fail(MemoryError("of the test"))
-    assert same(sessions[1].mix(ONE)[0], [v + 1 for v in model(0)])
+    assert same(sessions[1].center.mix(ONE)[0], [v + 1 for v in model(0)])
     service.until(lambda: not before.report().center_bytes)
 
 
@@ -68,14 +68,14 @@ def test_who_comes_back_begins_with_the_center_of_the_others(serve: Serve) -> No
     opened(service, sessions, cut())
     port = service.servers[0].port
     lose(service, sessions[0])
-    sessions[2].mix(ONE)
-    newest = [v.copy() for v in sessions[1].mix(ONE)[0]]
+    sessions[2].center.mix(ONE)
+    newest = [v.copy() for v in sessions[1].center.mix(ONE)[0]]
     # Its machine is there again, with a service that knows nothing.
     service.servers[0] = AggregatorServer(port=port, on_event=service.events.append)
     again = service.session(0)
     assert again.came_again is not None
-    assert same(again.open_center(SPECS, cut(), model(7))[0], newest)
-    assert same(again.mix(ONE)[0], [v + 1 for v in newest])
+    assert same(again.center.open_center(SPECS, cut(), model(7))[0], newest)
+    assert same(again.center.mix(ONE)[0], [v + 1 for v in newest])
     service.until(lambda: {s.chief for s in (again, *sessions[1:])} == {0})
 
 
@@ -93,7 +93,7 @@ def test_a_center_that_is_cut_off_does_not_go_on_beside_the_next_one(serve: Serv
 
     def work(session: Session) -> None:
         while not stop.is_set():
-            session.mix(ONE)
+            session.center.mix(ONE)
             counts[session.config.worker] += 1
             time.sleep(0.002)
 
@@ -112,4 +112,4 @@ def test_a_center_that_is_cut_off_does_not_go_on_beside_the_next_one(serve: Serv
 
     service.together(cut_off, *(functools.partial(work, s) for s in (first, *others)))
     cable.close()
-    assert same(first.read_center(), others[0].read_center())
+    assert same(first.center.read_center(), others[0].center.read_center())

@@ -39,7 +39,7 @@ def test_services_are_started_again_and_again(serve: Serve) -> None:
         one = [np.ones_like(v) for v in model(0)]
         start = model(0)
         while not stop.is_set():
-            now, _ = session.mix(one)
+            now, _ = session.center.mix(one)
             counts[me] += 1
             grown = np.concatenate([n - s for n, s in zip(now, start, strict=True)])
             again = 2 * (service.restarts + 1)
@@ -68,7 +68,7 @@ def test_the_newest_center_is_not_lost_where_its_holder_is_away_for_a_moment(
     holder = sessions[1]
     monkeypatch.setattr(sessions[0].center, "_newest", {})
     for _ in range(3):
-        newest, _ = holder.mix([np.ones_like(v) for v in model(0)])
+        newest, _ = holder.center.mix([np.ones_like(v) for v in model(0)])
     expected = [v.copy() for v in newest]
     breaks, give = iter([True]), holder.center._give_center
 
@@ -80,7 +80,7 @@ def test_the_newest_center_is_not_lost_where_its_holder_is_away_for_a_moment(
 
     monkeypatch.setattr(holder.center, "_give_center", give_or_break)
     service.restart(0)
-    for found in service.together(*(s.read_center for s in sessions)):
+    for found in service.together(*(s.center.read_center for s in sessions)):
         assert same(found, expected)
 
 
@@ -91,8 +91,8 @@ def test_another_one_gives_the_center_where_its_holder_comes_back_as_a_new_proce
     first, holder = service.sessions()
     way, asked = cut(2), threading.Event()
     opened(service, [first, holder], way)
-    expected = [v.copy() for v in first.mix([np.ones_like(v) for v in model(0)])[0]]
-    holder.mix([np.ones_like(v) for v in model(0)])
+    expected = [v.copy() for v in first.center.mix([np.ones_like(v) for v in model(0)])[0]]
+    holder.center.mix([np.ones_like(v) for v in model(0)])
     monkeypatch.setattr(holder.center, "_give_center", lambda shard: asked.set())
     for shard in range(2):
         service.restart(shard)
@@ -102,9 +102,9 @@ def test_another_one_gives_the_center_where_its_holder_comes_back_as_a_new_proce
     again = service.session(1)
 
     def begin() -> list[np.ndarray]:
-        return again.open_center(SPECS, way, model(1), (0, 0))[0]
+        return again.center.open_center(SPECS, way, model(1), (0, 0))[0]
 
-    for found in service.together(first.read_center, begin):
+    for found in service.together(first.center.read_center, begin):
         assert same(found, expected)
 
 
@@ -125,7 +125,7 @@ def test_a_shard_that_is_lost_while_a_center_is_given_asks_the_same_worker_again
             assert asked.wait(10)
             service.restart(1)
         values = model(10 + session.config.worker)
-        found, _ = session.open_center(SPECS, way, values, (1, 0))
+        found, _ = session.center.open_center(SPECS, way, values, (1, 0))
         return [v.copy() for v in found]
 
     for found in service.together(*(functools.partial(begin, s) for s in sessions)):

@@ -90,12 +90,12 @@ def test_runs_after_the_end_of_the_job_do_nothing_and_say_so_once(serve: Serve) 
 
 def given(service: object, giver: object, receiver: object) -> GivenVariables:
     """Returns the state that one worker gives to another one, which asks for it."""
-    receiver.session.request_variables(1)
+    receiver.session.states.request_variables(1)
     stop = threading.Event()
 
     def receive() -> GivenVariables:
         try:
-            return receiver.session.receive_variables(receiver.store.specs())
+            return receiver.session.states.receive_variables(receiver.store.specs())
         finally:
             stop.set()
 

@@ -107,10 +107,10 @@ def test_a_worker_warns_if_an_error_interrupts_the_initial_broadcast(serve, mach
     service = serve(3) if machines == 1 else hosts(serve, 3)
     service.config = service.config._replace(min_workers=3)
     *punctual, late = workers = service.workers()
-    receive, has_caught_up = late.session.receive_variables, threading.Event()
+    receive, has_caught_up = late.session.states.receive_variables, threading.Event()
 
     def receive_after_error(*args):
-        late.session.receive_variables = receive
+        late.session.states.receive_variables = receive
         service.until(lambda: all(worker.modes for worker in punctual))
         service.servers[0].job.fail(MemoryError("injected"))
         service.until(lambda: any("reconnected" in text for text in service.notices[2]))
@@ -122,7 +122,7 @@ def test_a_worker_warns_if_an_error_interrupts_the_initial_broadcast(serve, mach
             has_caught_up.set()
         worker.answer(has_caught_up)
 
-    late.session.receive_variables = receive_after_error
+    late.session.states.receive_variables = receive_after_error
     service.together(*(functools.partial(train, worker) for worker in workers))
     assert len({worker.bytes for worker in workers}) == 1
     assert [worker.counts[0] == RUNS for worker in workers] == [True, True, False]

@@ -188,8 +188,8 @@ def test_waits_have_a_deadline(serve: Serve) -> None:
     for wait in (
         lambda: receive(session),
         lambda: session.collectives.barrier(Collective("metrics").at(0)),
-        lambda: session.agree(0, [("kernel", "float32", (2,))]),
-        lambda: session.receive_variables([]),
+        lambda: session.states.agree(0, [("kernel", "float32", (2,))]),
+        lambda: session.states.receive_variables([]),
     ):
         started = time.monotonic()
         with pytest.raises(WaitTimeoutError, match="Worker 0 waited 0.2 s for"):

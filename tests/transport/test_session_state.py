@@ -88,11 +88,11 @@ def test_the_variables_of_worker_0_come_to_all_others(
     specs = specs_of(values)
 
     def start(session: Session) -> list[np.ndarray]:
-        session.agree(7, specs)
+        session.states.agree(7, specs)
         if session.config.worker == 0:
-            session.give_variables(0, 7, values)
+            session.states.give_variables(0, 7, values)
             return values
-        received = session.receive_variables(specs)
+        received = session.states.receive_variables(specs)
         assert received.run == 7
         return received.values
 
@@ -116,11 +116,11 @@ def test_only_what_workers_do_not_hold_alike_is_sent(serve: Serve) -> None:
         values = state()
         if run and session.config.worker == 2:
             values[3] = values[3] + 1
-        assert not session.agree(run, [(f"{run}/{n}", *rest) for n, *rest in specs], values)
+        assert not session.states.agree(run, [(f"{run}/{n}", *rest) for n, *rest in specs], values)
         if session.config.worker == 0:
-            session.give_variables(0, run, values)
+            session.states.give_variables(0, run, values)
             return values
-        return session.receive_variables(specs).values
+        return session.states.receive_variables(specs).values
 
     for run in (0, 1):
         starts = (functools.partial(start, s, run) for s in sessions)
@@ -146,14 +146,14 @@ def test_time_is_not_up_while_a_state_is_arriving(serve: Serve) -> None:
     giver.states._send = slowly
 
     def give() -> None:
-        giver.agree(0, specs)
-        giver.give_variables(0, 0, values)
+        giver.states.agree(0, specs)
+        giver.states.give_variables(0, 0, values)
 
     def receive() -> None:
-        receiver.agree(0, specs)
+        receiver.states.agree(0, specs)
         service.be_impatient(timeout_seconds=seconds)
         began = time.monotonic()
-        assert same(receiver.receive_variables(specs).values, values)
+        assert same(receiver.states.receive_variables(specs).values, values)
         assert time.monotonic() - began > seconds
 
     service.together(give, receive)
@@ -162,12 +162,12 @@ def test_time_is_not_up_while_a_state_is_arriving(serve: Serve) -> None:
 def test_a_worker_too_far_behind_gets_the_state_of_one_that_is_not(serve: Serve) -> None:
     service, (giver, receiver) = behind(serve)
     assert receiver.receive(4, 0, WAY, [np.empty(2, "f4")]) is None
-    receiver.request_variables(4)
-    (request,) = service.until(giver.take_state_requests)
-    assert giver.take_state_requests() == []
+    receiver.states.request_variables(4)
+    (request,) = service.until(giver.states.take_state_requests)
+    assert giver.states.take_state_requests() == []
     values = state()
-    giver.give_variables(request, 9, values, specs_of(values))
-    received = receiver.receive_variables(specs_of(values))
+    giver.states.give_variables(request, 9, values, specs_of(values))
+    received = receiver.states.receive_variables(specs_of(values))
     assert received.run == 9 and same(received.values, values)
     # Both go on from there.
     receiver.resume(9, 5, received.told)
@@ -182,8 +182,8 @@ def test_a_worker_too_far_behind_gets_the_state_of_one_that_is_not(serve: Serve)
     giver.goodbye(pb.FINISHED, 11)
     service.until(lambda: receiver.job_state.job_over)
     # Nobody has anything to do any more but to wait for this worker. So it asks at once again.
-    receiver.request_variables(10)
-    service.until(giver.take_state_requests)
+    receiver.states.request_variables(10)
+    service.until(giver.states.take_state_requests)
 
 
 def test_who_needs_a_state_again_has_it_soon_if_the_others_stand_still(serve: Serve) -> None:
@@ -192,10 +192,10 @@ def test_who_needs_a_state_again_has_it_soon_if_the_others_stand_still(serve: Se
     values = state()
     began = time.monotonic()
     for _ in range(2):
-        receiver.request_variables(4)
-        for request in service.until(giver.take_state_requests):
-            giver.give_variables(request, 9, values, specs_of(values))
-        assert receiver.receive_variables(specs_of(values)).run == 9
+        receiver.states.request_variables(4)
+        for request in service.until(giver.states.take_state_requests):
+            giver.states.give_variables(request, 9, values, specs_of(values))
+        assert receiver.states.receive_variables(specs_of(values)).run == 9
     assert time.monotonic() - began < 0.5 * state_transfer._STATE_PAUSE_SECONDS
 
 
@@ -256,11 +256,11 @@ def test_a_state_arrives_that_is_larger_than_what_a_service_keeps_for_a_worker(
     specs = specs_of(values)
 
     def give() -> None:
-        giver.agree(0, specs)
-        giver.give_variables(0, 0, values)
+        giver.states.agree(0, specs)
+        giver.states.give_variables(0, 0, values)
 
     def receive() -> list[np.ndarray]:
-        receiver.agree(0, specs)
-        return receiver.receive_variables(specs).values
+        receiver.states.agree(0, specs)
+        return receiver.states.receive_variables(specs).values
 
     assert same(service.together(give, receive)[1], values)

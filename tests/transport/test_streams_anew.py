@@ -67,8 +67,8 @@ def test_a_request_for_a_state_is_said_again_after_what_was_done_before_it(
     giver, receiver, _ = service.sessions()
     way = plan([TensorSpec("float32", (2,))], 100, 1)
     receiver.send(0, 0, way, [np.ones(2, "f4")])
-    receiver.request_variables(0, giver=0)
-    service.until(giver.take_state_requests)
+    receiver.states.request_variables(0, giver=0)
+    service.until(giver.states.take_state_requests)
     said, post = [], receiver.first.send_encoded
 
     def note(message: Outgoing) -> None:
@@ -78,7 +78,7 @@ def test_a_request_for_a_state_is_said_again_after_what_was_done_before_it(
 
     monkeypatch.setattr(receiver.first, "send_encoded", note)
     service.restart(0)
-    service.until(giver.take_state_requests)
+    service.until(giver.states.take_state_requests)
     assert said.count("contribution") == said.count("state_request") == 1
     assert said.index("contribution") < said.index("state_request")
 
@@ -113,6 +113,6 @@ def test_a_center_that_is_given_while_the_first_shard_is_away_is_given_again(
     slow = types.SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: given_away.wait(10))
     monkeypatch.setattr(reconnection, "time", slow)
     values = [np.full(4, i, "f4") for i in range(2)]
-    found, _ = session.open_center(specs, way, values)
+    found, _ = session.center.open_center(specs, way, values)
     assert was_ready == [False, True]
     assert [v.tobytes() for v in found] == [v.tobytes() for v in values]

@@ -118,7 +118,7 @@ class JobDecisions(LocalDecisions):
     def _send_stop(self, waits: bool) -> None:
         if self._wants_stop and not self._has_sent_stop:
             self._has_sent_stop = True
-            self._session.wish_stop(self._fit, self._controller.run, waits)
+            self._session.ends.wish_stop(self._fit, self._controller.run, waits)
 
     def is_checkpoint_due(self, wants: bool, is_urgent: bool) -> bool:
         step = self._controller.run

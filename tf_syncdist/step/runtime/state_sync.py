@@ -152,19 +152,19 @@ class StateSync:
         traced_step.synchronized = True
         self._synchronized.add(traced_step)
         if has_missed:
-            self._session.hold(specs)
+            self._session.states.hold(specs)
         if has_missed or self.lacks_state:
             self._join()
 
     def _broadcast(self, specs: list[Spec]) -> bool:
         """Takes part in the broadcast of new variables; returns `False` if it has missed that."""
         session, store, step = self._session, self._store, self._steps.run
-        while not session.agree(step, specs, store.read_new(), store.assign_new):
+        while not session.states.agree(step, specs, store.read_new(), store.assign_new):
             if self._worker == session.states.source:
-                session.give_variables(0, step, store.read_new())
+                session.states.give_variables(0, step, store.read_new())
                 self._warn_if_successor()
                 return True
-            if (state := session.receive_variables(specs)) is not None:
+            if (state := session.states.receive_variables(specs)) is not None:
                 store.assign_new(state.values)
                 if list(state.names) != [name for name, _, _ in specs]:
                     # The source has built other models besides, so Keras' numbers differ there.
@@ -254,8 +254,8 @@ class StateSync:
 
     def _restore(self, source: int | None = None, **conditions: bool) -> None:
         session, store = self._session, self._store
-        session.request_variables(self._steps.run, source, fit=self.fit, **conditions)
-        state = session.receive_variables(store.specs(), store.last_sections())
+        session.states.request_variables(self._steps.run, source, fit=self.fit, **conditions)
+        state = session.states.receive_variables(store.specs(), store.last_sections())
         assert state is not None and state.told is not None
         if not state.told.keep:
             self._steps.drop_deferred_update()
@@ -325,9 +325,9 @@ class StateSync:
         attachment = b""
         if state.position is not None:
             attachment = b"".join(value_trees.to_buffers((state.position, state.script)))
-        for request in () if self.lacks_state else session.take_state_requests():
+        for request in () if self.lacks_state else session.states.take_state_requests():
             step, sections = max(self._steps.run, self.resume_at), state.last_sections
-            session.give_variables(
+            session.states.give_variables(
                 request, step, state.values, state.specs, self.rounds, sections, attachment
             )
 

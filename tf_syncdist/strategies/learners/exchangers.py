@@ -54,7 +54,7 @@ class Exchanger:
         config = self.session.config
         tensors = [TensorSpec(value.dtype.name, value.shape) for value in values]
         cut = plan(tensors, None, len(config.addresses), config.num_workers)
-        return self.session.open_center(variables, cut, values, key)
+        return self.session.center.open_center(variables, cut, values, key)
 
     def exchange(self, step: int, values: Values) -> Values:
         """Sends this worker's weights or their change for averaging, and returns the reply.
@@ -62,7 +62,7 @@ class Exchanger:
         `step` is the number of steps that the worker has started. The result consists of new arrays
         or of the given ones.
         """
-        center, mixed = self.session.mix(values)
+        center, mixed = self.session.center.mix(values)
         is_mixed = mixed.too_stale < mixed.slices
         # Like the service, count staleness only for accepted updates.
         staleness = mixed.staleness if is_mixed else 0
@@ -74,7 +74,7 @@ class Exchanger:
 
         `in_run` means that a step is in progress, so `values` may be partly updated.
         """
-        return self.session.read_center()
+        return self.session.center.read_center()
 
     def _count(self, staleness: int = 0, **more: int) -> None:
         counts = self.counts
@@ -186,7 +186,7 @@ class GossipExchanger(Exchanger):
             self.session.check()
             if time.monotonic() > give_up_at:
                 # All holders of the model are lost. The service accepts one replacement.
-                (found,), _ = self.session.mix([np.array([number - begun])])
+                (found,), _ = self.session.center.mix([np.array([number - begun])])
                 begun = float(found[0])
                 give_up_at = time.monotonic() + _BEGIN_SECONDS
             time.sleep(_LOOK_SECONDS)

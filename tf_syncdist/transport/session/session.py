@@ -81,8 +81,8 @@ class Session(Reconnecting):
         self.shares = ExcludedShards(self) if config.can_move else None
         self.exchanges = exchanges = ExchangesClient(self, self.shares)
         self.neighbours = LocalSumsClient(self)
-        self.center = center = CenterClient(self)
-        self.states = states = StateTransfer(self, Scatter(self, self.shares))
+        self.center = CenterClient(self)
+        self.states = StateTransfer(self, Scatter(self, self.shares))
         self.collectives = Collectives(self)
         self.ends = ends = EndsClient(self)
         self.commits = CommitsClient(self)
@@ -97,18 +97,7 @@ class Session(Reconnecting):
         self.begin_run, self.compute = exchanges.begin_run, exchanges.compute
         self.exchanges_of, self.wait_over = exchanges.exchanges_of, exchanges.wait_over
         self.wait_results = exchanges.wait_results
-        self.open_center, self.read_center = center.open_center, center.read_center
-        self.mix = center.mix
-        self.take_state_requests, self.give_variables = (
-            states.take_state_requests,
-            states.give_variables,
-        )
-        self.request_variables, self.receive_variables = (
-            states.request_variables,
-            states.receive_variables,
-        )
-        self.agree, self.hold = states.agree, states.hold
-        self.wish_stop, self.begin_epoch = ends.wish_stop, ends.begin_epoch
+        self.begin_epoch = ends.begin_epoch
         self.begin_pass, self.enter_pass = ends.begin_pass, ends.enter_pass
         self.enter_step, self.wait_without_input = ends.enter_step, ends.wait_without_input
         self._connect()
