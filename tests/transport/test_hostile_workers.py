@@ -53,7 +53,7 @@ def sealed() -> Iterator[Callable[..., pb.Segment]]:
             os.pwrite(fd, b"t" * 16, 0)
             if filled:
                 os.posix_fallocate(fd, 0, 4096 + size)
-            unnamed_files.add_seals(fd, seals & ~unnamed_files.SEAL_WRITE)
+            unnamed_files.add_seals(fd, seals & ~0x08)  # Without F_SEAL_WRITE.
             return pb.Segment(id=number, pid=os.getpid(), fd=fd, size=size, token=b"t" * 16)
 
         yield make

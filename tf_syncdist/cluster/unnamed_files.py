@@ -15,7 +15,6 @@ from typing import IO
 SEAL_SEAL = 0x01
 SEAL_SHRINK = 0x02
 SEAL_GROW = 0x04
-SEAL_WRITE = 0x08
 SEAL_FUTURE_WRITE = 0x10  # Forbids new writable mappings; needs Linux 5.1.
 _F_ADD_SEALS = 1033
 _F_GET_SEALS = 1034

@@ -76,8 +76,7 @@ class AsyncStrategy(NonblockingStrategy):
         status_port: int | None = None,
     ) -> None:
         self._policy = AsyncCenter(max_staleness)
-        connection = ConnectionOptions.checked(locals())
-        super().__init__(cluster_resolver, 1, connection)
+        super().__init__(cluster_resolver, 1, ConnectionOptions.checked(locals()))
 
     def _session_config(self) -> SessionConfig:
         return super()._session_config()._replace(center=serialize(self._policy))

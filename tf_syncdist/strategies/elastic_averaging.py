@@ -78,8 +78,7 @@ class ElasticAveragingStrategy(NonblockingStrategy):
         if moving_rate is not None:
             ElasticCenter(moving_rate)
         self._moving_rate = moving_rate
-        connection = ConnectionOptions.checked(locals())
-        super().__init__(cluster_resolver, period, connection)
+        super().__init__(cluster_resolver, period, ConnectionOptions.checked(locals()))
 
     @property
     def moving_rate(self) -> float:

@@ -143,7 +143,10 @@ class ReplicaOptions:
 
     def low_rank(self) -> LowRankCompression | None:
         """Returns the settings of low-rank compression; raises for an invalid `compression`."""
-        return options.low_rank(self.compression)
+        if isinstance(self.compression, LowRankCompression):
+            return self.compression
+        options.check_choice("compression", self.compression, (*options.COMPRESSIONS, "low_rank"))
+        return LowRankCompression() if self.compression == "low_rank" else None
 
     def in_cluster(self, role: ClusterRole) -> "ReplicaOptions":
         """Checks the options against a cluster; returns them with their effective values."""

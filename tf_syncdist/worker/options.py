@@ -18,7 +18,6 @@ from tf_syncdist.propagation import (
     PriorityPropagation,
     Propagation,
 )
-from tf_syncdist.step.compression.settings import LowRankCompression
 from tf_syncdist.transport.wire.credentials import Credentials
 
 COMPRESSIONS = {None: None, "float16": tf.float16, "bfloat16": tf.bfloat16}
@@ -67,14 +66,6 @@ def propagation(given: Propagation | str | None) -> Propagation | None:
             f"tf_syncdist.propagation. Received: propagation={given!r}."
         )
     return given
-
-
-def low_rank(compression: Any) -> LowRankCompression | None:
-    """Validates `compression`, and returns its settings if it selects low-rank compression."""
-    if isinstance(compression, LowRankCompression):
-        return compression
-    check_choice("compression", compression, (*COMPRESSIONS, "low_rank"))
-    return LowRankCompression() if compression == "low_rank" else None
 
 
 def pieces(elastic: bool, given: int | None, num_workers: int) -> int:

@@ -10,11 +10,10 @@ from typing import NamedTuple
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.loss_weighting.analysis.size_rules import SHAPE_READERS
 from tf_syncdist.loss_weighting.analysis.step_trace import LayerOutput, StepTrace
 from tf_syncdist.tf_internals import adapter, op_types, subgraphs
 
-# These read only the shape of their input, and become constants if that is static.
-_SHAPE_READS = ("OnesLike", "Rank", "Shape", "ShapeN", "Size", "ZerosLike")
 # These keep the values, and libraries omit them if static shapes show that they change nothing.
 _OPTIONAL = ("BroadcastTo", "EnsureShape", "Identity", "PlaceholderWithDefault", "Reshape")
 # These differ between any two traces, quote the names of tensors, or repeat a static size.
@@ -104,7 +103,7 @@ def computation_of(trace: StepTrace) -> Computation:
 
 def _bodies_of(container: tf.Operation) -> list[tf.Operation]:
     """Returns the operations on floats in a condition or a loop. The others may handle shapes."""
-    ignored = (*_SHAPE_READS, *_OPTIONAL, *op_types.CONTAINERS)
+    ignored = (*SHAPE_READERS, *_OPTIONAL, *op_types.CONTAINERS)
     return [
         op
         for op in subgraphs.operations_of(container)
@@ -141,7 +140,7 @@ def _leading_to_updates(trace: StepTrace) -> set[tf.Operation]:
 
 
 def _read_by(op: tf.Operation) -> list[tf.Tensor]:
-    return [] if op.type in _SHAPE_READS else list(op.inputs)
+    return [] if op.type in SHAPE_READERS else list(op.inputs)
 
 
 def _builtin_calls(trace: StepTrace, op: tf.Operation) -> Iterator[LayerOutput]:

@@ -25,7 +25,7 @@ from tf_syncdist.tf_internals.graph_analysis.tensor_kinds import (
     TensorKind,
 )
 
-# Operations that read only the shapes of their inputs.
+# Operations that read only the shapes of their inputs, and become constants if those are static.
 SHAPE_READERS = ("OnesLike", "Rank", "Shape", "ShapeN", "Size", "ZerosLike")
 _REARRANGING = ("ConcatV2", "GatherV2", "Pack", "Slice", "SplitV", "StridedSlice", "Unpack")
 # For operations that create or reshape tensors, the inputs that are sizes and not numbers.

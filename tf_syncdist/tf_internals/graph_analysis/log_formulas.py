@@ -64,8 +64,7 @@ def sources_of(logs: Any, graph: tf.Graph, variables: Sequence[tf.Variable]) -> 
 
 def _is_pure(op: tf.Operation) -> bool:
     """Returns whether an operation can be copied out of its graph and computed again."""
-    has_functions = op.type in (*op_types.CALLS, *op_types.CONDITIONS, *op_types.LOOPS)
-    return not (op.type == "Placeholder" or op.op_def.is_stateful or has_functions)
+    return not (op.type in ("Placeholder", *op_types.CONTAINERS) or op.op_def.is_stateful)
 
 
 def _formula(
