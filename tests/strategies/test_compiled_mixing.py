@@ -27,4 +27,5 @@ def test_compiled_steps_train_as_uncompiled_ones(jobs: Jobs, name: str) -> None:
         assert xla["compiled"] and not plain["compiled"]
         assert np.abs(np.subtract(plain["end"], plain["start"])).max() > 0.05
         np.testing.assert_allclose(xla["end"], plain["end"], atol=1e-5)
+        np.testing.assert_allclose(xla["inferred"], plain["inferred"], atol=1e-4)
         np.testing.assert_allclose(xla["loss"], plain["loss"], rtol=1e-4)

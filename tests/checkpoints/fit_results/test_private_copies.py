@@ -1,10 +1,13 @@
 """A worker that is out of step loads its own version of a file, and as the chief publishes it."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+import tf_syncdist
 from tf_syncdist.checkpoints.fit_results import private_copies
+from tf_syncdist.keras_hooks.keras_result import KerasResult
 
 
 @pytest.fixture
@@ -42,3 +45,26 @@ def test_the_chief_publishes_a_copy_only_before_its_own_code_uses_the_file(share
     assert shared.rename(shared.with_name("kept.keras")).read_text() == "this fold"
     private_copies.publish(is_final=True)
     assert [path.name for path in shared.parent.iterdir()] == ["kept.keras"]
+
+
+def test_a_script_that_reads_is_chief_finds_its_own_version_of_the_file(shared):
+    strategy = tf_syncdist.SyncReplicasStrategy(print_report=False)
+    Path(private_copies.create(str(shared))).write_text("this fold")
+    is_chief = strategy.is_chief
+    strategy.close()
+    assert is_chief and shared.read_text() == "this fold"
+
+
+@pytest.mark.parametrize(("chief", "content"), [(0, "another fold"), (1, "this fold")])
+def test_a_successor_of_worker_0_publishes_at_the_end_of_fit(shared, chief, content):
+    def write(paths):
+        Path(private_copies.create(*paths)).write_text("this fold")
+
+    saves = SimpleNamespace(paths=[str(shared)], reused_paths=[], write_private_copies=write)
+    result = KerasResult.__new__(KerasResult)
+    result.callbacks = SimpleNamespace(saves=saves)
+    result._worker = SimpleNamespace(
+        session=SimpleNamespace(chief=chief), role=SimpleNamespace(task_index=1)
+    )
+    result.finish_files(SimpleNamespace(is_staggered=True))
+    assert shared.read_text() == content

@@ -82,6 +82,9 @@ def train(jit_compile: bool) -> dict[str, Any]:
     strategy.synchronize()
     task.meet(strategy, f"trained-{jit_compile}")
     found["end"] = weights_of(model)
+    # XLA cannot call Python, as an asynchronous strategy does before a function that only reads.
+    infer = tf.function(lambda: strategy.run(lambda: model(x[:2])), jit_compile=jit_compile)
+    found["inferred"] = strategy.experimental_local_results(infer())[0].numpy().tolist()
     task.meet(strategy, f"read-{jit_compile}")
     return found
 
