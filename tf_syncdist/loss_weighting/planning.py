@@ -184,6 +184,7 @@ class _Planner:
     has_own_shapes: bool
     _skips_models: bool = True
     _has_skipped_models: bool = False
+    _has_skipped_layers: bool = False
     _last_probe: StepProbe | None = None
     _depends_on_size: bool = False
     _probes: dict[tuple, StepProbe] = dataclasses.field(default_factory=dict)
@@ -341,8 +342,11 @@ class _Planner:
             may_weight=not self._may_all_reduce and self.tracer.can_weight_gradients,
         )
         planned = plan_step(trace, constants, conditions)
-        if planned.plan.edits and self._skips_models and self._has_skipped_models:
-            # Edits need the very operations of the real step.
+        # Edits need the very operations of the real step. A doubt names one, and may be resolved
+        # by following a mask through a layer.
+        needs_models = bool(planned.plan.edits) and self._has_skipped_models
+        needs_layers = bool(planned.plan.edits or planned.has_doubts) and self._has_skipped_layers
+        if self._skips_models and (needs_models or needs_layers):
             self._skips_models = False
             return self._analyze(sizes, gathers)
         if gathers or trace.knows_positions:
@@ -359,6 +363,7 @@ class _Planner:
             self._probes[key] = new
         probe = self._last_probe = self._probes[key]
         self._has_skipped_models |= probe.has_skipped_models
+        self._has_skipped_layers |= probe.has_skipped_layers
         return probe.trace
 
     def _warnings(self, planned: PlannedStep, why_not_gathered: str) -> Iterator[str]:

@@ -38,14 +38,16 @@ class StepProbe:
         replicas: The number of replicas that the step sees.
         replicas_in_update: The number that the program saw outside of steps.
         gathers: Whether the losses of `compile` are given the global batch.
-        skips_models: Whether placeholders replace the calls of built-in models.
+        skips_models: Whether placeholders replace the calls of built-in models, and of the layers
+            that take most of the time in a transformer.
         only_builds: Whether they also replace those of other functional models that are built,
             because the trace will not be analyzed.
 
     Attributes:
         trace: The result.
         rows: The argument of that name.
-        has_skipped_models: Whether a call was replaced.
+        has_skipped_models: Whether the call of a model was replaced.
+        has_skipped_layers: Whether that of such a layer was.
         logs: What the step returns.
         updates: Each optimizer that the step applies, with the variables that it is given.
     """
@@ -63,7 +65,7 @@ class StepProbe:
         self._model, self._key_of = model, layer_keys(model)
         self._only_builds = only_builds
         self.gathers = gathers
-        self.has_skipped_models = False
+        self.has_skipped_models = self.has_skipped_layers = False
         self.logs: Any = None
         self.updates: list[tuple[Any, list]] = []
         self._skips_models, self._is_in_builtin = skips_models, False
@@ -209,7 +211,7 @@ class StepProbe:
         inputs = [tensor for tensor, _ in _tensors_in((args, kwargs))]
         if not self._counter.is_counting:
             is_in_builtin = self._is_in_builtin and not adapter.in_symbolic_scope()
-            output = stand_ins.for_layer(layer, inputs) if is_in_builtin else None
+            output = self._stand_in(layer, inputs, args, kwargs) if is_in_builtin else None
             return original(layer, *args, **kwargs) if output is None else output
         # A mask that passes through the layer is older than the inputs that would classify it.
         given = {id(tensor): tensor for tensor, _ in _with_attachments((args, kwargs))}
@@ -235,6 +237,14 @@ class StepProbe:
                 )
                 self.trace.declare(tensor, declaration)
         return outputs
+
+    def _stand_in(self, layer: Any, inputs: list, args: tuple, kwargs: dict) -> tf.Tensor | None:
+        # TensorFlow rewrites some inner graphs, such as that of `tf.vectorized_map`.
+        if self._skips_models and tf.compat.v1.get_default_graph() is self.trace.graph:
+            if (output := stand_ins.for_transformer_layer(layer, args, kwargs)) is not None:
+                self.has_skipped_layers = True
+                return output
+        return stand_ins.for_layer(layer, inputs)
 
     def _add_loss(self, original: Callable, layer: keras.Layer, /, loss: Any) -> None:
         if self._counter.is_counting:

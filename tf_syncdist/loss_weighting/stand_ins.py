@@ -3,6 +3,7 @@
 Tracing a large model takes seconds. Each function returns `None` if the layer has to be called.
 """
 
+import re
 from typing import Any
 
 import keras
@@ -18,6 +19,14 @@ _SLOW_LAYERS = (
     keras.layers.DepthwiseConv2D,
     keras.layers.SeparableConv2D,
 )
+# These keep the shape and the dtype, and a loss finds no logits behind them.
+_PLAIN_ACTIVATIONS = [
+    keras.activations.get(name) for name in "elu gelu leaky_relu linear relu silu tanh".split()
+]
+# The batch axis comes first in the input and in the output.
+_EQUATION = re.compile(r"([a-z])([a-z]+),([a-z]+)->\1([a-z]+)")
+
+_Shape = list[int | None]
 
 
 def for_model(model: keras.Layer, inputs: list[tf.Tensor]) -> Any:
@@ -66,6 +75,60 @@ def for_layer(layer: keras.Layer, inputs: list[tf.Tensor]) -> tf.Tensor | None:
         return None
     shape = layer.compute_output_shape(tuple(inputs[0].shape))
     return tf.compat.v1.placeholder(layer.compute_dtype, shape)
+
+
+def for_transformer_layer(layer: keras.Layer, args: tuple, kwargs: dict) -> tf.Tensor | None:
+    """Returns a placeholder for the output of a dense layer, a layer normalization or a dropout.
+
+    The call must be certain to succeed, and to return a new tensor without a mask or logits.
+    """
+    if len(args) != 1 or not tf.is_symbolic_tensor(args[0]) or kwargs.keys() - {"training"}:
+        return None
+    (given,) = args
+    if not (_can_skip(layer, [given]) and given.shape.rank > 1 and given.dtype.is_floating):
+        return None
+    shape = _output_shape(layer, given.shape.as_list(), kwargs.get("training"))
+    if shape is None or layer in adapter.with_losses:
+        return None
+    # A step may train `tape.watched_variables()`.
+    for weight in layer.trainable_weights:
+        tf.convert_to_tensor(weight.value)
+    return tf.compat.v1.placeholder(layer.compute_dtype, shape)
+
+
+def _output_shape(layer: keras.Layer, shape: _Shape, training: Any) -> _Shape | None:
+    if type(layer) is keras.layers.LayerNormalization:
+        is_last = keras.tree.flatten(layer.axis) in ([-1], [len(shape) - 1])
+        fits = layer.gamma is not None and list(layer.gamma.shape) == shape[-1:]
+        return shape if is_last and fits else None
+    if not layer.autocast:
+        return None
+    if type(layer) is keras.layers.Dropout:
+        # Otherwise it may return its input itself, or zeros.
+        is_active = training is True and 0 < layer.rate < 1
+        return shape if is_active and layer.noise_shape is None else None
+    if type(layer) not in (keras.layers.Dense, keras.layers.EinsumDense):
+        return None
+    if layer.activation not in _PLAIN_ACTIVATIONS or layer.lora_enabled or layer.quantization_mode:
+        return None
+    if type(layer) is keras.layers.Dense:
+        return [*shape[:-1], layer.units] if shape[-1] == layer.kernel.shape[0] else None
+    return _einsum_shape(layer, shape)
+
+
+def _einsum_shape(layer: keras.layers.EinsumDense, shape: _Shape) -> _Shape | None:
+    """Unlike `compute_output_shape`, it keeps the sizes that the layer's arguments leave open."""
+    match = _EQUATION.fullmatch(layer.equation)
+    if match is None or len(match[2]) != len(shape) - 1:
+        return None
+    batch, of_input, of_kernel, of_output = match.groups()
+    sizes = dict(zip(of_input, shape[1:], strict=True))
+    kernel = dict(zip(of_kernel, layer.kernel.shape, strict=True))
+    if batch in sizes | kernel or not set(layer.bias_axes or "") <= kernel.keys():
+        return None
+    if any(sizes.get(label, size) != size for label, size in kernel.items()):
+        return None
+    return [shape[0], *map((sizes | kernel).get, of_output)]
 
 
 def _can_skip(layer: keras.Layer, inputs: list[tf.Tensor]) -> bool:

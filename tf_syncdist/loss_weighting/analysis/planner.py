@@ -81,6 +81,10 @@ class PlannedStep(NamedTuple):
     assumptions: LayerAssumptions | None = None
     local_logs: Sequence[str] = ()
 
+    @property
+    def has_doubts(self) -> bool:
+        return any((self.loss_doubt, self.gradient_doubt, self.own_gradient_doubt, self.log_doubt))
+
 
 def plan_step(
     trace: StepTrace, constants: VaryingConstants, conditions: StepConditions
