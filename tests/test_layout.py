@@ -35,7 +35,7 @@ FLOORS = [
     {"aggregation"},
     {"transport"},
     {"control"},
-    {"cluster", "propagation", "mixing", "cutoff", "observability"},
+    {"balancing", "cluster", "propagation", "mixing", "cutoff", "observability"},
     {"errors", "former_modules", "hashing", "option_table", "parsing", "proto"},
 ]
 

@@ -51,7 +51,7 @@ class LayeredProgram(Program):
 
     def do_run(self, compute):
         controller = self.controller
-        mode = controller.begin(self)
+        mode = controller.begin(self, *self.shares)
         specs = [TensorSpec("float32", (n,)) for n in (4, self._size - 4)]
         layers = controller.plan(specs, [0, 1] if self.deferral else None)
         if mode is Mode.CONTINUE:

@@ -57,6 +57,7 @@ class Program:
 
     Attributes:
         weights: The variable.
+        shares: Its fraction of the next batch, if the workers' parts differ.
         result: The exchange's result in the last run; `None` if it had none.
         was_given_state: Whether another worker's variables have taken the place of its own.
     """
@@ -64,6 +65,8 @@ class Program:
     make_controller: Callable[..., RunController] = RunController
     unlike_replay, local_steps, synchronized = "", None, False
     used = frozenset[int]()
+    may_give_zeros = False
+    shares: Sequence[float] = ()
 
     def __init__(
         self,
@@ -141,7 +144,7 @@ class Program:
         """
         controller, self.result = self.controller, None
         has_exchange = (controller.run + 1) % self._period == 0
-        mode = controller.begin(self)
+        mode = controller.begin(self, *self.shares)
         if mode is Mode.COMPUTE:
             gradient = np.full(self._size, compute(), "f4")
             gradient[::_SLICE_ELEMENTS] = self._mark

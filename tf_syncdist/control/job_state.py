@@ -33,13 +33,14 @@ class JobState:
         return _order(self.message)
 
     def for_shard(self, shard: int) -> pb.JobState:
-        """Returns the job metadata for a shard; only shard 0 gets pinned results and tallies."""
+        """Returns the job metadata for a shard; only shard 0 gets its large fields."""
         if shard == 0:
             return self.message
         trimmed = pb.JobState()
         trimmed.CopyFrom(self.message)
         trimmed.ClearField("pinned_results")
         trimmed.ClearField("tallies")
+        trimmed.ClearField("share_changes")
         return trimmed
 
     def take(self, message: pb.JobState) -> bool:
@@ -158,6 +159,11 @@ class JobState:
         """Returns whether the default propagation sends the gradients of `step` by layers."""
         changes = reversed(self.message.schedule)
         return next((change.is_layered for change in changes if change.step <= step), False)
+
+    def shares_at(self, step: int) -> tuple[int, ...] | None:
+        """Returns the automatic shares of a step; `None` before the first change that is kept."""
+        changes = reversed(self.message.share_changes)
+        return next((tuple(change.shares) for change in changes if change.step <= step), None)
 
 
 class PendingAcks:

@@ -2,7 +2,6 @@
 
 import tensorflow as tf
 
-from tf_syncdist.data import peeking
 from tf_syncdist.data.call_input import CallInput
 from tf_syncdist.data.division import rules
 from tf_syncdist.data.input_plan import (
@@ -16,15 +15,11 @@ from tf_syncdist.data.input_plan import (
 from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted
 from tf_syncdist.data.sources import trial_split
 from tf_syncdist.data.sources.source_plan import SourcePlan
-from tf_syncdist.data.sources.trial_split import TRIAL_STEPS
 from tf_syncdist.tf_internals import epoch_iterators
-from tf_syncdist.tf_internals.datasets import nodes
 from tf_syncdist.tf_internals.grain_datasets import is_grain
 
 # A new iterator reads a pass from its start. This limits the rereading for a gain in speed.
 _MAX_REREAD_EPOCHS = 3
-# A shorter epoch does not repay an early change.
-_MIN_EARLY_STEPS = 2 * TRIAL_STEPS
 
 _UNREPEATABLE = "`steps_per_epoch` continues an input that cannot be read a second time"
 _WITHIN_PASS = "the current pass over the input is not complete"
@@ -38,9 +33,6 @@ class ChangeLimits:
         plan: The plan of its input.
         source: Where its pipeline is cut into equal parts, if it is.
     """
-
-    trial_steps = TRIAL_STEPS
-    """After this many steps, the workers know their speeds, and the shares first change."""
 
     def __init__(self, call: CallInput, plan: InputPlan, source: SourcePlan | None) -> None:
         self._call, self._plan, self._source = call, plan, source
@@ -82,16 +74,6 @@ class ChangeLimits:
             return rules.can_be_reread(data)
         return bool(self._call.examples)
 
-    @property
-    def allows_early_slices(self) -> bool:
-        """Whether slices of the batches can change after the first steps; see `is_long`."""
-        data = self._call.data
-        # TensorFlow would discard a partly filled cache, with an alarming message.
-        pipeline = nodes.walk(data) if isinstance(data, tf.data.Dataset) else ()
-        has_cache = any(nodes.kind(node) in nodes.CACHES for node in pipeline)
-        is_possible = not (self._has_own_source or has_cache) and self._can_reread()
-        return is_possible and self._may_have(_MIN_EARLY_STEPS)
-
     def allows_head(self, num_workers: int) -> bool:
         """Returns whether the first pass over a divided source can be split; see `trial_split`."""
         if self._source is None or not self._plan.is_open_ended:
@@ -104,15 +86,3 @@ class ChangeLimits:
         fit = self._call.fit_input()
         lengths = [each for each in (fit.steps_per_epoch, self._plan.batches) if each and each > 0]
         return fit.reads_single_steps and min(lengths, default=steps) >= steps
-
-    def is_long(self) -> bool:
-        """Returns whether a pass is long enough for an early change; it may have to read batches.
-
-        The workers' agreement on the end of a pass relies on that end not being near.
-        """
-        call = self._call
-        if not self._plan.agrees_on_end:
-            return True
-        assert call.order is not None
-        later = call.data.skip(_MIN_EARLY_STEPS - 1)
-        return peeking.first_without_caches(later, call.order) is not None

@@ -148,19 +148,22 @@ def unwrapped(wrapped: tf.Tensor, spec: Any) -> Any:
     return tf.nest.pack_sequence_as(spec, found)
 
 
-def preparer_of(rules: Rules, streams: RandomStreams, identity: tf.data.Dataset) -> Preparer | None:
+def preparer_of(
+    rules: Rules, streams: RandomStreams, identity: tf.data.Dataset, has_any_source: bool = False
+) -> Preparer | None:
     """Returns an object that preprocesses parts of a batch on demand; `None` if impossible.
 
     Args:
         rules: The pipeline, and what may be deferred in it.
         streams: Provides this worker's random numbers.
         identity: The program's dataset. A second `fit` with it reuses the traced step if it can.
+        has_any_source: Whether the raw batches may come from any node, and not only from `batch`.
     """
     spec = rules.dataset.element_spec
     if not (rules.is_rewritable and _is_dense(spec)):
         return None
     found = rules.apply(
-        lambda applied: _defer(rules.dataset, applied, streams),
+        lambda applied: _defer(rules.dataset, applied, streams, has_any_source),
         lambda preparer: preparer and preparer.source,
     )
     if found is None or not found.functions:
@@ -171,14 +174,20 @@ def preparer_of(rules: Rules, streams: RandomStreams, identity: tf.data.Dataset)
     return dataclasses.replace(found, spec=spec, name=name)
 
 
-def _defer(dataset: tf.data.Dataset, rules: Rules, streams: RandomStreams) -> Preparer | None:
+def _defer(
+    dataset: tf.data.Dataset, rules: Rules, streams: RandomStreams, has_any_source: bool
+) -> Preparer | None:
     name = nodes.kind(dataset)
     if name in nodes.BATCHES:
         return _defer_examples(nodes.Batching(dataset), rules, streams)
     # Pieces are chosen from the raw rows, so a deferred `map` must preserve each row (rule 7).
     if name not in BY_POSITION and not (name in nodes.MAPS and rules.may_defer_rows(dataset)):
         return None
-    below = _defer(nodes.inputs(dataset)[0], rules, streams)
+    source = nodes.inputs(dataset)[0]
+    below = _defer(source, rules, streams, has_any_source)
+    if below is None and has_any_source and name in nodes.MAPS:
+        is_random = tuple(rules.unshared_leaves(source))
+        below = Preparer(source, Deferred(source, is_random, max_bytes=None), size=None)
     if below is None or name == "Prefetch":
         return below
     if name in nodes.MAPS:

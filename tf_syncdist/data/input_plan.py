@@ -116,11 +116,17 @@ class ReplicaLayout:
     waits_for_all: bool = True
     changes_shares: bool = False
 
+    @property
+    def is_aligned(self) -> bool:
+        """Whether all workers read the same batch in a step, so that a late one skips batches."""
+        return self.waits_for_all or self.changes_shares
+
 
 class Division(enum.Enum):
     """How a worker gets its examples."""
 
     SLICE = "a slice of each global batch"
+    SCHEDULED_SLICE = "a slice of each global batch, whose size may change at any step"
     LOOP_SLICE = "a slice of each global batch, which is empty if there are too few examples"
     OWN_BATCHES = "whole batches, each split over consecutive steps"
     OWN_SOURCE = "the batches of its part of the source, each split over consecutive steps"
@@ -145,6 +151,7 @@ class Reading:
             previous one for this many steps. Otherwise, each iteration is a new pass.
         counts_steps: Whether such an iteration must end by itself, because its reader cannot count.
         is_for_fit: Whether only `fit` reads it, and one step at a time.
+        steps_per_execution: How many such steps Keras takes in one call.
         parts: The number of batches in a step, which are combined into per-replica values.
         part_size: Their size, if one element of the dataset holds all of them, stacked.
         batches_per_epoch: The number of steps that Keras announces, if it differs from the length
@@ -157,6 +164,7 @@ class Reading:
     steps_per_iteration: int | None = None
     counts_steps: bool = True
     is_for_fit: bool = False
+    steps_per_execution: int = 1
     parts: int = 1
     part_size: int | None = None
     batches_per_epoch: int | None = None
@@ -243,6 +251,12 @@ def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) 
     )
     if division is Division.OWN_SOURCE and can_agree_on_sizes(fit, layout):
         return _with_agreed_sizes(plan, fit, layout)
+    if division is Division.SCHEDULED_SLICE:
+        # Python selects the rows of each step, also within one execution.
+        reading = dataclasses.replace(
+            plan.reading, is_for_fit=True, steps_per_execution=fit.steps_per_execution
+        )
+        return dataclasses.replace(plan, reading=reading)
     return plan
 
 
@@ -280,11 +294,13 @@ def _division(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) -
         return Division.PREPARED_IN_STEP if can_defer else Division.IN_STEP
     if data.is_per_worker:
         return Division.OWN_BATCHES
-    return Division.LOOP_SLICE if fit is None else Division.SLICE
+    if fit is None:
+        return Division.LOOP_SLICE
+    return Division.SCHEDULED_SLICE if layout.changes_shares else Division.SLICE
 
 
 def _replayed(fit: FitInput, layout: ReplicaLayout, batches: int) -> ReplayedInput:
-    if not layout.waits_for_all:
+    if not layout.is_aligned:
         return ReplayedInput.KEPT
     # Skipping by number requires that each step consumes exactly one batch.
     if fit.reads_single_steps and batches != UNKNOWN_LENGTH:
@@ -295,9 +311,7 @@ def _replayed(fit: FitInput, layout: ReplicaLayout, batches: int) -> ReplayedInp
 def _reading(fit: FitInput, layout: ReplicaLayout, batches: int, has_own_batches: bool) -> Reading:
     # One iterator serves all epochs where a worker's position does not match the epoch's end. With
     # a seed, a new iterator over arrays would also repeat the previous order.
-    needs_one_iterator = (
-        fit.array_batches is not None or has_own_batches or not layout.waits_for_all
-    )
+    needs_one_iterator = fit.array_batches is not None or has_own_batches or not layout.is_aligned
     repeats = needs_one_iterator and batches >= 0 and not fit.creates_own_batches
     why_not_prefetched = _why_not_prefetched(fit, layout, batches) if layout.has_gpus else ""
     prefetches = layout.has_gpus and not why_not_prefetched
@@ -314,7 +328,7 @@ def _reading(fit: FitInput, layout: ReplicaLayout, batches: int, has_own_batches
 
 def _why_not_prefetched(fit: FitInput, layout: ReplicaLayout, batches: int) -> str:
     # A batch cannot be copied ahead if the progress of the other workers decides about it.
-    if not layout.waits_for_all:
+    if not layout.is_aligned:
         return "with backup workers or a cutoff, a worker's next batch depends on the others"
     if layout.is_elastic:
         return "with `elastic=True`, a worker's next pieces depend on the others"

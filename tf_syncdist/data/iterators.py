@@ -45,6 +45,7 @@ class WorkerDataset(_KnownToKeras):
         skip_control: Skips the batches of replayed steps without preparing them.
         spec: The structure of the program's batches, if the elements are something else.
         agreed: Weights the pieces of workers that have their own batches.
+        select: Turns an element into the batch of the step that `fit` is about to take.
         on_wait: Called with the seconds that `fit` has waited for each batch.
         shorten_pass: Tells Keras how many batches of the current pass it will not see.
         on_end: Called when `fit` has read all batches. It may set `successor`.
@@ -59,6 +60,7 @@ class WorkerDataset(_KnownToKeras):
     skip_control: SkipControl | None = None
     spec: Any = None
     agreed: AgreedInput | None = None
+    select: Callable[[Any], Any] = lambda element: element
     on_wait: Callable[[float], None] = lambda seconds: None
     shorten_pass: Callable[[int], None] = lambda batches: None
     on_end: Callable[[], None] = lambda: None
@@ -163,8 +165,7 @@ class WorkerDataset(_KnownToKeras):
 
     @property
     def element_spec(self) -> Any:
-        spec = self.spec or self._steps.element_spec
-        return spec.batch if isinstance(spec, rows.Part) else spec
+        return rows.batch_of(self.spec or self._steps.element_spec)
 
     def cardinality(self) -> tf.Tensor:
         if self.reading.batches_per_epoch is not None:
@@ -200,6 +201,7 @@ class FitIterator(Iterator):
         self._source = source
         self._begin = begin
         self._peeked: list[Any] = []
+        self._steps = 0
 
     @functools.cached_property
     def _elements(self) -> tf.data.Iterator:
@@ -208,8 +210,7 @@ class FitIterator(Iterator):
     @property
     def has_static_size(self) -> bool:
         """Whether all batches are known to have the same number of examples."""
-        spec = self._source.dataset.element_spec
-        spec = spec.batch if isinstance(spec, rows.Part) else spec
+        spec = rows.batch_of(self._source.dataset.element_spec)
         leaves = tf.nest.flatten(spec, expand_composites=True)
         return all(
             leaf.shape[:1].is_fully_defined() for leaf in leaves if rows.has_batch_axis(leaf)
@@ -227,6 +228,10 @@ class FitIterator(Iterator):
             try:
                 return self._next_own()
             except tf.errors.OutOfRangeError:
+                if self._steps % self._source.reading.steps_per_execution:
+                    self._steps = 0
+                    # Keras then completes the execution with fewer steps.
+                    raise StopIteration from None
                 if not self._source.find_successor():
                     raise
         # Keras keeps this iterator until the end of an epoch of unknown length.
@@ -236,11 +241,12 @@ class FitIterator(Iterator):
 
     def _next_own(self) -> Any:
         elements, started = self._elements, time.monotonic()
-        batch = self._read(elements)
+        element = self._read(elements)
         # A `PieceReader` also waits for the other workers.
         is_agreed = isinstance(elements, PieceReader)
         self._source.on_wait(elements.read_seconds if is_agreed else time.monotonic() - started)
-        return batch
+        self._steps += 1
+        return self._source.select(element)
 
     def _read(self, elements: tf.data.Iterator) -> Any:
         source = self._source

@@ -34,6 +34,7 @@ from tf_syncdist.data.job_inputs import JobInputs
 from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.data.reshuffling import has_fixed_parts as has_fixed_parts
 from tf_syncdist.data.reshuffling import moves_examples as moves_examples
+from tf_syncdist.data.scheduled_rows import ScheduledRows
 from tf_syncdist.data.seeker import Seeker
 from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted
 from tf_syncdist.data.source_choice import choose_source_plan, follow_shares, has_divisible_source
@@ -83,6 +84,7 @@ class ReplicaInput:
         plan: The decisions about this input.
         source: Where the pipeline is cut, if the strategy divides it at its source.
         preparer: How the steps of an elastic job prepare their rows, if they do.
+        scheduled: Selects the rows of each step, if the shares may change at any step.
     """
 
     def __init__(
@@ -123,11 +125,15 @@ class ReplicaInput:
         )
         if fit is not None:
             # With a cutoff, a rejoining worker continues at a position of its own.
-            self._input.check.is_positioned = layout.waits_for_all
+            self._input.check.is_positioned = layout.is_aligned
             self._input.check.is_real = fit.is_real
         self.preparer: Any = None
         if plan.division is Division.PREPARED_IN_STEP:
             self.preparer = preparer_of(self._input.rules, self._input.streams, dataset)
+        self.scheduled: ScheduledRows | None = None
+        if plan.division is Division.SCHEDULED_SLICE:
+            rules, streams = self._input.rules, self._input.streams
+            self.scheduled = ScheduledRows(rules, streams, assignment, len(layout.devices))
         self._skip_control = None
         if plan.replayed is ReplayedInput.SKIPPED:
             self._skip_control = SkipControl(lambda: controller.replays(controller.run))
@@ -193,6 +199,8 @@ class ReplicaInput:
         if self._own is not None:
             # `distribute` builds the pieces, so that this object keeps no replaced cache alive.
             return Divided(self._dataset)
+        if self.scheduled is not None:
+            return Divided(self.scheduled.dataset(opened.check, plan.repeats))
         if self.preparer is not None:
             expected = self._job.controller.expected
             return Divided(self.preparer.dataset(expected, opened.check, plan.repeats))
@@ -206,8 +214,7 @@ class ReplicaInput:
             skip_control=self._skip_control,
             on_padding=self._job.warn_of_padding,
         )
-        # Each change of the shares would have to fill the private caches again.
-        if self._fit is not None and not self._layout.changes_shares:
+        if self._fit is not None:
             request = dataclasses.replace(request, keeps_cache=self._order.is_filled)
         divided = sharding.pieces_of_batches(opened.rules, request)
         if plan.division is not Division.LOOP_SLICE:
@@ -243,11 +250,11 @@ class ReplicaInput:
                 own,
                 self._for_steps,
                 self._job,
-                is_aligned=self._layout.waits_for_all,
+                is_aligned=self._layout.is_aligned,
                 skips_replayed=self._divided.can_skip,
                 only_seeks=plan.agrees_on_sizes,
             )
-        return WorkerDataset(
+        dataset = WorkerDataset(
             self._for_steps(own),
             plan.reading,
             on_iter,
@@ -257,6 +264,9 @@ class ReplicaInput:
             spec=self.preparer and self.preparer.spec,
             agreed=self._own.agreed_input() if self._own else None,
         )
+        if self.scheduled is not None:
+            dataset.select = self.scheduled.select
+        return dataset
 
     def _for_steps(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
         plan, order = self.plan, self._order

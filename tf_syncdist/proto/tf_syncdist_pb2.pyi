@@ -337,7 +337,7 @@ class Hello(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., steps_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ..., has_found_job: bool = ..., traits: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class JobState(_message.Message):
-    __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "pinned_results", "entered_pass", "offered", "processes", "processes_before", "began_at", "fit_labels", "schedule", "tallies", "inputs")
+    __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "pinned_results", "entered_pass", "offered", "processes", "processes_before", "began_at", "fit_labels", "schedule", "tallies", "inputs", "share_changes")
     TERM_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -360,6 +360,7 @@ class JobState(_message.Message):
     SCHEDULE_FIELD_NUMBER: _ClassVar[int]
     TALLIES_FIELD_NUMBER: _ClassVar[int]
     INPUTS_FIELD_NUMBER: _ClassVar[int]
+    SHARE_CHANGES_FIELD_NUMBER: _ClassVar[int]
     term: int
     number: int
     members: _containers.RepeatedScalarFieldContainer[int]
@@ -382,7 +383,32 @@ class JobState(_message.Message):
     schedule: _containers.RepeatedCompositeFieldContainer[Schedule]
     tallies: _containers.RepeatedCompositeFieldContainer[WorkerTally]
     inputs: _containers.RepeatedCompositeFieldContainer[InputRecord]
-    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[StepDecision, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., pinned_results: _Optional[_Iterable[_Union[PinnedResult, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ..., fit_labels: _Optional[_Iterable[_Union[FitLabel, _Mapping]]] = ..., schedule: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ..., tallies: _Optional[_Iterable[_Union[WorkerTally, _Mapping]]] = ..., inputs: _Optional[_Iterable[_Union[InputRecord, _Mapping]]] = ...) -> None: ...
+    share_changes: _containers.RepeatedCompositeFieldContainer[ShareChange]
+    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[StepDecision, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., pinned_results: _Optional[_Iterable[_Union[PinnedResult, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ..., fit_labels: _Optional[_Iterable[_Union[FitLabel, _Mapping]]] = ..., schedule: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ..., tallies: _Optional[_Iterable[_Union[WorkerTally, _Mapping]]] = ..., inputs: _Optional[_Iterable[_Union[InputRecord, _Mapping]]] = ..., share_changes: _Optional[_Iterable[_Union[ShareChange, _Mapping]]] = ...) -> None: ...
+
+class ShareChange(_message.Message):
+    __slots__ = ("step", "shares")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    SHARES_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    shares: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, step: _Optional[int] = ..., shares: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ShareLoad(_message.Message):
+    __slots__ = ("fraction", "seconds", "compile_seconds", "min_fraction", "max_fraction", "remaining_steps")
+    FRACTION_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    COMPILE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    MIN_FRACTION_FIELD_NUMBER: _ClassVar[int]
+    MAX_FRACTION_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_STEPS_FIELD_NUMBER: _ClassVar[int]
+    fraction: float
+    seconds: float
+    compile_seconds: float
+    min_fraction: float
+    max_fraction: float
+    remaining_steps: int
+    def __init__(self, fraction: _Optional[float] = ..., seconds: _Optional[float] = ..., compile_seconds: _Optional[float] = ..., min_fraction: _Optional[float] = ..., max_fraction: _Optional[float] = ..., remaining_steps: _Optional[int] = ...) -> None: ...
 
 class WorkerTally(_message.Message):
     __slots__ = ("incarnation", "total", "earlier", "uncounted")
@@ -962,7 +988,7 @@ class CutoffPlan(_message.Message):
     def __init__(self, count: _Optional[int] = ..., limit_seconds: _Optional[float] = ...) -> None: ...
 
 class StepFinished(_message.Message):
-    __slots__ = ("step", "all_reduces", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage", "wait_seconds", "elapsed_seconds", "is_first", "extra_slices", "used_fraction", "has_compiled")
+    __slots__ = ("step", "all_reduces", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage", "wait_seconds", "elapsed_seconds", "is_first", "extra_slices", "used_fraction", "has_compiled", "load")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCES_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
@@ -979,6 +1005,7 @@ class StepFinished(_message.Message):
     EXTRA_SLICES_FIELD_NUMBER: _ClassVar[int]
     USED_FRACTION_FIELD_NUMBER: _ClassVar[int]
     HAS_COMPILED_FIELD_NUMBER: _ClassVar[int]
+    LOAD_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduces: int
     outcome: Outcome
@@ -995,7 +1022,8 @@ class StepFinished(_message.Message):
     extra_slices: int
     used_fraction: float
     has_compiled: bool
-    def __init__(self, step: _Optional[int] = ..., all_reduces: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ..., wait_seconds: _Optional[float] = ..., elapsed_seconds: _Optional[float] = ..., is_first: bool = ..., extra_slices: _Optional[int] = ..., used_fraction: _Optional[float] = ..., has_compiled: bool = ...) -> None: ...
+    load: ShareLoad
+    def __init__(self, step: _Optional[int] = ..., all_reduces: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ..., wait_seconds: _Optional[float] = ..., elapsed_seconds: _Optional[float] = ..., is_first: bool = ..., extra_slices: _Optional[int] = ..., used_fraction: _Optional[float] = ..., has_compiled: bool = ..., load: _Optional[_Union[ShareLoad, _Mapping]] = ...) -> None: ...
 
 class CollectiveKey(_message.Message):
     __slots__ = ("name", "index")

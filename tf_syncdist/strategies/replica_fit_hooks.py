@@ -20,6 +20,7 @@ from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.input_advice import InputAdvice
+from tf_syncdist.strategies.replica_input.scheduled_shares import ScheduledShares
 from tf_syncdist.strategies.replica_input.share_option import ShareOption, check_equal_parts
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.worker.metrics import device_statistics
@@ -33,7 +34,7 @@ class ReplicaFitHooks(FitHooks):
         preparer: How an elastic step prepares its rows of the current input, if it does.
         input_advice: Watches whether the current `fit` waits for input.
         why_input_moves_rows: Why the current input gives a worker other rows of each batch.
-        division: Changes the workers' parts of the batch between the epochs of the current `fit`.
+        division: Changes the workers' parts of the batch during the current `fit`.
     """
 
     # The strategies that average models need more than legacy Keras reveals.
@@ -57,7 +58,7 @@ class ReplicaFitHooks(FitHooks):
         self.preparer: Preparer | None = None
         self.input_advice: InputAdvice | None = None
         self.why_input_moves_rows = ""
-        self.division: FitDivision | None = None
+        self.division: FitDivision | ScheduledShares | None = None
         self._layer_means: LayerMeans | None = None
         # The step count at which a single worker last averaged its devices' statistics.
         self._averaged_at = 0
@@ -102,7 +103,7 @@ class ReplicaFitHooks(FitHooks):
         if call.method != "fit":
             self.worker.say_once(
                 '`train_on_batch` divides its batch equally, because worker_shares="auto" needs '
-                "the epochs of `fit`. Pass a list of shares instead"
+                "the input of `fit`. Pass a list of shares instead"
             )
         if call.method != "fit" or self.division is not None:
             # A callback may make this call, and its own `fit` then continues with its shares.

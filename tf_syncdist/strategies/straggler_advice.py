@@ -6,8 +6,8 @@ import time
 
 import numpy as np
 
+from tf_syncdist.balancing.proportions import Shares, by_speed
 from tf_syncdist.cutoff import waits_for_all
-from tf_syncdist.data.shares import shares
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.observability.aggregator_delays import SAMPLE_SECONDS, DelayHistory
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, WorkerDiagnosis, diagnose_workers
@@ -24,9 +24,7 @@ _MIN_UPDATES = 10
 _MAX_NAMED = 4
 
 
-def describe(
-    updates: MeasuredUpdates, job: Traits, current: shares.Shares = ()
-) -> tuple[list[str], bool]:
+def describe(updates: MeasuredUpdates, job: Traits, current: Shares = ()) -> tuple[list[str], bool]:
     """Returns the loss, its cause and the advice, and whether that is expected to help."""
     found = diagnose_workers(updates, len(updates.compute))
     waiting, total, slow = found.waiting_seconds, updates.update_seconds(), found.slow
@@ -57,13 +55,13 @@ def _cause(found: WorkerDiagnosis, busy: np.ndarray) -> str:
     return f"{subject} slow: {named}, and the fastest {1000 * busy.min():.0f} ms"
 
 
-def _about_slow_host(updates: MeasuredUpdates, job: Traits, current: shares.Shares) -> str:
+def _about_slow_host(updates: MeasuredUpdates, job: Traits, current: Shares) -> str:
     if not all(current):
         return ""  # The time of a worker without a share says nothing about its speed.
     equal = (1,) * updates.compute.shape[1]
     before = np.array(current or equal) / sum(current or equal)
     compute = np.maximum(np.median(updates.compute, axis=0), 1e-6)
-    best = shares.by_speed((compute / before).tolist()) or equal
+    best = by_speed((compute / before).tolist()) or equal
     gain = updates.update_seconds() / updates.update_seconds(np.array(best) / sum(best) / before)
     change = advise(Problem.SLOW_HOST, job)
     if gain < straggler_remedies.MIN_GAIN or not (change or Trait.LISTED_SHARES in job):

@@ -9,12 +9,11 @@ from ...multi_worker.harness import PROGRAMS, Processes, fork_server, run_job
 
 pytestmark = pytest.mark.timeout(600)
 
-# Each of these inputs continues in its own way when the shares change.
-INPUTS = ["continued", "repeated", "unknown_length", "py_dataset", "executions"]
-CHOSEN = [*INPUTS, "long_arrays", "long_prepared", "long_unknown"]
+INPUTS = ["continued", "repeated", "unknown_length", "py_dataset", "executions", "generator"]
+CHOSEN = [*INPUTS, "long_arrays", "long_prepared", "zipped"]
 CASES = {
     "listed": ["inference", "arrays", "batch_statistics", "on_batch"],
-    "auto": [*CHOSEN, "generator"],
+    "auto": CHOSEN,
     "prioritized": ["long_prepared", "empty_piece"],
     "measured": ["inference"],
 }
@@ -48,15 +47,10 @@ def test_each_worker_computes_its_share(jobs):
 
 
 @pytest.mark.parametrize("case", CHOSEN)
-def test_a_slow_chief_gets_less_and_logs_the_list(jobs, case):
-    slow, fast = jobs["auto"].each(case)
-    when = "step 11 of epoch 1" if case.startswith("long") else "step 1 of epoch 2"
-    assert fast["sizes"][0] > 6 and f"] from {when}" in slow["messages"], slow["messages"]
-
-
-def test_a_continued_generator_keeps_its_shares_and_says_so(jobs):
-    slow, fast = jobs["auto"].each("generator")
-    assert fast["sizes"] == [6] * 3 and 'pass that list instead of "auto"' in slow["messages"]
+def test_the_slow_worker_gets_less_and_the_job_logs_the_list(jobs, case):
+    fast, slow = sorted(jobs["auto"].each(case), key=lambda own: own["is_slow"])
+    assert fast["sizes"][0] > 6 > slow["sizes"][0]
+    assert "by the workers' speeds" in jobs["auto"].results[0][case]["messages"]
 
 
 def test_a_slow_worker_validates_evaluates_and_predicts_less(jobs):

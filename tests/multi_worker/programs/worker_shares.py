@@ -18,16 +18,22 @@ import tf_syncdist
 
 X = np.random.default_rng(0).normal(size=(251, 3)).astype("float32")
 Y = X[:, :1] - X[:, 1:2] ** 2
-IS_SLOW = STRATEGY and task.ARGUMENTS.get("slow") == STRATEGY.worker_index
+IS_AUTO = STRATEGY and beside_plain.OPTIONS.get("worker_shares") == "auto"
+# With automatic shares, the slow worker changes with each `fit`, and so must the shares.
+SLOW = [task.ARGUMENTS.get("slow")]
 DIRECTORY = Path(task.ARGUMENTS["directory"])
 SIZES = {True: [], False: []}
+
+
+def is_slow():
+    return bool(STRATEGY) and SLOW[0] == STRATEGY.worker_index
 
 
 class Paced(layers.Layer):
     def call(self, inputs, training=False):
         def pace(values):
             SIZES[bool(training)].append(len(values))
-            time.sleep(0.03 * len(values) if IS_SLOW else 0)
+            time.sleep(0.03 * len(values) if is_slow() else 0)
             return values
 
         paced = tf.numpy_function(pace, [inputs], inputs.dtype, stateful=False)
@@ -60,11 +66,17 @@ def prepared(count=60):
 
 
 def fit(*data, model=None, **options):
-    if STRATEGY and beside_plain.OPTIONS.get("worker_shares") == "auto":
-        # Each case has to find its shares itself, and a new strategy takes seconds to start.
-        STRATEGY._worker.session.worker_shares = ()
-        STRATEGY._controller.speed.reset()
-    return beside_plain.fit(model or compiled(), *data, **options) | {"sizes": SIZES[True][-3:]}
+    result = beside_plain.fit(model or compiled(), *data, **options)
+    result |= {"sizes": SIZES[True][-3:], "is_slow": is_slow()}
+    if IS_AUTO:
+        SLOW[0] = 1 - SLOW[0]
+    return result
+
+
+def zipped():
+    """Nothing is deferred here, so each worker slices prepared batches."""
+    columns = (examples(251).map(lambda *pair, i=i: pair[i]).batch(12) for i in (0, 1))
+    return fit(tf.data.Dataset.zip(*columns))
 
 
 class Batches(keras.utils.PyDataset):
@@ -164,13 +176,13 @@ beside_plain.main(
         "arrays": lambda: fit(X[:49], Y[:49], model=compiled(metrics=["mae"]), batch_size=12),
         "long_arrays": lambda: fit(X, Y, batch_size=12),
         "long_prepared": lambda: fit(prepared(251)),
-        "long_unknown": lambda: fit(prepared(251).filter(lambda *_: True)),
-        "continued": lambda: fit(prepared(180), steps_per_epoch=5, epochs=4),
-        "repeated": lambda: fit(prepared(84).repeat(), steps_per_epoch=5, epochs=3),
-        "unknown_length": lambda: fit(prepared(59).filter(lambda *_: True)),
-        "py_dataset": lambda: fit(Batches(), steps_per_epoch=5),
-        "generator": lambda: fit((Batches()[n] for n in range(12)), steps_per_epoch=5),
-        "executions": lambda: fit(prepared(72), model=compiled(steps_per_execution=2)),
+        "zipped": zipped,
+        "continued": lambda: fit(prepared(180), steps_per_epoch=5, epochs=6),
+        "repeated": lambda: fit(prepared(84).repeat(), steps_per_epoch=30, epochs=1),
+        "unknown_length": lambda: fit(prepared(59).filter(lambda *_: True), epochs=6),
+        "py_dataset": lambda: fit(Batches(), steps_per_epoch=5, epochs=6),
+        "generator": lambda: fit((Batches()[n % 20] for n in range(32)), steps_per_epoch=15),
+        "executions": lambda: fit(prepared(84), model=compiled(steps_per_execution=3), epochs=5),
         "empty_piece": lambda: fit(
             examples(25).batch(12).repeat(),
             model=compiled(steps_per_execution=4),

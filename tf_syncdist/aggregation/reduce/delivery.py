@@ -93,6 +93,11 @@ class Delivery(JobPart):
                 f"{key.run}. Received: {shares[:count]} from worker {worker}. Restart that worker."
             )
 
+    def shares_of(self, key: SliceKey) -> tuple[int, ...]:
+        """Returns the shares with which workers have computed a slice, until `close` is called."""
+        slot = self._slots.get(key)
+        return () if slot is None else tuple(slot.worker_shares)
+
     def claim(
         self, worker: int, key: SliceKey, message: pb.Contribution
     ) -> DenseSlice | SparseSlice:

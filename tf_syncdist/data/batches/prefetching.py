@@ -11,7 +11,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.data.batches.rows import Part
+from tf_syncdist.data.batches.rows import ExpectedPart, Part
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.datasets import lifetime
 
@@ -50,11 +50,7 @@ class DevicePrefetcher:
             with tf.device("/CPU:0"):
                 optional = self._elements.get_next_as_optional()
                 element = optional.get_value() if optional.has_value() else None
-            if isinstance(element, Part):
-                # Python reads the other fields, which would wait for the GPU.
-                self._ready.put(element._replace(batch=_copied(element.batch, self._devices)))
-            else:
-                self._ready.put(_copied(element, self._devices))
+            self._ready.put(_copied(element, self._devices))
         except Exception as error:  # noqa: BLE001 - `get_next` raises it
             self._ready.put(error)
 
@@ -75,6 +71,12 @@ def start_copy(batch: Any, devices: Sequence[str]) -> Callable[[], Any]:
 
 
 def _copied(batch: Any, devices: Sequence[str]) -> Any:
+    # Python reads the other fields of these two, which would wait for the GPU.
+    if isinstance(batch, ExpectedPart):
+        return batch._replace(part=_copied(batch.part, devices))
+    if isinstance(batch, Part):
+        return batch._replace(batch=_copied(batch.batch, devices))
+
     def copy(value: Any) -> Any:
         if len(devices) == 1 or not isinstance(value, tf.distribute.DistributedValues):
             return _on_device(value, devices[0])

@@ -38,6 +38,20 @@ class Part(NamedTuple):
     extent: Any = None
 
 
+class ExpectedPart(NamedTuple):
+    """A `Part` that was prepared before its shares were certain; see `scheduled_rows.py`.
+
+    Attributes:
+        part: The part.
+        raw: The whole batch from which it was prepared.
+        portion: The three numbers by which `portion_of` has sliced it.
+    """
+
+    part: Part
+    raw: Any
+    portion: Any
+
+
 class KeyedBatch(NamedTuple):
     """A worker's batch, and the Python value that selects its trace; see `step/trace_keys.py`.
 
@@ -90,6 +104,34 @@ def part(batch: Any, index: Any, pieces: int, number: Any, shares: Sequence[int]
     start, stop = bounds(index if shares else tf.cast(index, tf.int64), pieces, size, shares)
     own = piece(batch, index, pieces, shares=shares)
     return Part(own, share_of(stop - start, size), number, extent_of(size))
+
+
+def portion_of(
+    batch: Any, before: tf.Tensor, own: tf.Tensor, total: tf.Tensor, number: Any
+) -> Part:
+    """Like `part`, for the share `own` of `total`, which follows shares that sum to `before`."""
+
+    def edges(size: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+        return before * size // total, (before + own) * size // total
+
+    def slice_tensor(tensor: Any) -> Any:
+        if not has_batch_axis(tensor):
+            return tensor
+        start, stop = edges(row_count(tensor))
+        return _between(tensor, start, tf.maximum(stop, start + 1))
+
+    if not any(map(has_batch_axis, tf.nest.flatten(batch))):
+        return Part(batch, share_of(own, total), number, extent_of(0))
+    size = batch_size(batch)
+    start, stop = edges(size)
+    rows = tf.nest.map_structure(slice_tensor, batch)
+    return Part(rows, share_of(stop - start, size), number, extent_of(size))
+
+
+def batch_of(element: Any) -> Any:
+    """Returns the batch in an element of a worker's input, or in its spec."""
+    element = element.part if isinstance(element, ExpectedPart) else element
+    return element.batch if isinstance(element, Part) else element
 
 
 def share_of(count: tf.Tensor, total: tf.Tensor) -> tf.Tensor:
@@ -162,6 +204,8 @@ def split(dataset: tf.data.Dataset, devices: int, min_rows: int = 1) -> tf.data.
 
 def for_devices(whole: Any, devices: int, min_rows: int = 1) -> Any:
     """Splits a batch or a `Part` into per-replica values."""
+    if isinstance(whole, ExpectedPart):
+        return whole._replace(part=for_devices(whole.part, devices))
     if not isinstance(whole, Part):
         return adapter.per_replica([piece(whole, i, devices, min_rows) for i in range(devices)])
     batch = tf.nest.map_structure(

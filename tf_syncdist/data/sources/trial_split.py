@@ -23,14 +23,14 @@ from tf_syncdist.data.sources.source_plan import (
 from tf_syncdist.tf_internals.datasets import nodes
 
 # Automatic shares are first chosen after this many steps, because an epoch may take hours.
-TRIAL_STEPS = 10
+_TRIAL_STEPS = 10
 # The head takes records from this many of each worker's files.
 _HEAD_FILES = 16
 
 
 def head_steps(num_workers: int) -> int:
     """Returns the length of the head, which has the same number of batches for each worker."""
-    return -(-TRIAL_STEPS // num_workers) * num_workers
+    return -(-_TRIAL_STEPS // num_workers) * num_workers
 
 
 def can_split(plan: SourcePlan) -> bool:

@@ -10,6 +10,7 @@ from tf_syncdist.step.elastic import stage_sums
 from tf_syncdist.step.runtime.controller import Mode, RunController, remember_first_error
 from tf_syncdist.step.runtime.interfaces import StepRecord
 from tf_syncdist.step.runtime.speed_meter import SpeedMeter
+from tf_syncdist.step.runtime.step_machine import Step
 from tf_syncdist.transport.session.session import Session
 
 # Where the step allows it, a batch has this many times more pieces than `pieces`, and one pass
@@ -173,7 +174,7 @@ class ElasticController(RunController):
     def __init__(self, session: Session, *args: Any, pieces: int, **options: Any) -> None:
         super().__init__(session, *args, **options)
         config = session.config
-        self._is_new = True
+        self._is_new, self._share = True, 0.0
         self._pieces = Pieces(config.worker, config.num_workers, SUBDIVISION * pieces)
         self._passes = pieces
         self._computes: tuple[int, ...] = ()
@@ -187,7 +188,7 @@ class ElasticController(RunController):
         if mode is not Mode.SKIP:
             self._pieces.begin(self.run)
         self._total = []
-        self.reports.pieces, self.share = 0, 0.0
+        self.reports.pieces, self._share = 0, 0.0
         # A lagging worker needs no replay branch: it is assigned no pieces, and its all-reduces
         # return the stored sums.
         return Mode.COMPUTE if mode is Mode.REPLAY else mode
@@ -230,8 +231,11 @@ class ElasticController(RunController):
             ranges = merged(own, -(-filled // self._passes))
             if is_timed:
                 self.reports.pieces += len(ranges)
-                self.share += len(own) / filled
+                self._share += len(own) / filled
             return np.array(ranges, np.int32).reshape(-1, 2)
+
+    def _share_in(self, step: Step) -> float:
+        return self._share
 
     def all_reduce_share(
         self, sums: Sequence[np.ndarray], tables: stage_sums.Tables = stage_sums.NO_TABLES

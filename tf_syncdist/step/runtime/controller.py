@@ -58,7 +58,6 @@ class RunController:
         step: The state machine's current value.
         offers_early: Whether buckets may be offered before all gradients have been computed.
         has_schedules: Whether the job chooses between large buckets and the layered schedule.
-        share: The fraction of the last step's batch that this worker has computed.
         compilations: Knows whether a step must be compiled, and how long that takes.
         why_not_deferred: Why the last update could not be deferred, if there was a reason.
         after_round: Called with the outcome of each step that had an all-reduce.
@@ -78,7 +77,7 @@ class RunController:
     ) -> None:
         self.step = Step()
         self.error: BaseException | None = None
-        self.share, self.why_not_deferred = 0.0, ""
+        self.why_not_deferred = ""
         self.offers_early, self.has_schedules = overlaps and nonfinite == "pass", has_schedules
         self.after_round: Callable[[int], None] = lambda outcome: None
         self.state = StateSync(session, store, self, on_notice)
@@ -152,9 +151,10 @@ class RunController:
                     has_outputs=site.outputs is not None,
                     can_replay=not site.unlike_replay,
                     had_previous=step.previous is not None,
+                    share=share,
                 )
                 step = self._handle(checked)
-            self._begun_at, self.share = self._clock(), share if step.contributes else 0.0
+            self._begun_at = self._clock()
             self._waited_before = self._exchanges.wait_seconds
             self.compilations.begin(step.mode in _COMPUTING)
             if self.compilations.is_compiling:
@@ -506,11 +506,16 @@ class RunController:
 
     def _report(self, step: Step) -> None:
         if not (self.reports.is_first or self.reports.has_compiled):
-            self.speed.add(self.reports.step_seconds - self.reports.wait_seconds, self.share)
+            seconds = self.reports.step_seconds - self.reports.wait_seconds
+            self.speed.add(seconds, self._share_in(step))
         report = self.reports.completed(step)
         self._session.finish(report)
         if report.all_reduces:
             self.after_round(report.outcome)
+
+    def _share_in(self, step: Step) -> float:
+        """Returns the fraction of a step's batch that this worker has computed."""
+        return step.share
 
     def _send_rest(
         self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]

@@ -73,6 +73,7 @@ class Step(NamedTuple):
     mode: Mode = Mode.COMPUTE
     site: StepRecord | None = None
     contributes: bool = False  # Whether it sends values; without examples, a replay sends zeros.
+    share: float = 0.0  # The fraction of the batch that those values come from.
     is_layered: bool = True
     is_past_end: bool = False
     sums: Sums = Sums()
@@ -113,6 +114,7 @@ class Checked(NamedTuple):
     has_outputs: bool = True  # Whether the function has run before; a replay returns its outputs.
     can_replay: bool = True
     had_previous: bool = False  # Whether an update was still deferred when the check started.
+    share: float = 0.0  # The worker's fraction of the batch.
 
 
 class Received(NamedTuple):
@@ -260,6 +262,7 @@ def _choose_mode(step: Step, found: Checked) -> Transition:
         phase=Phase.RUNNING,
         mode=mode,
         contributes=contributes,
+        share=found.share if contributes else 0.0,
         is_layered=found.is_layered,
         is_past_end=found.round is Round.PAST_END,
     ), actions
@@ -304,7 +307,9 @@ def _complete(step: Step) -> Transition:
 
 def _after_update(step: Step, previous: Step) -> Transition:
     if not previous.sums.is_lost:
-        return step._replace(previous=None), (Action.REPORT_PREVIOUS,)
+        # An idle step describes the last one, whose deferred all-reduce is complete only now.
+        sums = previous.sums if step.phase is Phase.IDLE else step.sums
+        return step._replace(sums=sums, previous=None), (Action.REPORT_PREVIOUS,)
     if previous.phase is Phase.APPLYING:
         # No graph is running, so the worker can restore a state at once. That sends `RESTORED`.
         return step._replace(previous=previous._replace(phase=Phase.DEFERRED)), (Action.CATCH_UP,)

@@ -9,6 +9,7 @@ class StepReports:
 
     def __init__(self) -> None:
         self.rates = self.pieces = 0
+        self.load: pb.ShareLoad | None = None
         self._remainder = 0.0
         self._reset()
 
@@ -21,6 +22,11 @@ class StepReports:
         report, used = self.missed(step.number), step.used_fraction
         report.all_reduces = step.sums.all_reduces
         report.nonfinite = int(step.sums.is_nonfinite)
+        if self.load is not None:
+            report.load.CopyFrom(self.load)
+            report.load.fraction = step.share
+            if not (report.is_first or report.has_compiled):
+                report.load.seconds = max(report.step_seconds - report.wait_seconds, 0.0)
         if 0 < used < 1:
             # Each slice closes on its own, so even a healthy worker misses some. Reports count
             # whole steps, and the rounding error is carried to the next one.

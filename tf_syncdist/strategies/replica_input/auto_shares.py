@@ -1,4 +1,4 @@
-"""Implements `worker_shares="auto"`: the shares follow the workers' speeds and their presence.
+"""Implements `worker_shares="auto"` for a `fit` whose input is divided at its source.
 
 The first `fit` starts with equal parts, a later one with the speeds of the previous call, and a
 resumed one with the shares of its checkpoint. If all workers with a share are lost, the steps have
@@ -6,15 +6,15 @@ no examples until the shares can change.
 """
 
 import dataclasses
-from collections.abc import Callable, Sequence
 
+from tf_syncdist.balancing.proportions import Shares, holders
 from tf_syncdist.data.input_plan import ChangeLimit
-from tf_syncdist.data.shares.shares import Shares, in_whole_units
 from tf_syncdist.errors import ServiceError
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input import share_choice
 from tf_syncdist.strategies.replica_input.share_agreement import agree_on_shares
 from tf_syncdist.strategies.replica_input.share_choice import Occasion, ShareChoice, WorkerStatus
+from tf_syncdist.strategies.replica_input.share_messages import describe_change, named
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
 
@@ -59,7 +59,7 @@ class AutoShares:
 
     @property
     def knows_speeds(self) -> bool:
-        return any(self._choice.slowness)
+        return self._choice.knows_speeds
 
     def begin_epoch(self, epoch: int, current: Shares, limit: ChangeLimit, step: int = 0) -> Shares:
         """Returns the shares for an epoch, which a resumed job may begin at a later `step`."""
@@ -79,10 +79,10 @@ class AutoShares:
         self._report(epoch, step, limit._replace(mixes_pass=mixes_pass))
         return self._choice.shares
 
-    def after_trial(self, step: int, current: Shares, confirm: Callable[[], bool]) -> Shares:
-        """Returns the shares after the first steps. They change only if `confirm` agrees."""
+    def after_trial(self, step: int, current: Shares) -> Shares:
+        """Returns the shares after the first steps."""
         epoch = self._call.first_epoch
-        self._agree(epoch, current, Occasion(self._min_fraction, is_early=True), 0.0, confirm)
+        self._agree(epoch, current, Occasion(self._min_fraction, is_early=True), 0.0)
         self._report(epoch, step, ChangeLimit())
         return self._choice.shares
 
@@ -93,21 +93,13 @@ class AutoShares:
             refill.epoch_steps = controller.run - step
 
     def _agree(
-        self,
-        epoch: int,
-        current: Shares,
-        occasion: Occasion,
-        refill_seconds: float,
-        confirm: Callable[[], bool] = lambda: True,
+        self, epoch: int, current: Shares, occasion: Occasion, refill_seconds: float
     ) -> None:
         worker, controller = self._worker, self._worker.controller
         last = self._choice._replace(shares=current, wanted=current, present=())
 
         def choose(statuses: dict[int, WorkerStatus]) -> ShareChoice:
-            choice = share_choice.choose(last, statuses, worker.role.num_workers, occasion)
-            if choice.shares == current or confirm():
-                return choice
-            return choice._replace(shares=current, wanted=current)
+            return share_choice.choose(last, statuses, worker.role.num_workers, occasion)
 
         controller.settle()
         starts_together = not (self._has_begun or self._call.input_start.is_late)
@@ -120,10 +112,10 @@ class AutoShares:
     def _report(self, epoch: int, step: int, limit: ChangeLimit) -> None:
         worker, choice, count = self._worker, self._choice, self._worker.role.num_workers
         before = worker.session.worker_shares
-        earlier, now = (share_choice.holders(each, count) for each in (before, choice.shares))
+        now = holders(choice.shares, count)
         if limit.is_permanent and choice.present and {*choice.present}.isdisjoint(now):
             raise ServiceError(
-                f"No connected worker has a share of the batch: {_named(now)} left the job, and "
+                f"No connected worker has a share of the batch: {named(now)} left the job, and "
                 f"the shares cannot change because {limit.why}. Restart the job; with "
                 "tf_syncdist.callbacks.BackupAndRestore, it resumes from the last backup."
             )
@@ -133,22 +125,13 @@ class AutoShares:
         if choice.present[:1] != (worker.role.task_index,) or worker.controller.is_ahead:
             return
         if choice.shares != before:
-            sentences = [
-                f"using worker_shares={list(choice.shares) or [1] * count} from step {step + 1} of "
-                f"epoch {epoch + 1}, {_cause(earlier, now)}",
-                self._describe_parts(choice.shares or (1,) * count),
-            ]
-            say(". ".join(sentences + [_MIXED_PASS] * limit.mixes_pass))
+            size = self._call.global_batch_size
+            text = describe_change(before, choice.shares, count, (epoch, step), size)
+            say(f"{text}. {_MIXED_PASS}" if limit.mixes_pass else text)
         elif choice.wanted != before and len(choice.present) == len(now) == count:
             # A job that has resumed within an epoch can change its shares after that epoch.
             if not step:
                 self._advise(before, list(choice.wanted) or [1] * count, limit.why)
-
-    def _describe_parts(self, shares: Shares) -> str:
-        size = self._call.global_batch_size
-        parts = _listed(in_whole_units(shares, size or 100))
-        unit = f"of the {size} examples in a batch" if size else "% of each batch"
-        return f"The workers now compute {parts} {unit}; a larger part needs more memory"
 
     def _advise(self, current: Shares, wanted: list[int], why_fixed: str) -> None:
         if current:
@@ -165,22 +148,3 @@ class AutoShares:
                 f"epoch, because {why_fixed}. If no host will be lost, pass that list instead of "
                 '"auto"'
             )
-
-
-def _cause(before: Sequence[int], now: Sequence[int]) -> str:
-    """Describes a change of the workers that have a share."""
-    causes = []
-    if left := [worker for worker in before if worker not in now]:
-        causes.append(f"without {_named(left)}")
-    if returned := [worker for worker in now if worker not in before]:
-        causes.append(f"with {_named(returned)} again")
-    return " and ".join(causes) or "by the workers' speeds"
-
-
-def _named(workers: Sequence[int]) -> str:
-    return f"{'workers' if len(workers) > 1 else 'worker'} {_listed(workers)}"
-
-
-def _listed(numbers: Sequence[int]) -> str:
-    *others, last = map(str, numbers)
-    return f"{', '.join(others)} and {last}" if others else last

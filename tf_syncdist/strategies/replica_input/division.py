@@ -21,6 +21,7 @@ from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares, RefillCost
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
+from tf_syncdist.strategies.replica_input.scheduled_shares import ScheduledShares
 from tf_syncdist.strategies.replica_input.share_option import ShareOption
 from tf_syncdist.strategies.replica_input.unused_data import UnusedData
 from tf_syncdist.tf_internals import variables
@@ -116,8 +117,8 @@ class InputDivision:
         call: KerasCall,
         divided: ReplicaInput,
         min_rows: int,
-    ) -> FitDivision | None:
-        """Returns what changes the division between epochs, if the job can do that.
+    ) -> FitDivision | ScheduledShares | None:
+        """Returns what changes the division during the `fit`, if the job can do that.
 
         Automatic shares leave each worker `min_rows` examples of a batch, or in a small batch half
         as many.
@@ -125,6 +126,10 @@ class InputDivision:
         worker, plan = self._worker, divided.plan
         if self._layout.is_elastic:
             return None
+        if divided.scheduled is not None:
+            shares = ScheduledShares(worker, call, self._min_fraction(call, min_rows), plan.batches)
+            divided.scheduled.source = shares.follower
+            return shares
         is_movable = not (plan.has_own_batches or variables.recurrent_states(call.model))
         varies = moves_examples(call.data, call) and bool(call.examples or not plan.has_own_batches)
         if plan.division is Division.OWN_SOURCE:
@@ -147,16 +152,19 @@ class InputDivision:
             has_fixed_parts=divided.source is not None and not varies,
         )
 
-    def _auto_shares(self, call: KerasCall, divided: ReplicaInput, min_rows: int) -> AutoShares:
+    def _min_fraction(self, call: KerasCall, min_rows: int) -> float:
         count = self._worker.role.num_workers
         # Without a known batch size, assume 32 examples for each worker, as in Keras' default.
         size = call.global_batch_size or 32 * count
         # Where even equal parts are small, the shares could otherwise never follow the speeds.
-        min_rows = min(min_rows, max(min_rows // 2, size // (2 * count)))
+        return min(min_rows, max(min_rows // 2, size // (2 * count))) / size
+
+    def _auto_shares(self, call: KerasCall, divided: ReplicaInput, min_rows: int) -> AutoShares:
         caches = divided.own_caches()
         if not any(map(private_caches.is_read_from_memory, caches)):
             self._refill = RefillCost()
-        return AutoShares(self._worker, call, min_rows / size, self._refill if caches else None)
+        refill = self._refill if caches else None
+        return AutoShares(self._worker, call, self._min_fraction(call, min_rows), refill)
 
     def _distribute(
         self,

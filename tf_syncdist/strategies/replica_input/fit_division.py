@@ -11,7 +11,6 @@ from tf_syncdist.data.training_input import ChangeLimits
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
-from tf_syncdist.strategies.replica_input.share_choice import holders
 from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.worker.worker import Worker
 
@@ -45,7 +44,6 @@ class FitDivision:
 
     def __post_init__(self) -> None:
         self._epoch = self._shift = 0
-        self._is_on_trial = False
 
     @property
     def _dataset(self) -> WorkerDataset:
@@ -63,9 +61,8 @@ class FitDivision:
         elif stored not in (None, parts) and self.limits.at(start, is_first) != ChangeLimit():
             self.worker.say_once(input_warnings.OTHER_PARTS)
         if not is_first:
-            # A job that only gains speed must keep its order, however long the seeking takes.
-            count, is_own = self.worker.role.num_workers, call.has_own_batches
-            start.is_recovery = is_own or holders(parts.shares, count) != self._holders
+            # A job that only moves its rows must keep its order, however long the seeking takes.
+            start.is_recovery = call.has_own_batches
         if parts.section is Section.REST:
             start = dataclasses.replace(start, steps=start.steps - parts.head_steps)
         self._use(parts, self.missing.shift(epoch), start, is_in_epoch=False)
@@ -75,7 +72,6 @@ class FitDivision:
     ) -> InputParts:
         limit, count = self.limits.at(start, is_first), self.worker.role.num_workers
         shares = auto.begin_epoch(self._epoch, last.shares, limit, start.steps)
-        self._is_on_trial = not (start.epochs or start.steps >= self.limits.trial_steps)
         if start.steps:
             return last._replace(shares=shares)
         is_new = not (start.epochs or shares or auto.knows_speeds)
@@ -99,25 +95,15 @@ class FitDivision:
         controller = self.worker.controller
         return bool(controller.is_ahead or controller.replays(controller.run))
 
-    @property
-    def _holders(self) -> tuple[int, ...]:
-        return holders(self.parts.shares, self.worker.role.num_workers)
-
     def end_batch(self, batch: int) -> None:
-        is_due = self._is_on_trial and batch + 1 == self.limits.trial_steps
-        if self.auto is not None and is_due and self.limits.allows_early_slices:
-            shares = self.auto.after_trial(
-                self.limits.trial_steps, self.parts.shares, self.limits.is_long
-            )
-            start = InputStart(steps=self.limits.trial_steps, is_recovery=False)
-            self._use(InputParts(shares), self._shift, start, is_in_epoch=True)
+        """Does nothing."""
 
     def _continue_after_head(self) -> None:
         """Lets the epoch continue with the rest of the first pass, and with new shares."""
         head = self._dataset.agreed
         assert self.auto is not None and head is not None
         steps = head.sizes.index
-        shares = self.auto.after_trial(steps, self.parts.shares, confirm=lambda: True)
+        shares = self.auto.after_trial(steps, self.parts.shares)
         start = InputStart(is_recovery=False)
         self._use(InputParts(shares, Section.REST, steps), self._shift, start, is_in_epoch=True)
         rest = self._dataset.agreed

@@ -2,12 +2,12 @@
 
 from collections.abc import Callable, Sequence
 
+from tf_syncdist.balancing.proportions import holders
 from tf_syncdist.data.input_plan import ChangeLimit
 from tf_syncdist.data.order.input_order import pinned_indices
 from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import Trait, Traits
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.strategies.replica_input.share_choice import holders
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker

@@ -1,31 +1,36 @@
-"""Chooses the shares of `worker_shares="auto"`. No I/O, clocks or TensorFlow.
+"""Chooses automatic shares between the passes over a divided source. No I/O, clocks or TensorFlow.
 
 An absent worker is a worker with a share of zero. It gets a share again once it has caught up.
 """
 
 import dataclasses
+import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from tf_syncdist.data.shares import shares
-from tf_syncdist.data.shares.shares import Shares
+from tf_syncdist.balancing.proportions import Shares, fractions, holders
+from tf_syncdist.balancing.share_schedule import LARGE_IMBALANCE
+from tf_syncdist.balancing.step_times import Pace, ShareLimits, best_shares, saved_seconds
 
-# A few steps prove only a large imbalance: the ratio of the longest step time to the shortest.
-_EARLY_IMBALANCE = 1.4
+_KEPT_SHARES = 8
 
 
 class WorkerStatus(NamedTuple):
     """What a worker with the job's training state reports before a choice.
 
     Attributes:
-        batch_seconds: How long it would need for a whole batch; 0 if unknown.
+        batch_seconds: Its step time divided by its fraction of the batch; 0 if unknown.
         is_awaited: Whether rounds are known to wait for it. Otherwise it could miss the next ones.
         refill_seconds: How long it would wait for input while it fills a cache with another part.
+        compile_seconds: How long it needs to trace and compile its step for another size.
+        max_fraction: The largest fraction that has worked, if a larger one has run out of memory.
     """
 
     batch_seconds: float = 0.0
     is_awaited: bool = True
     refill_seconds: float = 0.0
+    compile_seconds: float = 0.0
+    max_fraction: float = 0.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,7 +41,7 @@ class Occasion:
         min_fraction: The smallest fraction of a batch that a worker with a share may get.
         is_early: Whether the times come from the first few steps only.
         ends_epoch: Whether the times come from a whole epoch of this `fit`.
-        remaining_steps: How many steps could gain from new shares.
+        remaining_steps: How many steps could gain from new shares; infinite if that is unknown.
         follows_speeds: Whether the input allows a change that only saves time.
         follows_members: Whether it allows a change that keeps examples from being left out.
     """
@@ -44,7 +49,7 @@ class Occasion:
     min_fraction: float = 0.0
     is_early: bool = False
     ends_epoch: bool = False
-    remaining_steps: int = 0
+    remaining_steps: float = math.inf
     follows_speeds: bool = True
     follows_members: bool = True
 
@@ -56,20 +61,21 @@ class ShareChoice(NamedTuple):
         shares: The shares from now on.
         wanted: The shares that the input would get if it allowed any change.
         present: The workers that can compute a share.
-        slowness: By worker, its last known time relative to the fastest worker's; 0 if unknown.
-        earlier: By worker, its time in the epoch before this choice; empty if there was none.
+        paces: By worker, the fields of its last known `Pace`; empty before the first choice.
+        has_epoch: Whether those come from an epoch of the present workers.
+        compiled: The latest shares that the job has used.
     """
 
     shares: Shares = ()
     wanted: Shares = ()
     present: tuple[int, ...] = ()
-    slowness: tuple[float, ...] = ()
-    earlier: tuple[float, ...] = ()
+    paces: tuple[tuple[float, ...], ...] = ()
+    has_epoch: bool = False
+    compiled: tuple[Shares, ...] = ()
 
-
-def holders(of: Shares, num_workers: int) -> tuple[int, ...]:
-    """Returns the workers whose share is not zero."""
-    return tuple(worker for worker in range(num_workers) if not of or of[worker])
+    @property
+    def knows_speeds(self) -> bool:
+        return any(Pace(*pace).seconds for pace in self.paces)
 
 
 def choose(
@@ -83,47 +89,43 @@ def choose(
     >>> choose(ShareChoice((3, 3, 1)), statuses, 3, Occasion()).shares
     (3, 0, 1)
     """
-    workers, before = range(num_workers), holders(last.shares, num_workers)
+    before, own = holders(last.shares, num_workers), fractions(last.shares, num_workers)
     ready = [w for w in sorted(statuses) if w in before or statuses[w].is_awaited]
     present = tuple(ready or sorted(statuses))
-    measured = [statuses[w].batch_seconds if w in present else 0.0 for w in workers]
-    fastest = min(filter(None, measured), default=1.0)
-    remembered = last.slowness or [0.0] * num_workers
-    slowness = tuple(
-        own / fastest or known for own, known in zip(measured, remembered, strict=True)
+    earlier = [Pace(*pace) for pace in last.paces] or [Pace()] * num_workers
+    measured = {w: seconds for w in present if (seconds := statuses[w].batch_seconds * own[w])}
+    paces = [p.updated(own[w], measured[w]) if w in measured else p for w, p in enumerate(earlier)]
+    compiled = (*(each for each in last.compiled if each != last.shares), last.shares)
+    most = [statuses.get(w, WorkerStatus()).max_fraction or math.inf for w in range(num_workers)]
+    limits = ShareLimits(occasion.min_fraction, most, compiled)
+
+    wanted, is_allowed = best_shares(present, paces, limits), occasion.follows_members
+    is_complete = present == before == tuple(measured)
+    if present == before and limits.fit_in_memory(last.shares):
+        is_allowed = occasion.follows_speeds
+        # New shares must have been better in both epochs, so that they do not chase a moving load.
+        periods = [earlier, paces] if last.has_epoch else [paces]
+        saved = _saved_seconds(last.shares, wanted, periods, occasion) if is_complete else 0.0
+        cost = max(
+            statuses[w].refill_seconds + statuses[w].compile_seconds * (wanted not in compiled)
+            for w in present
+        )
+        if limits.allow(last.shares) and not (saved and saved * occasion.remaining_steps >= cost):
+            wanted = last.shares
+    return ShareChoice(
+        wanted if is_allowed else last.shares,
+        wanted,
+        present,
+        tuple(map(tuple, paces)),
+        is_complete and occasion.ends_epoch,
+        compiled[-_KEPT_SHARES:],
     )
 
-    if present == before:
-        refill_seconds = max(statuses[w].refill_seconds for w in present)
-        chosen = _by_speeds(last, present, measured, refill_seconds, occasion)
-        is_allowed = occasion.follows_speeds
-    else:
-        seconds = [fastest * slowness[w] for w in present]
-        chosen = shares.rebalanced((), [seconds], occasion.min_fraction)
-        is_allowed = occasion.follows_members
-    of_present = dict(zip(present, chosen or [1] * len(present), strict=True))
-    wanted = shares.in_lowest_terms([of_present.get(w, 0) for w in workers])
-    is_comparable = occasion.ends_epoch and present == before and all(measured[w] for w in present)
-    earlier = tuple(measured) if is_comparable else ()
-    return ShareChoice(wanted if is_allowed else last.shares, wanted, present, slowness, earlier)
 
-
-def _by_speeds(
-    last: ShareChoice,
-    present: Sequence[int],
-    measured: Sequence[float],
-    refill_seconds: float,
-    occasion: Occasion,
-) -> Shares:
-    """Returns the shares of the present workers, if those are the same as before."""
-    current = shares.in_lowest_terms([last.shares[w] for w in present]) if last.shares else ()
-    if not shares.is_at_least(current, occasion.min_fraction):
-        current = ()
-    seconds = [measured[w] for w in present]
-    steps = [n * each for n, each in zip(current or [1] * len(seconds), seconds, strict=True)]
-    if not all(seconds) or (occasion.is_early and max(steps) <= _EARLY_IMBALANCE * min(steps)):
-        return current
-    earlier = [[last.earlier[w] for w in present]] if last.earlier else []
-    chosen = shares.rebalanced(current, [*earlier, seconds], occasion.min_fraction)
-    saved = shares.seconds_with(current, seconds) - shares.seconds_with(chosen, seconds)
-    return chosen if saved * occasion.remaining_steps >= refill_seconds else current
+def _saved_seconds(
+    current: Shares, wanted: Shares, periods: Sequence[Sequence[Pace]], occasion: Occasion
+) -> float:
+    times = [periods[-1][worker].seconds for worker in holders(current, len(periods[-1]))]
+    if occasion.is_early and max(times) <= LARGE_IMBALANCE * min(times):
+        return 0.0
+    return saved_seconds(current, wanted, periods)

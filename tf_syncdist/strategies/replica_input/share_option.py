@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from tf_syncdist.data.shares.shares import Shares, in_lowest_terms
+from tf_syncdist.balancing.proportions import Shares, in_lowest_terms
 from tf_syncdist.step.step_capabilities import Capability
 
 # Shares are rounded to whole numbers up to this one.

@@ -1,0 +1,84 @@
+"""Turns the workers' speeds into shares, and shares into parts of a batch."""
+
+import itertools
+import math
+import statistics
+from collections.abc import Sequence
+
+# Relative sizes in lowest terms, one for each worker. Empty if all are equal. An absent worker's
+# share may be zero.
+Shares = tuple[int, ...]
+
+# Speeds within this factor of the median count as equal, so that noise changes nothing.
+_SIMILAR = 1.15
+# Measured shares are small numbers that a user can copy. Rounding may cost this factor.
+MAX_SHARE, _ROUNDING_COST = 24, 1.04
+
+
+def holders(shares: Shares, num_workers: int) -> tuple[int, ...]:
+    """Returns the workers whose share is not zero."""
+    return tuple(worker for worker in range(num_workers) if not shares or shares[worker])
+
+
+def fractions(shares: Shares, num_workers: int) -> list[float]:
+    """Returns each worker's fraction of a batch."""
+    total = sum(shares) or num_workers
+    return [share / total for share in shares or (1,) * num_workers]
+
+
+def in_lowest_terms(shares: Sequence[int]) -> Shares:
+    divisor = math.gcd(*shares)
+    return tuple(share // divisor for share in shares) if len(set(shares)) > 1 else ()
+
+
+def in_whole_units(shares: Sequence[int], count: int) -> tuple[int, ...]:
+    """Divides `count` rows or batches. Each worker's number is within one of its exact share.
+
+    Example:
+
+    >>> in_whole_units([3, 3, 0, 1], 25)
+    (10, 11, 0, 4)
+    """
+    total = sum(shares)
+    ends = [before * count // total for before in itertools.accumulate(shares, initial=0)]
+    return tuple(stop - start for start, stop in itertools.pairwise(ends))
+
+
+def seconds_with(shares: Shares, batch_seconds: Sequence[float]) -> float:
+    """Returns the slowest worker's time for its share, given each one's time for a whole batch."""
+    shares = shares or (1,) * len(batch_seconds)
+    return max(n * seconds for n, seconds in zip(shares, batch_seconds, strict=True)) / sum(shares)
+
+
+def by_speed(batch_seconds: Sequence[float], min_fraction: float = 0.0) -> Shares:
+    """Returns the shares with which all workers need about equally long.
+
+    Args:
+        batch_seconds: How long each worker would need for a whole batch; 0 if unknown.
+        min_fraction: The smallest fraction of a batch that a worker may get.
+
+    Example:
+
+    >>> by_speed([1.0, 1.05, 0.98, 2.9]), by_speed([1.0, 1.1])
+    ((3, 3, 3, 1), ())
+    """
+    seconds = smoothed(batch_seconds)
+    speeds = [min(seconds) / each for each in seconds]
+    candidates = [
+        in_lowest_terms([max(smallest, round(largest * speed)) for speed in speeds])
+        for largest in range(1, MAX_SHARE + 1)
+        for smallest in (1, 2, 3)
+    ]
+    allowed = [shares for shares in candidates if _is_at_least(shares, min_fraction)]
+    best = min(seconds_with(shares, seconds) for shares in allowed)
+    return next(s for s in allowed if seconds_with(s, seconds) <= _ROUNDING_COST * best)
+
+
+def _is_at_least(shares: Shares, fraction: float) -> bool:
+    return not shares or min(shares) >= fraction * sum(shares)
+
+
+def smoothed(seconds: Sequence[float]) -> list[float]:
+    """Replaces unknown times, and those that are close to the median, with the median."""
+    usual = statistics.median_low([each for each in seconds if each] or [1.0])
+    return [s if s and not 1 / _SIMILAR < s / usual < _SIMILAR else usual for s in seconds]

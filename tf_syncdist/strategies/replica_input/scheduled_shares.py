@@ -1,0 +1,72 @@
+"""Implements `worker_shares="auto"` for a `fit` whose workers slice each global batch."""
+
+from tf_syncdist.balancing.proportions import Shares, holders, in_lowest_terms
+from tf_syncdist.data.order.input_order import InputParts
+from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.strategies.replica_input.share_follower import ShareFollower
+from tf_syncdist.strategies.replica_input.share_messages import describe_change
+from tf_syncdist.worker.membership import say
+from tf_syncdist.worker.worker import Worker
+
+
+class ScheduledShares:
+    """Reports this worker's load to the coordinator, and logs and records the changes.
+
+    Args:
+        worker: This worker.
+        call: The `fit`.
+        min_fraction: The smallest fraction of a batch that a worker with a share may get.
+        batches: The number of batches in a pass; negative if it is endless or unknown.
+    """
+
+    def __init__(self, worker: Worker, call: KerasCall, min_fraction: float, batches: int) -> None:
+        self._worker, self._call = worker, call
+        self._load = pb.ShareLoad(min_fraction=min_fraction)
+        self._epoch_steps = call.arguments.get("steps_per_epoch") or max(batches, 0)
+        # The current epoch, and the job's step at its start.
+        self._epoch = self._first_step = 0
+        self.follower = ShareFollower(
+            worker.session, worker.controller, self._stored_shares(), self._before_step
+        )
+        call.cleanup.callback(setattr, worker.controller.reports, "load", None)
+
+    def _stored_shares(self) -> Shares:
+        order = self._call.order
+        if order is None or not self._call.input_start.is_resumed:
+            return ()
+        shares = order.stored_parts.shares
+        if len(shares) != self._worker.role.num_workers:
+            return ()
+        # A job starts with all of its workers, including those that were absent at the backup.
+        return in_lowest_terms([share or min(filter(None, shares)) for share in shares])
+
+    def begin_epoch(self, epoch: int) -> None:
+        start = self._call.input_start
+        done = start.steps if epoch - self._call.first_epoch == start.epochs else 0
+        self._epoch, self._first_step = epoch, self._worker.controller.run - done
+
+    def end_batch(self, batch: int) -> None:
+        """Does nothing, because one call of the train function may take several steps."""
+
+    def end_epoch(self) -> None:
+        """Does nothing, because the shares do not depend on epochs."""
+
+    def _before_step(self, before: Shares, shares: Shares) -> None:
+        worker, call = self._worker, self._call
+        controller, count = worker.controller, worker.role.num_workers
+        done, epochs = controller.run - self._first_step, call.arguments.get("epochs", 1)
+        if self._epoch_steps:
+            self._load.remaining_steps = max((epochs - self._epoch) * self._epoch_steps - done, 1)
+        controller.reports.load = self._load
+        if call.order is not None:
+            call.order.parts = InputParts(shares)
+        if shares == before:
+            return
+        assert worker.member is not None
+        worker.member.record_shares(before, shares, controller.run)
+        # The chief may be the worker that has left, or one that has just returned.
+        stayed = {*holders(before, count)} & {*holders(shares, count)}
+        speaker = min(stayed or holders(shares, count))
+        if worker.role.task_index == speaker and not controller.is_ahead:
+            say(describe_change(before, shares, count, (self._epoch, done), call.global_batch_size))
