@@ -19,6 +19,8 @@ class Trait(enum.Enum):
     AUTO_SHARES = '`worker_shares="auto"`'
     LISTED_SHARES = "a list of `worker_shares`"
     CUTOFF = "`backup_workers` or `cutoff`"
+    UNTIMED_CUTOFF = "`backup_workers` or a `cutoff` without a learned time limit"
+    CUTOFF_WITH_SHARES = "the `cutoff` of a job with automatic shares"
     BACKUP_WORKERS = "more workers than a batch has pieces"
     PARTIAL = "`partial=True`"
     ELASTIC = "`elastic=True`"
@@ -39,7 +41,7 @@ class Trait(enum.Enum):
     # The script and its model.
     OWN_LOOP = "a custom loop, legacy Keras or a dataset that the script has distributed"
     OWN_DATA = "input that differs between workers"
-    FIXED_INPUT = "an input that continues across epochs and cannot be read again"
+    FIXED_INPUT = "a divided source that continues across epochs and cannot be read again"
     SINGLE_BATCHES = "`train_on_batch`"
     STATEFUL = "`stateful=True`"
     FLOAT8 = "float8 layers"
@@ -110,7 +112,10 @@ _WITH_LEARNERS = _unsupported(
 TABLE: Mapping[Trait | Ability, Mapping[Trait, Rule]] = {
     Trait.AUTO_SHARES: {
         Trait.ELASTIC: _refused(_REASSIGNS),
-        Trait.CUTOFF: _refused(_CANNOT_WAIT),
+        Trait.UNTIMED_CUTOFF: _refused(
+            "it would drop the slow worker that the shares are meant to keep",
+            "Use `cutoff=LearnedCutoff()` with its default `min_gain`",
+        ),
         Trait.PARTIAL: _refused(_SKIPS),
         Trait.DETERMINISTIC: _refused(
             "the shares affect the rounding", "Pass the list that such a job logs instead"
@@ -121,6 +126,12 @@ TABLE: Mapping[Trait | Ability, Mapping[Trait, Rule]] = {
         Trait.OWN_DATA: _not_advised(_OWN_SIZES),
         Trait.SINGLE_BATCHES: _not_advised("only `fit` changes the shares"),
         Trait.FIXED_INPUT: _not_advised("a change of the shares reads the input again"),
+    },
+    Trait.CUTOFF_WITH_SHARES: {
+        Trait.WHOLE_BATCHES: _refused(
+            "workers with their own batches must wait for each other to agree on their sizes",
+            "Remove `whole_batches`, or remove `cutoff` if training would then wait for input",
+        ),
     },
     Trait.LISTED_SHARES: {
         Trait.ELASTIC: _refused(_REASSIGNS),

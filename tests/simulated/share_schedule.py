@@ -9,6 +9,7 @@ import sys
 from unittest import mock
 
 from tf_syncdist.balancing.proportions import fractions, holders, in_whole_units
+from tf_syncdist.cutoff import LearnedCutoff
 from tf_syncdist.option_table import Trait
 from tf_syncdist.propagation.schedule_choice import ScheduleChooser
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -93,7 +94,9 @@ def with_faults(seed):
     settings = Settings(tuple(KINDS), 4, 2.0, workers, compute_seconds=0.3, layered=is_layered)
     if seed % 5 == 2:
         settings = settings._replace(period=3)
-    return ScheduleJob(seed, settings, slow=seed % workers if seed % 7 < 3 else None)
+    if seed % 3 == 0:
+        settings = settings._replace(policy=LearnedCutoff())
+    return ScheduleJob(seed, settings, slow=seed // 3 % workers if seed % 7 < 3 else None)
 
 
 def run(seed):

@@ -162,7 +162,8 @@ def all_settings() -> list[Settings]:
     candidates = (
         other | {*first} for first in ([], *([name] for name in EXCLUSIVE)) for other in others
     )
-    return [settings for settings in candidates if validated(settings)]
+    both = (other | {"auto", "cutoff"} for other in others)
+    return [settings for settings in itertools.chain(candidates, both) if validated(settings)]
 
 
 def measured(pauses: bool) -> MeasuredUpdates:
@@ -206,7 +207,7 @@ def waits(job: ReplicaOptions) -> bool:
 
 
 def is_balanced(job: ReplicaOptions) -> bool:
-    return waits(job) and bool(job.worker_shares or job.elastic)
+    return bool(job.worker_shares or job.elastic)
 
 
 def divides_source(job: ReplicaOptions) -> bool:

@@ -9,7 +9,7 @@ import pytest
 from tf_syncdist import option_table
 from tf_syncdist.cluster.roles import SINGLE_WORKER, ClusterRole
 from tf_syncdist.control.admission import option_mismatch
-from tf_syncdist.cutoff import BackupWorkers, Deadline, FullSync
+from tf_syncdist.cutoff import BackupWorkers, Deadline, FullSync, LearnedCutoff
 from tf_syncdist.option_table import Trait
 from tf_syncdist.propagation import PriorityPropagation
 from tf_syncdist.strategies.replica_input.share_option import ShareOption
@@ -74,6 +74,15 @@ def test_exactly_these_pairs_are_refused_with_a_rule_both_values_and_a_fix(is_cl
             match = re.fullmatch(form, str(error))
             assert match and all(SETTINGS[name][1] in match[1] for name in pair), error
     assert refused == pairs(REFUSED_EVERYWHERE) | pairs(REFUSED_IN_A_CLUSTER if is_cluster else {})
+
+
+def test_automatic_shares_accept_only_a_learned_time_limit_without_a_divided_source():
+    given = DEFAULTS | SETTINGS["auto"][0] | {"cutoff": LearnedCutoff()}
+    ReplicaOptions(**given).in_cluster(role_of(False, False))
+    with pytest.raises(ValueError, match="Received: cutoff=.*Remove `whole_batches`"):
+        ReplicaOptions(**given | {"whole_batches": True})
+    with pytest.raises(ValueError, match="default `min_gain`"):
+        ReplicaOptions(**given | {"cutoff": LearnedCutoff(min_gain=None)})
 
 
 def test_the_aggregator_gets_the_options_whatever_the_strategy_is_called():

@@ -160,7 +160,15 @@ class AllReduce(JobPart):
             is_first = not local_sums.has_offered(worker, key)
             now, elapsed = self._clock(), message.elapsed_seconds
             receipt = rounds.contribute(
-                worker, key, spec, now, elapsed, message.withheld, is_first, message.others
+                worker,
+                key,
+                spec,
+                now,
+                elapsed,
+                message.withheld,
+                is_first,
+                message.others,
+                shares=message.worker_shares,
             )
             slot = None
             if receipt.verdict is Verdict.ADD:

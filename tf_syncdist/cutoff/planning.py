@@ -23,6 +23,8 @@ class RoundTimes(NamedTuple):
         gap_seconds: Time between the previous round and this one, as for the update.
         late_seconds: float64, shape `(num_workers,)`, or `None`. For a late worker, its step time
             as estimated from its latest steps; NaN if that is unknown.
+        shares: The relative sizes of the workers' parts of the batch; empty if they are equal. A
+            worker with a share of zero is not present.
     """
 
     run: int
@@ -31,6 +33,7 @@ class RoundTimes(NamedTuple):
     present: np.ndarray
     gap_seconds: float = 0.0
     late_seconds: np.ndarray | None = None
+    shares: tuple[int, ...] = ()
 
     def with_late_workers(self) -> "RoundTimes":
         """Returns the round with the times that late workers would need after a punctual start."""
@@ -70,6 +73,8 @@ class Planner(Protocol):
 
 class SliceView(NamedTuple):
     """The input to a policy's decision about one gradient slice of a round.
+
+    If the workers' parts of the batch differ, each worker counts as often as its share says.
 
     Attributes:
         now: Time of the decision, in seconds on the aggregator's monotonic clock.

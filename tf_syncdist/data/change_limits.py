@@ -1,9 +1,8 @@
-"""Determines at which points of a `fit` its input can be divided by other shares."""
+"""Determines at which points of a `fit` a divided source can be dealt by other shares."""
 
 import tensorflow as tf
 
 from tf_syncdist.data.call_input import CallInput
-from tf_syncdist.data.division import rules
 from tf_syncdist.data.input_plan import (
     UNKNOWN_LENGTH,
     ChangeLimit,
@@ -18,10 +17,8 @@ from tf_syncdist.data.sources.source_plan import SourcePlan
 from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.tf_internals.grain_datasets import is_grain
 
-# A new iterator reads a pass from its start. This limits the rereading for a gain in speed.
-_MAX_REREAD_EPOCHS = 3
-
 _UNREPEATABLE = "`steps_per_epoch` continues an input that cannot be read a second time"
+_ENDLESS = "`steps_per_epoch` continues a pass over the input from epoch to epoch"
 _WITHIN_PASS = "the current pass over the input is not complete"
 
 
@@ -38,41 +35,29 @@ class ChangeLimits:
         self._call, self._plan, self._source = call, plan, source
         self._has_own_source = plan.division is Division.OWN_SOURCE
 
-    def at(self, start: InputStart, is_first: bool) -> ChangeLimit:
-        """Returns the limit at the start of an epoch, or where this run starts if `is_first`."""
+    def at(self, start: InputStart) -> ChangeLimit:
+        """Returns the limit at the start of an epoch, or where a resumed job starts."""
         fit, length = self._call.fit_input(), self._plan.batches
         _, batches = position_after(start.epochs, fit, length)
-        is_free = is_first or bool(self._call.examples)
-        if not (batches or start.steps) or (is_free and not self._has_own_source):
+        if not (self._has_own_source and (batches or start.steps)):
             return ChangeLimit()
-        has_length = length >= 0 or fit.python_batches is not None
-        if start.steps or (has_length and (self._has_own_source or not self._can_restart())):
+        if start.steps or length >= 0 or fit.python_batches is not None:
             return ChangeLimit(_WITHIN_PASS, follows_members=False, is_temporary=True)
         if not self._can_restart():
             return ChangeLimit(_UNREPEATABLE, follows_members=False)
-        why = ""
-        if not (isinstance(self._call.data, tf.data.Dataset) and self._can_reread()):
-            why = _UNREPEATABLE
-        elif batches > _MAX_REREAD_EPOCHS * (fit.steps_per_epoch or 0):
-            why = f"{batches} batches of the input would have to be read a second time"
-        return ChangeLimit(why, mixes_pass=self._has_own_source)
+        # The new parts would be dealt from a pass that the workers have partly read.
+        return ChangeLimit(_ENDLESS, mixes_pass=True)
 
     def _can_restart(self) -> bool:
         """Returns whether a new iterator can reach the position, as a restarted worker's does."""
         data, iterator = self._call.data, self._call.epoch_iterator
         if self._plan.batches == UNKNOWN_LENGTH:
             # The number of epochs gives the position only until the input has ended once.
-            if iterator is None or not self._has_own_source:
+            if iterator is None:
                 return False
             if epoch_iterators.dataset_of(iterator).passes.number:
                 return False
         return can_be_restarted(data) if isinstance(data, tf.data.Dataset) else is_grain(data)
-
-    def _can_reread(self) -> bool:
-        data = self._call.data
-        if isinstance(data, tf.data.Dataset):
-            return rules.can_be_reread(data)
-        return bool(self._call.examples)
 
     def allows_head(self, num_workers: int) -> bool:
         """Returns whether the first pass over a divided source can be split; see `trial_split`."""

@@ -2,7 +2,8 @@
 
 A message names a `Problem` and the job's traits, and quotes the `Change` that `advise` returns.
 Advice cannot run in a circle, because options are replaced in one direction only: from a cutoff,
-`partial` or a list of shares to `elastic`, and from any of those to `worker_shares="auto"`.
+`partial` or a list of shares to `elastic`, and from any of those to `worker_shares="auto"`. That
+option keeps `LearnedCutoff()` beside it, unless the input needs `whole_batches`.
 """
 
 import enum
@@ -53,7 +54,7 @@ _REMEDIES = {
         replaceable=(*_DROPS_WORK, Trait.LISTED_SHARES),
     ),
     Problem.RANDOM_DELAYS: _Row(((Trait.CUTOFF,),)),
-    Problem.HEAVY_INPUT: _Row(((Trait.WHOLE_BATCHES,),)),
+    Problem.HEAVY_INPUT: _Row(((Trait.WHOLE_BATCHES,),), replaceable=(Trait.CUTOFF_WITH_SHARES,)),
     Problem.SLOW_NETWORK: _Row(((Trait.LOW_RANK,),)),
     Problem.COPIED_GRADIENTS: _Row(((Trait.SEVERAL_DEVICES,),)),
     Problem.SKEWED_STATISTICS: _Row(((Trait.SYNCHRONIZED_NORM,),)),
@@ -74,8 +75,14 @@ def advise(problem: Problem, job: Traits) -> Change | None:
         row = _HEAVY_ELASTIC_INPUT
     for remedy in row.remedies:
         in_the_way = job & {trait for option in remedy for trait in conflicts(option)}
+        if Trait.AUTO_SHARES in remedy and _has_cutoff_against_shares(job):
+            in_the_way = in_the_way - {Trait.UNTIMED_CUTOFF} | {Trait.CUTOFF}
         if Trait.OTHER_STRATEGY not in job and in_the_way <= {*row.replaceable}:
             add = tuple(option for option in remedy if option not in job)
             remove = tuple(trait for trait in row.replaceable if trait in in_the_way)
             return Change(add, remove) if add else None
     return None
+
+
+def _has_cutoff_against_shares(job: Traits) -> bool:
+    return Trait.UNTIMED_CUTOFF in job or job >= {Trait.CUTOFF, Trait.WHOLE_BATCHES}

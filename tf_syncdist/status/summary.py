@@ -19,6 +19,7 @@ from tf_syncdist.cutoff.traces import Trace, fill
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_workers
 from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.observability.reports import notable_input_share
+from tf_syncdist.option_table import Trait
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.simulation.straggler_remedies import (
     MIN_GAIN,
@@ -126,8 +127,11 @@ def _of_training(
         cost.append(_cost_of_waiting(len(here) - contributions, alternatives))
     if gain is not None and advise(Problem.RANDOM_DELAYS, view.traits):
         best, factor = gain
-        cost.append(f"With backup_workers={best} the job would be {factor:.1f} times as fast.")
-        cost.append("For such delays, cutoff=LearnedCutoff() needs no tuning.")
+        if Trait.AUTO_SHARES in view.traits:
+            cost.append("With cutoff=LearnedCutoff() the job would not wait for such delays.")
+        else:
+            cost.append(f"With backup_workers={best} the job would be {factor:.1f} times as fast.")
+            cost.append("For such delays, cutoff=LearnedCutoff() needs no tuning.")
     if others and (change := advise(Problem.SLOW_HOST, view.traits)):
         option = str(change).replace("`", "")
         cost.append(f"In fit, {option} gives a slow machine less work and drops no data.")

@@ -3,7 +3,14 @@
 import dataclasses
 
 from tf_syncdist.cluster.roles import ClusterRole
-from tf_syncdist.cutoff import CutoffPolicy, FullSync, is_fixed, serialize, waits_for_all
+from tf_syncdist.cutoff import (
+    CutoffPolicy,
+    FullSync,
+    LearnedCutoff,
+    is_fixed,
+    serialize,
+    waits_for_all,
+)
 from tf_syncdist.option_table import Ability, Trait, Traits, check, limit
 from tf_syncdist.propagation import FifoPropagation, PriorityPropagation, Propagation
 from tf_syncdist.propagation import serialize as serialize_propagation
@@ -60,10 +67,14 @@ class ReplicaOptions:
     def _received(self, role: ClusterRole | None = None, num_devices: int = 1) -> dict[Trait, str]:
         """Returns the traits of the options and the cluster, each with its cause for an error."""
         shares, num_ps = self.worker_shares, len(role.aggregators) if role else 0
+        has_cutoff, cutoff = not waits_for_all(self.cutoff), f"cutoff={self.cutoff}"
+        has_limit = isinstance(self.cutoff, LearnedCutoff) and self.cutoff.min_gain is not None
         candidates = (
             (Trait.AUTO_SHARES, shares.is_auto, 'worker_shares="auto"'),
             (Trait.LISTED_SHARES, shares.shares, f"worker_shares={shares.given}"),
-            (Trait.CUTOFF, not waits_for_all(self.cutoff), f"cutoff={self.cutoff}"),
+            (Trait.CUTOFF, has_cutoff, cutoff),
+            (Trait.UNTIMED_CUTOFF, has_cutoff and not has_limit, cutoff),
+            (Trait.CUTOFF_WITH_SHARES, has_limit and shares.is_auto, cutoff),
             (Trait.PARTIAL, self.partial, "partial=True"),
             (Trait.ELASTIC, self.elastic, "elastic=True"),
             (Trait.PIECES, self.pieces, f"pieces={self.pieces}"),

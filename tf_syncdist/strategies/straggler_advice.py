@@ -79,7 +79,7 @@ def _about_random_delays(updates: MeasuredUpdates, job: Traits) -> str:
     if not advise(Problem.RANDOM_DELAYS, job):
         return ""
     if not (gain := straggler_remedies.learned_cutoff_gain(updates)):
-        return _about_backups(updates)
+        return "" if Trait.AUTO_SHARES in job else _about_backups(updates)
     return (
         f"cutoff=tf_syncdist.cutoff.LearnedCutoff() would make steps about {gain:.1f} times as "
         "fast, by dropping the gradients of delayed workers; see docs/cutoffs.md"

@@ -389,7 +389,7 @@ class SyncReplicasStrategy(KerasStrategy):
                 f"runs of this job will differ despite `deterministic=True`, because {rule.why}. "
                 f"{rule.fix}"
             )
-        drops_examples = chosen.partial or not layout.waits_for_all
+        drops_examples = chosen.partial or not layout.is_aligned
         self._division = InputDivision(worker, layout, shares, drops_examples, self._begin_input)
         worker.turn_policy = TurnPolicy(shares.shares, may_measure=not chosen.deterministic)
         self._advice = StragglerAdvice(worker, chosen)

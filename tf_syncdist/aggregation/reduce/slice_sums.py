@@ -71,7 +71,8 @@ class SliceSum:
     def _scale(self, total: np.ndarray, replicas_to_aggregate: int) -> None:
         """Makes up for the parts of the batch that the sum lacks."""
         contributors, shares = self.closed.contributors, self.worker_shares
-        if shares:
+        # A weight counts the worker's examples or tokens already.
+        if shares and not self.weights:
             sums.scale(total, sum(shares[worker] for worker in contributors), sum(shares))
         else:
             weight = sum(self.weights.get(worker, 1.0) for worker in contributors)

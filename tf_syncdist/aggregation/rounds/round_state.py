@@ -64,6 +64,7 @@ class Run:
         arrivals: When each worker was first heard of in it.
         began_at: When the first one was.
         abstained: Who has said that nothing more comes from it, until the run is over.
+        shares: The workers' shares of its batch, if they differ.
     """
 
     timer: RoundTimer | None
@@ -71,6 +72,7 @@ class Run:
     arrivals: dict[int, float] = dataclasses.field(default_factory=dict)
     began_at: float = 0.0
     abstained: set[int] = dataclasses.field(default_factory=set)
+    shares: tuple[int, ...] = ()
 
 
 class GuardedCutoff:

@@ -15,6 +15,7 @@ from tf_syncdist.aggregation.workers.rejections import invalid, raise_if
 from tf_syncdist.control.admission import check_hello
 from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.control.shard_config import ShardConfig
+from tf_syncdist.cutoff.policies.pause_limit import PauseLimit
 from tf_syncdist.mixing import center_policies
 from tf_syncdist.observability.lines import unfailing
 from tf_syncdist.option_table import Trait, check, traits_named
@@ -63,8 +64,11 @@ class Shard:
         self.streams = Streams()
         self.members: dict[int, Member] = {}
         self.handlers: dict[str, Callable[..., tuple[Closed, ...] | None]] = {}
+        self.traits = traits_named(hello.traits)
         try:
             self.policy = cutoff.deserialize(hello.cutoff)
+            if Trait.AUTO_SHARES in self.traits and isinstance(self.policy, cutoff.LearnedCutoff):
+                self.policy = PauseLimit(**self.policy.get_config())
             self.waits_for_all = cutoff.waits_for_all(self.policy)
             self.center_policy = center_policies.deserialize(hello.center) if hello.center else None
             if hello.deterministic and not self.waits_for_all:
@@ -93,7 +97,6 @@ class Shard:
             )
         except ValueError as e:
             raise invalid(str(e)) from e
-        self.traits = traits_named(hello.traits)
         self.tallies = Tallies(self.rounds, self.waits_for_all)
         if config.is_coordinator:
             self.quorum.annotate = self.tallies.add_to

@@ -39,7 +39,13 @@ class TimeLimit(NamedTuple):
     throughput: float
 
 
-def best_limit(arrivals: np.ndarray, least: int, gap_seconds: float, min_gain: float) -> TimeLimit:
+def best_limit(
+    arrivals: np.ndarray,
+    least: int,
+    gap_seconds: float,
+    min_gain: float,
+    awaits_slowest: bool = False,
+) -> TimeLimit:
     """Tries candidate limits on sampled rounds, and returns the best one.
 
     Args:
@@ -47,11 +53,13 @@ def best_limit(arrivals: np.ndarray, least: int, gap_seconds: float, min_gain: f
         least: The minimum number of contributions.
         gap_seconds: The time between two rounds.
         min_gain: See `LearnedCutoff`.
+        awaits_slowest: Whether the limit must exceed the usual time of the last arrival.
     """
     arrivals = np.maximum(arrivals, _MIN_SECONDS)
     count = arrivals.shape[1]
     step, whole_round = np.median(arrivals[:, [count // 2, -1]], axis=0).tolist()
-    limits = (1 + min_gain) * np.geomspace(step, _MAX_FACTOR * whole_round, _NUM_CANDIDATES)
+    shortest = whole_round if awaits_slowest else step
+    limits = (1 + min_gain) * np.geomspace(shortest, _MAX_FACTOR * whole_round, _NUM_CANDIDATES)
     contributions, seconds = _limited_rounds(arrivals, limits, least, min_gain)
 
     # With an unseen delay, a round lasts as long as the limit. That makes a longer one costly.

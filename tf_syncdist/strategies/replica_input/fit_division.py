@@ -57,8 +57,8 @@ class FitDivision:
         start = call.input_start if is_first else InputStart(completed, is_late=self._is_behind)
         parts, stored = InputParts(self.worker.session.worker_shares), self._stored_parts()
         if self.auto is not None:
-            parts = self._choose(self.auto, start, is_first, stored or parts)
-        elif stored not in (None, parts) and self.limits.at(start, is_first) != ChangeLimit():
+            parts = self._choose(self.auto, start, stored or parts)
+        elif stored not in (None, parts) and self.limits.at(start) != ChangeLimit():
             self.worker.say_once(input_warnings.OTHER_PARTS)
         if not is_first:
             # A job that only moves its rows must keep its order, however long the seeking takes.
@@ -67,10 +67,8 @@ class FitDivision:
             start = dataclasses.replace(start, steps=start.steps - parts.head_steps)
         self._use(parts, self.missing.shift(epoch), start, is_in_epoch=False)
 
-    def _choose(
-        self, auto: AutoShares, start: InputStart, is_first: bool, last: InputParts
-    ) -> InputParts:
-        limit, count = self.limits.at(start, is_first), self.worker.role.num_workers
+    def _choose(self, auto: AutoShares, start: InputStart, last: InputParts) -> InputParts:
+        limit, count = self.limits.at(start), self.worker.role.num_workers
         shares = auto.begin_epoch(self._epoch, last.shares, limit, start.steps)
         if start.steps:
             return last._replace(shares=shares)
@@ -130,7 +128,7 @@ class FitDivision:
         if self.auto is not None:
             self.auto.end_epoch()
         following = InputStart(self._epoch + 1 - self.call.first_epoch)
-        self.missing.end_epoch(self._epoch, lambda: self.limits.at(following, is_first=False))
+        self.missing.end_epoch(self._epoch, lambda: self.limits.at(following))
         if self.has_fixed_parts and self.call.epoch_iterator is not None:
             assert self._dataset.seeker is not None
             if (ratio := self._dataset.seeker.imbalance()) > _MAX_IMBALANCE:
