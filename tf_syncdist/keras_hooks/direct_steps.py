@@ -120,9 +120,10 @@ def _with_direct_calls(
                 size = call.global_batch_size
                 iterator = (with_trace(keys.for_batch(batch, size)) for batch in iterator)
             return train_function(iterator)
-        logs = train_on(next(iterator), iterator)
+        take_step = functools.partial(train_on, iterator=iterator)
+        logs = hooks.take_step(take_step, next(iterator))
         for batch in itertools.islice(iterator, steps_per_execution - 1):
-            logs = train_on(batch, iterator)
+            logs = hooks.take_step(take_step, batch)
         return logs
 
     def train_on(batch: Any, iterator: FitIterator) -> Any:

@@ -1,7 +1,7 @@
 """Dispatches the calls of `keras.Model` methods; `fit_driver.py` has the course of a `fit`."""
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
@@ -119,6 +119,10 @@ class FitHooks:
 
     def begin_epoch(self, epoch: int) -> None:
         """Called after the user's `on_epoch_begin` callbacks, in a synchronous job."""
+
+    def take_step(self, step: Callable[[Any], Any], batch: Any) -> Any:
+        """Calls the traced step of `fit` with a batch, and returns its logs."""
+        return step(batch)
 
     def end_batch(self, batch: int) -> None:
         """Called after the user's `on_train_batch_end` callbacks, in a synchronous job."""

@@ -1,7 +1,7 @@
 """Adapts Keras' `fit` to workers that share each global batch."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import tensorflow as tf
@@ -20,6 +20,7 @@ from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.input_advice import InputAdvice
+from tf_syncdist.strategies.replica_input.memory_guard import MemoryGuard
 from tf_syncdist.strategies.replica_input.scheduled_shares import ScheduledShares
 from tf_syncdist.strategies.replica_input.share_option import ShareOption, check_equal_parts
 from tf_syncdist.tf_internals import adapter
@@ -35,6 +36,7 @@ class ReplicaFitHooks(FitHooks):
         input_advice: Watches whether the current `fit` waits for input.
         why_input_moves_rows: Why the current input gives a worker other rows of each batch.
         division: Changes the workers' parts of the batch during the current `fit`.
+        memory: Guards the steps of that `fit`, if it has automatic shares.
     """
 
     # The strategies that average models need more than legacy Keras reveals.
@@ -59,6 +61,7 @@ class ReplicaFitHooks(FitHooks):
         self.input_advice: InputAdvice | None = None
         self.why_input_moves_rows = ""
         self.division: FitDivision | ScheduledShares | None = None
+        self.memory: MemoryGuard | None = None
         self._layer_means: LayerMeans | None = None
         # The step count at which a single worker last averaged its devices' statistics.
         self._averaged_at = 0
@@ -173,6 +176,9 @@ class ReplicaFitHooks(FitHooks):
         if self._layer_means is not None:
             self._layer_means.begin_epoch(self.worker.fit, epoch)
 
+    def take_step(self, step: Callable[[Any], Any], batch: Any) -> Any:
+        return step(batch) if self.memory is None else self.memory.take_step(step, batch)
+
     def end_batch(self, batch: int) -> None:
         if self.division is not None:
             self.division.end_batch(batch)
@@ -184,5 +190,7 @@ class ReplicaFitHooks(FitHooks):
     def end_epoch(self) -> None:
         if self.division is not None:
             self.division.end_epoch()
+        if self.memory is not None:
+            self.memory.end_epoch()
         if self._layer_means is not None:
             self._layer_means.end_window()

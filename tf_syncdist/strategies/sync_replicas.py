@@ -39,6 +39,7 @@ from tf_syncdist.strategies.final_report import FinalReport
 from tf_syncdist.strategies.replica_fit_hooks import ReplicaFitHooks
 from tf_syncdist.strategies.replica_input.division import InputDivision
 from tf_syncdist.strategies.replica_input.input_advice import InputAdvice
+from tf_syncdist.strategies.replica_input.memory_guard import MemoryGuard
 from tf_syncdist.strategies.replica_input.share_option import ShareOption, check_equal_parts
 from tf_syncdist.strategies.replica_options import ReplicaOptions
 from tf_syncdist.strategies.runners.elastic_runner import ElasticRunner
@@ -480,8 +481,10 @@ class SyncReplicasStrategy(KerasStrategy):
             call.static_batch_size = rows.static_size(dataset.element_spec)
             synchronizes = self._tracer.batch_statistics.synchronizes_all
             min_rows = 1 if synchronizes or not _normalizes_batches(call) else MIN_NORMALIZED_ROWS
+            memory = MemoryGuard(self._worker) if self._hooks.changes_shares else None
             of_fit = {
-                "division": self._division.for_fit(dataset, order, call, found, min_rows),
+                "division": self._division.for_fit(dataset, order, call, found, min_rows, memory),
+                "memory": memory,
                 "input_advice": InputAdvice(self._worker, call, found),
             }
             call.cleanup.enter_context(adapter.changed(self._hooks, of_fit))

@@ -104,6 +104,8 @@ class Membership:
         status_port: int = 0,
     ) -> None:
         self.role = role
+        # False if this worker lacks the memory for what it has taken over from absent workers.
+        self.covers_absences = True
         # For each worker whose share the others have taken over: that fraction, and the step.
         self._reassigned: dict[int, tuple[float, int]] = {}
         self._pid = os.getpid()
@@ -304,13 +306,14 @@ class Membership:
             self.session.goodbye(reason, run, has_succeeded, end.exited_fit)
             self._final_members = self._addresses(self.session.final_members())
             left_at = self.session.left_at.copy()
+            reassigned = self._reassigned if self.covers_absences else {}
             departures.record(
                 step=run,
                 final_members=self._final_members,
                 is_chief=end.is_chief,
                 has_finished=reason == pb.FINISHED,
                 shares=self._shares(),
-                reassigned_at={self.role.workers[w]: at for w, (_, at) in self._reassigned.items()},
+                reassigned_at={self.role.workers[w]: at for w, (_, at) in reassigned.items()},
                 left_at={a: left_at[w] for w, a in enumerate(self.role.workers) if w in left_at},
             )
 

@@ -15,6 +15,10 @@ from beside_plain import STRATEGY
 from keras import layers
 
 import tf_syncdist
+from tf_syncdist.step.runtime.compilations import Compilations
+
+# On a busy machine, a retrace could take so long that no change would pay in these short calls.
+Compilations.new_size_seconds = 0.0
 
 X = np.random.default_rng(0).normal(size=(251, 3)).astype("float32")
 Y = X[:, :1] - X[:, 1:2] ** 2

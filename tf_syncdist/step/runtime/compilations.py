@@ -49,12 +49,18 @@ class Compilations:
         self._usual: collections.deque[float] = collections.deque(maxlen=_KEPT_STEPS)
         self._with_xla: collections.deque[float] = collections.deque(maxlen=_KEPT_STEPS)
         self._recompilations, self._lost_seconds = 0, 0.0
+        self._retrace_seconds = 0.0
         self._has_advised = False
 
     @property
     def compile_seconds(self) -> float:
         """How much longer a step takes if XLA must compile it; 0 if XLA has compiled none."""
         return self._excess(statistics.median(self._with_xla or [0.0]))
+
+    @property
+    def new_size_seconds(self) -> float:
+        """What another batch size costs: a compilation by XLA, or what the last one has cost."""
+        return max(self.compile_seconds, self._retrace_seconds)
 
     def expect(self, function: StepFunction, signatures: Sequence[Hashable]) -> None:
         """Describes the next step. Each device compiles for itself, and has its own signature."""
@@ -80,7 +86,8 @@ class Compilations:
         if self.is_compiling:
             if function.variables in self._traced_variables:
                 self._recompilations += 1
-                self._lost_seconds += self.trace_seconds + self._excess(seconds)
+                self._retrace_seconds = self.trace_seconds + self._excess(seconds)
+                self._lost_seconds += self._retrace_seconds
             if function.uses_xla:
                 self._with_xla.append(seconds)
             self._traced_variables.add(function.variables)

@@ -28,6 +28,7 @@ from tf_syncdist.step.runtime.state_sync import StateSync
 from tf_syncdist.step.runtime.step_exchanges import StepExchanges, StepTimeline, as_arrays, zeros
 from tf_syncdist.step.runtime.step_machine import Action, Mode, Phase, Round, Signal, Step
 from tf_syncdist.step.runtime.step_reports import StepReports
+from tf_syncdist.step.runtime.step_retry import StepRetry
 from tf_syncdist.transport.session.session import Session
 
 _COMPUTING = (Mode.COMPUTE, Mode.CONTINUE)
@@ -59,6 +60,7 @@ class RunController:
         offers_early: Whether buckets may be offered before all gradients have been computed.
         has_schedules: Whether the job chooses between large buckets and the layered schedule.
         compilations: Knows whether a step must be compiled, and how long that takes.
+        retry: Keeps what `prepare_retry` needs.
         why_not_deferred: Why the last update could not be deferred, if there was a reason.
         after_round: Called with the outcome of each step that had an all-reduce.
     """
@@ -84,7 +86,7 @@ class RunController:
         self.notices = CommonNotices(session, on_notice)
         self.say_once = self.notices.say_once
         self.reports, self.speed = StepReports(), SpeedMeter()
-        self.compilations = Compilations()
+        self.compilations, self.retry = Compilations(), StepRetry()
         self._compilation_notices = CompilationNotices(session, self.compilations, clock)
         self.input = InputPasses(session, self.reports)
         self._session, self._store, self._cut = session, store, cut
@@ -137,8 +139,13 @@ class RunController:
             if site not in self._executed:
                 self._executed.add(site)
                 self.reports.is_first = True
-            self._exchanges.reset()
-            step = self._handle(machine.Begin(site))
+            if self.retry.is_due:
+                self.retry.is_due = False
+                step = self._handle(machine.Retry(site))
+            else:
+                self.retry.begin_step()
+                self._exchanges.reset()
+                step = self._handle(machine.Begin(site))
             is_past_input = self.input.is_past(step.number)
             if not is_past_input:
                 self.input.leave_ended(step.number)
@@ -190,6 +197,8 @@ class RunController:
     def offer(self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
         """Sends one bucket of the next all-reduce, as soon as it has been computed."""
         with remember_first_error(self):
+            if self.retry.repeats_result:
+                return
             buckets = plan.buckets[number : number + 1]
             self._exchanges.send(self.step, self._used(plan), plan, buckets, arrays)
 
@@ -198,8 +207,11 @@ class RunController:
     ) -> list[np.ndarray]:
         """Sends the buckets from `number` on, and returns all sums; see `StepExchanges.receive`."""
         with remember_first_error(self):
+            if self.retry.repeats_result:
+                return self.retry.take_result()
             step = self.step
             sums = self._exchanges.receive(step, self._send_rest(plan, number, arrays), in_place)
+            self.retry.record(self.step, plan, sums)
             self._timeline.applies(self.run)
             return sums
 
@@ -317,13 +329,23 @@ class RunController:
         self.input.is_ending = True
         self.settle()
 
+    def prepare_retry(self, number: int) -> bool:
+        """Returns whether the caller may call a graph again for a step whose graph has failed.
+
+        The buckets that the failed attempt has sent remain this worker's contribution.
+        """
+        if self.error is not None or self.run != number:
+            return False
+        self._exchanges.retry()
+        return self.step.phase is Phase.IDLE or self.retry.prepare(self.step)
+
     def drop_deferred_update(self) -> None:
         self._handle(Signal.RESTORED)
 
     def abort(self) -> None:
         """Drops the step in progress and any deferred update, because a `fit` has failed."""
         with self._lock:
-            self.error = None
+            self.error, self.retry.is_due = None, False
             self._handle(Signal.ABORT)
             self.state.freeze(False)
 

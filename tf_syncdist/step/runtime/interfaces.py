@@ -19,6 +19,7 @@ class StepRecord(Protocol):
     synchronized: bool
     used: set[int]
     updates: list[tuple[Any, list[Any]]]
+    exchanges: list[tuple[str, ...]]
     scales_loss: bool
     deferral: Any
     local_steps: Any

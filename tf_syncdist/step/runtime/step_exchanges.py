@@ -101,8 +101,15 @@ class StepExchanges:
         """Prepares for the next all-reduce."""
         self.weight: float | None = None
         self._collected: dict[int, np.ndarray | Rows] = {}
+        # The buckets that have been sent, and those of them that a failed attempt has sent.
+        self._sent: list[Bucket] = []
+        self._sent_earlier: list[Bucket] = []
         # The buffers into which the session already receives the result, and their plan.
         self._awaited: tuple[ExchangePlan, list[Output]] | None = None
+
+    def retry(self) -> None:
+        """Continues the all-reduce in progress with the values of another attempt at the step."""
+        self._sent_earlier = list(self._sent)
 
     def send(
         self,
@@ -127,6 +134,8 @@ class StepExchanges:
                 for b in used.buckets
                 if not before.issuperset(b.tensors) and tensors.keys() >= set(b.tensors)
             ]
+        buckets = [bucket for bucket in buckets if bucket not in self._sent_earlier]
+        self._sent += buckets
         if session.exchanges_of(step.number) is not None:
             self._handle(Signal.LATE)
             return

@@ -105,6 +105,12 @@ class Begin(NamedTuple):
     site: StepRecord
 
 
+class Retry(NamedTuple):
+    """The graph has failed before any update, and begins again, possibly as another trace."""
+
+    site: StepRecord
+
+
 class Checked(NamedTuple):
     """The driver has checked the round. It repeats that for as long as the step is `PREPARING`."""
 
@@ -152,7 +158,7 @@ class Signal(enum.Enum):
     RELEASE = enum.auto()  # A `fit` has ended, and its function must not keep the model alive.
 
 
-Event = Begin | Checked | Received | Deferred | Finish | Jump | Signal
+Event = Begin | Retry | Checked | Received | Deferred | Finish | Jump | Signal
 
 
 class Action(enum.Enum):
@@ -182,6 +188,8 @@ def advance(step: Step, event: Event) -> Transition:
     match event:
         case Begin():
             return _begin(step, event.site)
+        case Retry():
+            return step._replace(site=event.site, mode=Mode.COMPUTE), ()
         case Checked():
             return _choose_mode(step, event)
         case Received() if not event.is_deferred:

@@ -6,12 +6,14 @@ no examples until the shares can change.
 """
 
 import dataclasses
+import math
 
 from tf_syncdist.balancing.proportions import Shares, holders
 from tf_syncdist.data.input_plan import ChangeLimit
 from tf_syncdist.errors import ServiceError
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input import share_choice
+from tf_syncdist.strategies.replica_input.memory_guard import MemoryGuard
 from tf_syncdist.strategies.replica_input.share_agreement import agree_on_shares
 from tf_syncdist.strategies.replica_input.share_choice import Occasion, ShareChoice, WorkerStatus
 from tf_syncdist.strategies.replica_input.share_messages import describe_change, named
@@ -44,14 +46,22 @@ class AutoShares:
         worker: This worker.
         call: The `fit`.
         min_fraction: The smallest fraction of a batch that a worker with a share may get.
+        memory: Knows the largest one.
         refill: Is updated after each epoch, if the input has a private cache.
     """
 
     def __init__(
-        self, worker: Worker, call: KerasCall, min_fraction: float, refill: RefillCost | None
+        self,
+        worker: Worker,
+        call: KerasCall,
+        min_fraction: float,
+        memory: MemoryGuard,
+        refill: RefillCost | None,
     ) -> None:
         self._worker, self._call, self._fit = worker, call, worker.fit
-        self._min_fraction, self._refill = min_fraction, refill
+        self._min_fraction, self._memory, self._refill = min_fraction, memory, refill
+        # The length of the last epoch, or else what is known of it in advance.
+        self._epoch_steps = call.arguments.get("steps_per_epoch") or math.inf
         self._choice = ShareChoice()
         self._has_begun = self._has_advised = False
         # The step and the total time waited for input at the start of the epoch.
@@ -68,7 +78,7 @@ class AutoShares:
             self._min_fraction,
             # At the start of a `fit`, the times are those of the previous call.
             ends_epoch=self._has_begun,
-            remaining_steps=(self._call.arguments.get("epochs", 1) - epoch) * refill.epoch_steps,
+            remaining_steps=self._remaining_steps(epoch),
             follows_speeds=not limit.why,
             follows_members=limit.follows_members,
         )
@@ -82,15 +92,23 @@ class AutoShares:
     def after_trial(self, step: int, current: Shares) -> Shares:
         """Returns the shares after the first steps."""
         epoch = self._call.first_epoch
-        self._agree(epoch, current, Occasion(self._min_fraction, is_early=True), 0.0)
+        remaining = self._remaining_steps(epoch) - step
+        occasion = Occasion(self._min_fraction, is_early=True, remaining_steps=remaining)
+        self._agree(epoch, current, occasion, refill_seconds=0.0)
         self._report(epoch, step, ChangeLimit())
         return self._choice.shares
 
     def end_epoch(self) -> None:
         controller, (step, waited) = self._worker.controller, self._epoch_start
+        self._epoch_steps = max(controller.run - step, 1)
         if (refill := self._refill) is not None:
             refill.seconds = max(refill.seconds, controller.input.times.totals[0] - waited)
             refill.epoch_steps = controller.run - step
+
+    def _remaining_steps(self, epoch: int) -> float:
+        # An earlier `fit` may have filled the cache, and knows the length of an epoch.
+        steps = (self._refill and self._refill.epoch_steps) or self._epoch_steps
+        return float((self._call.arguments.get("epochs", 1) - epoch) * steps)
 
     def _agree(
         self, epoch: int, current: Shares, occasion: Occasion, refill_seconds: float
@@ -104,7 +122,13 @@ class AutoShares:
         controller.settle()
         starts_together = not (self._has_begun or self._call.input_start.is_late)
         is_awaited = starts_together or controller.step.is_in_last_sum
-        status = WorkerStatus(controller.speed.batch_seconds, is_awaited, refill_seconds)
+        status = WorkerStatus(
+            controller.speed.batch_seconds,
+            is_awaited,
+            refill_seconds,
+            controller.compilations.new_size_seconds,
+            self._memory.max_fraction,
+        )
         place = (self._fit, epoch)
         self._choice = agree_on_shares(worker.session, controller, place, status, choose) or last
         self._has_begun = True

@@ -20,6 +20,7 @@ from tf_syncdist.data.training_input import (
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares, RefillCost
 from tf_syncdist.strategies.replica_input.fit_division import FitDivision
+from tf_syncdist.strategies.replica_input.memory_guard import MemoryGuard
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
 from tf_syncdist.strategies.replica_input.scheduled_shares import ScheduledShares
 from tf_syncdist.strategies.replica_input.share_option import ShareOption
@@ -117,17 +118,19 @@ class InputDivision:
         call: KerasCall,
         divided: ReplicaInput,
         min_rows: int,
+        memory: MemoryGuard | None,
     ) -> FitDivision | ScheduledShares | None:
         """Returns what changes the division during the `fit`, if the job can do that.
 
         Automatic shares leave each worker `min_rows` examples of a batch, or in a small batch half
-        as many.
+        as many. Only they have a `memory` guard.
         """
         worker, plan = self._worker, divided.plan
         if self._layout.is_elastic:
             return None
-        if divided.scheduled is not None:
-            shares = ScheduledShares(worker, call, self._min_fraction(call, min_rows), plan.batches)
+        min_fraction = functools.partial(self._min_fraction, min_rows)
+        if memory is not None and divided.scheduled is not None:
+            shares = ScheduledShares(worker, call, min_fraction, memory, plan.batches)
             divided.scheduled.source = shares.follower
             return shares
         is_movable = not (plan.has_own_batches or variables.recurrent_states(call.model))
@@ -148,23 +151,26 @@ class InputDivision:
             functools.partial(self._distribute, dataset, order, call),
             ChangeLimits(call, plan, divided.source),
             missing,
-            self._auto_shares(call, divided, min_rows) if self._shares.is_auto else None,
+            memory
+            and self._auto_shares(call, divided, min_fraction(call.global_batch_size), memory),
             has_fixed_parts=divided.source is not None and not varies,
         )
 
-    def _min_fraction(self, call: KerasCall, min_rows: int) -> float:
+    def _min_fraction(self, min_rows: int, batch_size: int | None) -> float:
         count = self._worker.role.num_workers
         # Without a known batch size, assume 32 examples for each worker, as in Keras' default.
-        size = call.global_batch_size or 32 * count
+        size = batch_size or 32 * count
         # Where even equal parts are small, the shares could otherwise never follow the speeds.
         return min(min_rows, max(min_rows // 2, size // (2 * count))) / size
 
-    def _auto_shares(self, call: KerasCall, divided: ReplicaInput, min_rows: int) -> AutoShares:
+    def _auto_shares(
+        self, call: KerasCall, divided: ReplicaInput, min_fraction: float, memory: MemoryGuard
+    ) -> AutoShares:
         caches = divided.own_caches()
         if not any(map(private_caches.is_read_from_memory, caches)):
             self._refill = RefillCost()
         refill = self._refill if caches else None
-        return AutoShares(self._worker, call, self._min_fraction(call, min_rows), refill)
+        return AutoShares(self._worker, call, min_fraction, memory, refill)
 
     def _distribute(
         self,

@@ -1,9 +1,12 @@
 """Implements `worker_shares="auto"` for a `fit` whose workers slice each global batch."""
 
+from collections.abc import Callable
+
 from tf_syncdist.balancing.proportions import Shares, holders, in_lowest_terms
 from tf_syncdist.data.order.input_order import InputParts
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.strategies.replica_input.memory_guard import MemoryGuard
 from tf_syncdist.strategies.replica_input.share_follower import ShareFollower
 from tf_syncdist.strategies.replica_input.share_messages import describe_change
 from tf_syncdist.worker.membership import say
@@ -16,13 +19,21 @@ class ScheduledShares:
     Args:
         worker: This worker.
         call: The `fit`.
-        min_fraction: The smallest fraction of a batch that a worker with a share may get.
+        min_fraction: Returns the smallest fraction of a batch of some size that a share may be.
+        memory: Knows the largest one.
         batches: The number of batches in a pass; negative if it is endless or unknown.
     """
 
-    def __init__(self, worker: Worker, call: KerasCall, min_fraction: float, batches: int) -> None:
-        self._worker, self._call = worker, call
-        self._load = pb.ShareLoad(min_fraction=min_fraction)
+    def __init__(
+        self,
+        worker: Worker,
+        call: KerasCall,
+        min_fraction: Callable[[int | None], float],
+        memory: MemoryGuard,
+        batches: int,
+    ) -> None:
+        self._worker, self._call, self._memory = worker, call, memory
+        self._load, self._min_fraction = pb.ShareLoad(), min_fraction
         self._epoch_steps = call.arguments.get("steps_per_epoch") or max(batches, 0)
         # The current epoch, and the job's step at its start.
         self._epoch = self._first_step = 0
@@ -58,6 +69,10 @@ class ScheduledShares:
         done, epochs = controller.run - self._first_step, call.arguments.get("epochs", 1)
         if self._epoch_steps:
             self._load.remaining_steps = max((epochs - self._epoch) * self._epoch_steps - done, 1)
+        size = call.global_batch_size or self._memory.batch_size
+        self._load.min_fraction = self._min_fraction(size)
+        self._load.max_fraction = self._memory.max_fraction
+        self._load.compile_seconds = controller.compilations.new_size_seconds
         controller.reports.load = self._load
         if call.order is not None:
             call.order.parts = InputParts(shares)
@@ -69,4 +84,4 @@ class ScheduledShares:
         stayed = {*holders(before, count)} & {*holders(shares, count)}
         speaker = min(stayed or holders(shares, count))
         if worker.role.task_index == speaker and not controller.is_ahead:
-            say(describe_change(before, shares, count, (self._epoch, done), call.global_batch_size))
+            say(describe_change(before, shares, count, (self._epoch, done), size))

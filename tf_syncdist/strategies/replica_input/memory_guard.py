@@ -1,0 +1,123 @@
+"""Keeps a part that automatic shares have enlarged from ending the job for lack of memory."""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import tensorflow as tf
+
+from tf_syncdist.data.batches import rows
+from tf_syncdist.data.batches.rows import Part
+from tf_syncdist.tf_internals import adapter
+from tf_syncdist.worker.membership import say
+from tf_syncdist.worker.worker import Worker
+
+# New shares that fit apply within this many steps, if the workers have enough memory in total.
+_STEPS_UNTIL_CHANGE = 16
+
+
+class MemoryGuard:
+    """Repeats a step that has run out of memory with the last size that has worked.
+
+    The remaining examples keep the weight of the whole part, as the others' do if a worker is
+    absent. So the worker needs no agreement for that. All sizes are those of one device.
+
+    Attributes:
+        batch_size: The size of the largest global batch so far.
+        max_fraction: The largest fraction of a batch that has worked, if a larger one has failed.
+    """
+
+    def __init__(self, worker: Worker) -> None:
+        self.max_fraction = 0.0
+        self._worker = worker
+        self.batch_size = 0
+        # The fraction of a full batch for each enlarged size that has worked.
+        self._worked: dict[int, float] = {}
+        self._failed_size, self._safe_size = math.inf, 0
+        self._cut_steps = self._left_out = 0
+
+    def take_step(self, step: Callable[[Any], Any], part: Any) -> Any:
+        """Calls `step` with this worker's part of a batch, or with as much of it as fits."""
+        if not isinstance(part, Part):
+            return step(part)
+        extent = adapter.select_replica(0, part.extent).shape[0]
+        self.batch_size = max(self.batch_size, extent)
+        worker, shares = self._worker, self._worker.session.worker_shares
+        fraction = shares[worker.role.task_index] / sum(shares) if shares else 0.0
+        if fraction <= 1 / worker.role.num_workers:
+            return step(part)
+        controller, number = worker.controller, worker.controller.run
+        while True:
+            fitting = part if max(_sizes(part)) < self._failed_size else self._cut(part)
+            size, (_, computed) = max(_sizes(fitting)), controller.runs_done
+            if size > max(self._worked, default=0) and fitting is part:
+                # A step that fails while it applies a deferred update could not be repeated.
+                controller.settle()
+            try:
+                with adapter.changed(controller.retry, {"is_wanted": True}):
+                    logs = step(fitting)
+                break
+            except tf.errors.ResourceExhaustedError:
+                if not self._shrink(size, len(_sizes(part))):
+                    raise
+                if not controller.prepare_retry(number):
+                    say(self._cannot_repeat(size))
+                    raise
+        if controller.runs_done[1] > computed:
+            if fitting is not part:
+                self._record_cut(sum(_sizes(part)) - sum(_sizes(fitting)))
+            elif extent == self.batch_size:
+                self._worked[size] = fraction
+        return logs
+
+    def end_epoch(self) -> None:
+        if self._left_out:
+            say(
+                f"worker {self._worker.role.task_index} has left out {self._left_out} examples in "
+                "this epoch, because they did not fit into its memory"
+            )
+        self._left_out = 0
+
+    def _shrink(self, size: int, devices: int) -> bool:
+        """Records a failure; returns whether the size is larger than without automatic shares."""
+        count = self._worker.role.num_workers
+        equal = math.ceil(self.batch_size / (count * devices))
+        if size <= equal:
+            return False
+        smaller = [(each, fraction) for each, fraction in self._worked.items() if each < size]
+        self._failed_size = size
+        self._safe_size, self.max_fraction = max([(equal, 1 / count), *smaller])
+        say(
+            f"worker {self._worker.role.task_index} has run out of memory with {size} examples per "
+            f"device, and returns to {self._safe_size}. It leaves out the rest of its part until "
+            "other workers can take it. To avoid that, use a smaller batch size or more workers"
+        )
+        return True
+
+    def _cut(self, part: Part) -> Part:
+        def first_rows(batch: Any) -> Any:
+            return rows.between(batch, 0, self._safe_size)
+
+        if (devices := len(_sizes(part))) == 1:
+            return part._replace(batch=first_rows(part.batch))
+        pieces = [first_rows(adapter.select_replica(n, part.batch)) for n in range(devices)]
+        return part._replace(batch=adapter.per_replica(pieces))
+
+    def _record_cut(self, examples: int) -> None:
+        self._left_out += examples
+        self._cut_steps += 1
+        if self._cut_steps > _STEPS_UNTIL_CHANGE and self._worker.member is not None:
+            self._worker.member.covers_absences = False
+
+    def _cannot_repeat(self, size: int) -> str:
+        return (
+            f"worker {self._worker.role.task_index} cannot repeat its step with fewer than {size} "
+            "examples per device, because it has begun to update its weights. Use a smaller batch "
+            'size, or pass a list instead of worker_shares="auto"'
+        )
+
+
+def _sizes(part: Part) -> list[int]:
+    """Returns the number of examples on each device."""
+    devices = range(len(getattr(part.share, "values", [None])))
+    return [rows.size_of_arrays(adapter.select_replica(n, part.batch)) or 0 for n in devices]
