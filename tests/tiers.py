@@ -43,7 +43,7 @@ PARTS = {
         "strategies",
         "transport",
     ),
-    "data": ("checkpoints", "data", "step/runtime", "tf_internals/datasets", "worker"),
+    "data": ("balancing", "checkpoints", "data", "step/runtime", "tf_internals/datasets", "worker"),
 }
 _PART_OF_FOLDER = {folder: part for part, folders in PARTS.items() for folder in folders}
 # A push usually has several commits, and CI does not know how many.

@@ -145,6 +145,81 @@ def test_the_head_and_the_rest_of_a_pass_have_each_example_once(name):
     assert len(set(examples(*head, *rest))) == len(examples(*head, *rest))
 
 
+def sorted_records(*counts):
+    records(*counts)
+    texts = tf.data.TFRecordDataset(sorted(tf.io.gfile.glob("*.record")))
+    return texts.map(lambda text: tf.strings.to_number(text, tf.int64))
+
+
+SORTED = {
+    "examples": lambda: Data.range(400).map(decode).shuffle(400).batch(4),
+    "batches": lambda: Data.range(400).map(decode).batch(4).shuffle(100),
+    "files": lambda: sorted_records(133, 133, 134).shuffle(400).batch(4),
+    "one file": lambda: sorted_records(400).shuffle(400).batch(4),
+}
+
+
+@pytest.mark.parametrize("name", SORTED)
+def test_the_head_does_not_bypass_a_later_shuffle(name):
+    head = examples(*passes_of(SORTED[name], shares=(), section=Section.HEAD))
+    assert len(head) == 4 * trial_split.head_steps(WORKERS)
+    assert min(np.histogram(head, 8, (0, 400))[0]) >= 4 and 12 < sum(n % 2 for n in head) < 36
+    assert examples([head], *passes_of(SORTED[name], section=Section.REST)) == [*range(400)]
+
+
+def test_an_older_checkpoint_continues_after_its_own_head():
+    rest = examples(*passes_of(SORTED["examples"], section=Section.UNSHUFFLED_REST))
+    assert rest == [*range(4 * trial_split.head_steps(WORKERS), 400)]
+
+
+def with_repeated_names():
+    records(*[12] * 12)
+    names = Data.from_tensor_slices(sorted(tf.io.gfile.glob("*.record"))).repeat()
+    texts = names.flat_map(tf.data.TFRecordDataset)
+    return texts.map(lambda text: decode(tf.strings.to_number(text, tf.int64))).batch(4)
+
+
+# Each has 144 examples.
+ENDLESS = {
+    "common": lambda: Data.range(144).shuffle(50, seed=1).repeat().map(decode).batch(4),
+    "batches": lambda: Data.range(144).shuffle(50, seed=1).map(decode).batch(4).repeat(),
+    "examples": lambda: (
+        Data.range(144).map(lambda n: n).shuffle(9, 1).repeat().map(decode).batch(4)
+    ),
+    "files": lambda: plain_records(*[12] * 12).repeat().map(decode).batch(4),
+    "names": with_repeated_names,
+}
+
+
+@pytest.mark.parametrize("name", ENDLESS)
+def test_whole_passes_follow_the_rest_of_an_endless_input(name):
+    fit, steps = FitInput(steps_per_epoch=1000), 36 - trial_split.head_steps(WORKERS)
+
+    def parts(count, **options):
+        inputs = (worker_input(ENDLESS[name](), w, fit=fit, **options) for w in range(WORKERS))
+        return [read(divided, steps=count).passes[0] for divided in inputs]
+
+    assert trial_split.can_split(worker_input(ENDLESS[name](), 0, fit=fit).source)
+    head = parts(100, section=Section.HEAD)
+    rest = parts(steps + 2 * 36, shares=(2, 1, 1), section=Section.REST)
+    uses = np.bincount(examples(*head, *rest))
+    # The workers' parts of the rest need not follow their shares exactly.
+    assert len(uses) == 144 and np.sum(uses != 3) <= (16 if name in ("files", "names") else 0)
+    assert {*uses} <= {2, 3, 4}
+
+
+@pytest.mark.parametrize("name", ["common", "batches", "examples"])
+def test_a_restarted_worker_finds_its_step_in_a_pass_after_the_rest(name):
+    def own(start):
+        options = {"fit": FitInput(steps_per_epoch=40), "shares": (2, 1, 1)}
+        divided = worker_input(ENDLESS[name](), 0, section=Section.REST, **options)
+        return read(divided, steps=130 - 40 * start.epochs, start=start)
+
+    whole, late = own(InputStart()), own(InputStart(epochs=3, is_late=True))
+    assert late.passes[0] == whole.passes[0][120:]
+    assert len(late.decoded) < len(whole.decoded) / 2
+
+
 @pytest.mark.parametrize("name", ["cache", "periodic filter", "buckets", "sequences", "sampling"])
 def test_a_pass_with_an_uncertain_head_is_not_split(name):
     assert not trial_split.can_split(worker_input(PIPELINES[name][0](), 0).source)

@@ -13,7 +13,7 @@ from tf_syncdist.data.input_plan import (
 )
 from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted
 from tf_syncdist.data.sources import trial_split
-from tf_syncdist.data.sources.source_plan import SourcePlan
+from tf_syncdist.data.sources.source_plan import SourcePlan, without_last_repeat
 from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.tf_internals.grain_datasets import is_grain
 
@@ -33,7 +33,13 @@ class ChangeLimits:
 
     def __init__(self, call: CallInput, plan: InputPlan, source: SourcePlan | None) -> None:
         self._call, self._plan, self._source = call, plan, source
+        self.batches = plan.batches
         self._has_own_source = plan.division is Division.OWN_SOURCE
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether one iterator serves all epochs, and the workers' passes end at other steps."""
+        return self._source is not None and self._plan.batches == tf.data.INFINITE_CARDINALITY
 
     def at(self, start: InputStart) -> ChangeLimit:
         """Returns the limit at the start of an epoch, or where a resumed job starts."""
@@ -61,7 +67,7 @@ class ChangeLimits:
 
     def allows_head(self, num_workers: int) -> bool:
         """Returns whether the first pass over a divided source can be split; see `trial_split`."""
-        if self._source is None or not self._plan.is_open_ended:
+        if self._source is None or not (self._plan.is_open_ended or self.is_endless):
             return False
         steps = 2 * trial_split.head_steps(num_workers)
         return self._may_have(steps) and trial_split.can_split(self._source)
@@ -69,5 +75,9 @@ class ChangeLimits:
     def _may_have(self, steps: int) -> bool:
         """Returns whether an epoch may have some steps, each of which reads its own batch."""
         fit = self._call.fit_input()
-        lengths = [each for each in (fit.steps_per_epoch, self._plan.batches) if each and each > 0]
+        _, length = (self._source and without_last_repeat(self._source)) or (
+            None,
+            self._plan.batches,
+        )
+        lengths = [each for each in (fit.steps_per_epoch, length) if each and each > 0]
         return fit.reads_single_steps and min(lengths, default=steps) >= steps

@@ -1,12 +1,14 @@
 """Assembles the input of a worker that has its own part of the source; see `sources/`."""
 
 import dataclasses
+import functools
 
 import tensorflow as tf
 
 from tf_syncdist.data import input_warnings, peeking, sharding
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.batches.assignment import Assignment
+from tf_syncdist.data.batches.first_pass import shorter_first_pass
 from tf_syncdist.data.batches.sections import Section
 from tf_syncdist.data.input_plan import FitInput, InputPlan
 from tf_syncdist.data.job_inputs import JobInputs, OpenInput
@@ -102,22 +104,40 @@ class SourceInput:
         one_pass = source_plan.without_last_repeat(source)
         repeats = self.plan.repeats or one_pass is not None
         source, length = one_pass or (source, self.plan.batches)
-        length = trial_split.batches_in(assignment.section, length, part.num_workers)
+        if not part.share:
+            return self._no_pieces()
+        split = functools.partial(self._split_pass, part, splitter, length, repeats)
+        pieces, section = split(source, assignment.section), assignment.section
+        if repeats and section and not section.is_head:
+            whole = split(trial_split.later_passes(source), Section.WHOLE)
+            pieces = shorter_first_pass(pieces, whole.repeat())
+        elif repeats and not section:
+            pieces = pieces.repeat()
+        return sharding.in_order(pieces)
+
+    def _split_pass(
+        self,
+        part: WorkerPart,
+        splitter: BatchSplitter,
+        length: int,
+        repeats: bool,
+        source: source_plan.SourcePlan,
+        section: Section,
+    ) -> tf.data.Dataset:
+        """Returns the pieces of one section of a pass, which has `length` batches in all."""
+        opened = self.opened
+        length = trial_split.batches_in(section, length, part.num_workers)
         short_batch = short_batch_of(source, length, part.num_workers)
         if length == tf.data.INFINITE_CARDINALITY or (repeats and short_batch is None):
             # A resume can then compute how many batches precede a step.
             splitter = dataclasses.replace(splitter, omits_empty=False)
-        if not part.share:
-            return self._no_pieces()
         batches = PartBuilder(part, opened.rules, opened.streams, opened.check).build(source)
         # An epoch of known length must not gain or lose steps when the shares change.
         may_add_steps = length > 0 and not (short_batch and short_batch.steps)
-        if shares or (self.changes_shares and may_add_steps):
+        if part.shares or (self.changes_shares and may_add_steps):
             by_share = _share_splitter(part, source, batches, length, splitter.omits_empty)
-            pieces = self._split_by_share(batches, by_share)
-        else:
-            pieces = dataclasses.replace(splitter, short_batch=short_batch).split(batches)
-        return sharding.in_order(pieces.repeat() if repeats else pieces)
+            return self._split_by_share(batches, by_share)
+        return dataclasses.replace(splitter, short_batch=short_batch).split(batches)
 
     def _split_by_share(self, batches: tf.data.Dataset, splitter: ShareSplitter) -> tf.data.Dataset:
         own, total, _ = splitter.portion
@@ -149,7 +169,7 @@ class SourceInput:
         if self.fit is None or not self.plan.agrees_on_sizes:
             return None
         job, key = self.job, self.opened.pipeline.order.key
-        is_head = self.assignment.section is Section.HEAD
+        is_head = self.assignment.section.is_head
         return AgreedInput(
             StepSizes(job.session, job.controller, key, self.plan.is_open_ended, is_head),
             job.count_missed_steps,

@@ -6,6 +6,7 @@ from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.balancing.proportions import holders
 from tf_syncdist.data import input_warnings
 from tf_syncdist.data.call_input import OrderedPyDataset
 from tf_syncdist.data.order.input_order import InputMarks, InputPosition, PassEnd
@@ -21,6 +22,8 @@ class FitPosition:
 
     def __init__(self, worker: Worker, call: KerasCall, fit: Fit) -> None:
         self._worker, self._call, self._fit = worker, call, fit
+        # The shares of the later epochs whose length has been compared with the input's.
+        self._compared_shares: set[tuple[int, ...]] = set()
 
     @property
     def _marks(self) -> InputMarks:
@@ -59,11 +62,23 @@ class FitPosition:
 
         def on_last_step(steps: int) -> None:
             end_epoch()
-            # The loss of a worker may change a later epoch, and has its own message.
-            if batches >= 0 and steps != batches and is_first:
+            if (is_first or self._has_new_shares()) and 0 <= batches != steps:
                 say_once(input_warnings.other_steps(steps, batches))
 
         agreed.on_last_step = on_last_step
+
+    def _has_new_shares(self) -> bool:
+        """Returns whether a later epoch is the first with its shares that has lost no worker."""
+        session, count = self._worker.session, self._worker.role.num_workers
+        shares = session.worker_shares
+        # The loss of a worker may change an epoch, and has its own message.
+        if (
+            shares in self._compared_shares
+            or not {*holders(shares, count)} <= session.job_state.members
+        ):
+            return False
+        self._compared_shares.add(shares)
+        return True
 
     def _position_py_dataset(
         self, data: OrderedPyDataset, epoch: int, batches_per_step: int, is_first: bool

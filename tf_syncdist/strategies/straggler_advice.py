@@ -64,7 +64,11 @@ def _about_slow_host(updates: MeasuredUpdates, job: Traits, current: Shares) -> 
     best = by_speed((compute / before).tolist()) or equal
     gain = updates.update_seconds() / updates.update_seconds(np.array(best) / sum(best) / before)
     change = advise(Problem.SLOW_HOST, job)
-    if gain < straggler_remedies.MIN_GAIN or not (change or Trait.LISTED_SHARES in job):
+    if gain < straggler_remedies.MIN_GAIN:
+        return ""
+    if job >= {Trait.AUTO_SHARES, Trait.WHOLE_BATCHES}:
+        return "without `whole_batches`, the shares could follow the speeds at any step"
+    if not (change or Trait.LISTED_SHARES in job):
         return ""
     if change and Trait.ELASTIC in change.add:
         return f"{change} would give slow machines less of each batch; see docs/elastic.md"
@@ -113,7 +117,7 @@ class StragglerAdvice:
     def __init__(self, worker: Worker, options: ReplicaOptions) -> None:
         self._worker, self._options = worker, options
         self._applies = waits_for_all(options.cutoff) and not (options.elastic or options.partial)
-        # Automatic shares apply the remedy themselves after the first epoch.
+        # Automatic shares apply the remedy themselves.
         self._checks_early = self._applies and not options.worker_shares.is_auto
         self._interval = _FIRST_CHECK_SECONDS
         self._checked_at: float | None = None

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 import tf_syncdist
+from tf_syncdist.balancing import proportions
 from tf_syncdist.data.shares import shares
 from tf_syncdist.step.elastic import elastic_controller
 from tf_syncdist.step.runtime.speed_meter import SpeedMeter
@@ -20,12 +21,15 @@ def test_shares_come_close_to_the_sum_of_the_speeds():
     generator = np.random.default_rng(0)
     for _ in range(200):
         seconds = generator.choice([1.0, 1.3, 2.0, 3.0, 7.0], generator.integers(2, 17))
-        assert shares.seconds_with(shares.by_speed(seconds), seconds) * sum(1 / seconds) < 1.1
+        assert (
+            proportions.seconds_with(proportions.by_speed(seconds), seconds) * sum(1 / seconds)
+            < 1.1
+        )
 
 
 def test_a_worker_keeps_its_minimum():
-    assert shares.by_speed([1, 10], min_fraction=0.25) == (3, 1)
-    assert shares.by_speed([1, 10], min_fraction=0.9) == ()
+    assert proportions.by_speed([1, 10], min_fraction=0.25) == (3, 1)
+    assert proportions.by_speed([1, 10], min_fraction=0.9) == ()
 
 
 @pytest.mark.parametrize(
@@ -36,11 +40,28 @@ def test_a_worker_keeps_its_minimum():
         ((), [[1, 2]], (2, 1)),
         ((), [[2, 1], [1, 2]], ()),
         ((2, 1), [[1, 2], [1, 2.2]], (2, 1)),
-        ((2, 1), [[1, 2], [2, 1]], ()),
+        ((2, 1), [[1, 2], [2, 1]], (2, 1)),
+        ((2, 1), [[2, 1], [2, 1]], (1, 2)),
     ],
 )
 def test_shares_change_only_for_a_clear_and_lasting_gain(current, epochs, expected):
-    assert shares.rebalanced(current, epochs) == expected
+    choice = ShareChoice(current)
+    for index, seconds in enumerate(epochs, 1):
+        statuses = dict(enumerate(map(WorkerStatus, seconds)))
+        occasion = Occasion(ends_epoch=True, follows_speeds=index == len(epochs))
+        choice = choose(choice, statuses, 2, occasion)
+    assert choice.shares == expected
+
+
+@pytest.mark.parametrize(("steps", "expected"), [(30, ()), (300, (3, 1))])
+def test_a_change_between_passes_must_pay_for_its_compilation(steps, expected):
+    statuses = {0: WorkerStatus(1.0), 1: WorkerStatus(3.0, compile_seconds=60)}
+    assert choose(ShareChoice(), statuses, 2, Occasion(remaining_steps=steps)).shares == expected
+
+
+def test_shares_between_passes_return_to_those_that_fit_into_memory():
+    statuses = {0: WorkerStatus(1.0, max_fraction=0.5), 1: WorkerStatus(3.0)}
+    assert choose(ShareChoice((3, 1)), statuses, 2, Occasion(follows_speeds=False)).shares == ()
 
 
 FAST, SLOW = WorkerStatus(1.0), WorkerStatus(3.0)

@@ -7,5 +7,17 @@ class Section(enum.IntEnum):
     """Which elements of a pass are read. Checkpoints store the value."""
 
     WHOLE = 0
-    HEAD = 1
-    REST = 2
+    # Older checkpoints have these two, whose head is the first elements despite a later shuffle.
+    UNSHUFFLED_HEAD = 1
+    UNSHUFFLED_REST = 2
+    HEAD = 3
+    REST = 4
+
+    @property
+    def is_head(self) -> bool:
+        return self in (Section.HEAD, Section.UNSHUFFLED_HEAD)
+
+    @property
+    def rest(self) -> "Section":
+        """The section that follows a head."""
+        return Section(self + 1)

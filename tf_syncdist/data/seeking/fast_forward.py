@@ -12,6 +12,7 @@ import dataclasses
 
 import tensorflow as tf
 
+from tf_syncdist.data.batches.first_pass import first_pass_of
 from tf_syncdist.data.batches.ratios import Ratio, ratio_of, with_ratio
 from tf_syncdist.data.seeking import meters, pipeline_facts
 from tf_syncdist.data.seeking.pass_lengths import PassLengths
@@ -67,6 +68,8 @@ class FastForward:
             return self.skip(sources[0], count).take(max(limit - count, 0) if limit >= 0 else -1)
         if kind == "Repeat":
             return self._in_repeat(node, count)
+        if kind == "Concatenate" and (first := first_pass_of(node)) is not None:
+            return self._after_first_pass(first, sources[1], count)
         if kind == "Shuffle" and node.cardinality() == tf.data.INFINITE_CARDINALITY:
             return self._in_endless_shuffle(node, count)
         return None
@@ -96,6 +99,16 @@ class FastForward:
             generator.advance(passes * per_pass)
         later = nodes.copy(node, [repeated], count=max(times - passes - bool(rest), -1))
         return self.skip(repeated, rest).concatenate(later) if rest else later
+
+    def _after_first_pass(
+        self, first: tf.data.Dataset, later: tf.data.Dataset, count: int
+    ) -> tf.data.Dataset | None:
+        length, draws = self.lengths.of(first), pipeline_facts.draws_per_pass(first)
+        if not 0 < length <= count or draws is None:
+            return None
+        for generator, per_pass in draws:
+            generator.advance(per_pass)
+        return self.skip(later, count - length)
 
     def _in_endless_shuffle(self, node: tf.data.Dataset, count: int) -> tf.data.Dataset | None:
         """A shuffle's choices do not depend on the elements, so a run with indices reveals them."""

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
+from tf_syncdist.data.batches.first_pass import is_shorter
 from tf_syncdist.data.order.input_marks import InputMarks
 from tf_syncdist.data.order.own_data import WorkerPart, part_of
 from tf_syncdist.data.order.python_code import derive_seed
@@ -90,7 +91,7 @@ class PassLengths:
         return max(ratios)
 
     def _key(self, repeated: tf.data.Dataset, part: WorkerPart | None) -> int:
-        key = self._facts.length_key(repeated)
+        key = self._facts.length_key(repeated) + is_shorter(repeated)
         return (
             key if part is None else derive_seed(key, part.worker, part.num_workers, *part.shares)
         )

@@ -16,12 +16,13 @@ from tf_syncdist.data.batches.elements import (
     on_elements,
 )
 from tf_syncdist.data.batches.fingerprints import Probe
+from tf_syncdist.data.batches.first_pass import shorter_first_pass
 from tf_syncdist.data.batches.ratios import with_ratio
-from tf_syncdist.data.batches.sections import Section
 from tf_syncdist.data.division.rules import Rules
 from tf_syncdist.data.division.streams import CallSite, RandomStreams
 from tf_syncdist.data.order.own_data import WorkerPart, mark_part
 from tf_syncdist.data.order.python_code import derive_seed
+from tf_syncdist.data.sources import trial_split
 from tf_syncdist.data.sources.record_files import reads_records
 from tf_syncdist.data.sources.source_plan import (
     Cut,
@@ -36,6 +37,8 @@ from tf_syncdist.tf_internals.datasets import nodes, private_caches
 
 # These limit the elements that are stacked for each worker. A text may be a large record.
 _STACKED_BYTES, _MAX_STACKED, _STACKED_TEXTS = 2**20, 256, 16
+# The multiples of this fraction are spread evenly, and have no period.
+_GOLDEN_RATIO, _SCALE = 648_056, 2**20
 
 
 @dataclasses.dataclass(frozen=True)
@@ -69,6 +72,11 @@ class PartBuilder:
         cut = cuts_of(plan)[0]
         if cut.section and cut.owners and reads_records(node):
             functions = _reading_section(cut, sources[0], *functions)
+        if cut.section and trial_split.is_endless(node):
+            if cut.section.is_head:
+                return sources[0]
+            later = nodes.copy(node, [self.build(trial_split.later_passes(plan.inputs[0]))])
+            return mark_part(shorter_first_pass(sources[0], later), self.part)
         return mark_part(nodes.copy(node, sources, new_functions=functions), self.part)
 
     @functools.cached_property
@@ -124,8 +132,7 @@ class PartBuilder:
         # Each name is paired with the number of its records that belong to the head.
         counts = tf.data.Dataset.from_tensor_slices(np.array(cut.head, np.int64))
         own = self._select(cut, tf.data.Dataset.zip((counts, dataset)))
-        is_head = cut.section is Section.HEAD
-        return own.filter(no_autograph(lambda count, _: count > 0)) if is_head else own
+        return own.filter(no_autograph(lambda count, _: count > 0)) if cut.section.is_head else own
 
     def _select(self, cut: Cut, dataset: tf.data.Dataset) -> tf.data.Dataset:
         worker, num_workers, shares = self.part
@@ -202,8 +209,10 @@ class PartBuilder:
 
 
 def _section(cut: Cut, dataset: tf.data.Dataset, count: int | tf.Tensor) -> tf.data.Dataset:
-    """Returns the first `count` elements of a dataset, or the others."""
-    is_head = cut.section is Section.HEAD
+    """Returns the `count` elements of a dataset that form the head, or the others."""
+    is_head = cut.section.is_head
+    if cut.window:
+        return _sampled_section(cut, dataset, count)
     if not cut.ignores_errors:
         return dataset.take(count) if is_head else dataset.skip(count)
     # Unlike `take` and `skip`, `enumerate` also counts an element that raises an error.
@@ -212,6 +221,36 @@ def _section(cut: Cut, dataset: tf.data.Dataset, count: int | tf.Tensor) -> tf.d
     else:
         numbered = dataset.enumerate().filter(no_autograph(lambda number, _: number >= count))
     return numbered.map(no_autograph(lambda _, element: element))
+
+
+def _sampled_section(cut: Cut, dataset: tf.data.Dataset, count: int | tf.Tensor) -> tf.data.Dataset:
+    """Like `_section`, for a head with one element from each of `count` equal stretches."""
+    length = tf.data.UNKNOWN_CARDINALITY if cut.owners else int(dataset.cardinality())
+    limit = cut.window * tf.sign(tf.cast(count, tf.int64))
+    if length == tf.data.UNKNOWN_CARDINALITY:
+        first = dataset.take(limit).ignore_errors() if cut.ignores_errors else dataset.take(limit)
+        window = first.reduce(np.int64(0), no_autograph(lambda number, _: number + 1))
+    else:
+        window = tf.minimum(limit, length) if length >= 0 else limit
+    window = tf.maximum(window, count)
+
+    def is_in_section(number: tf.Tensor, _: Any) -> tf.Tensor:
+        stretches, last = tf.maximum(tf.cast(count, tf.int64), 1), tf.maximum(window, 1)
+        stretch = ((tf.minimum(number, last) + 1) * stretches - 1) // last
+        start, stop = stretch * last // stretches, (stretch + 1) * last // stretches
+        # A constant offset could select a single class of a source that alternates.
+        offset = (stretch * _GOLDEN_RATIO % _SCALE) * (stop - start) // _SCALE
+        return tf.equal((number < window) & tf.equal(number, start + offset), cut.section.is_head)
+
+    numbered = dataset.enumerate()
+    if cut.section.is_head:
+        numbered = numbered.take_while(no_autograph(lambda number, _: number < window))
+    section = map_inline(numbered.filter(no_autograph(is_in_section)), lambda pair: pair[1])
+    if length == tf.data.UNKNOWN_CARDINALITY or cut.ignores_errors:
+        return section
+    in_head = count if length < 0 else min(count, length)
+    size = in_head if cut.section.is_head else length - in_head * (length >= 0)
+    return section.apply(tf.data.experimental.assert_cardinality(size))
 
 
 def _reading_section(cut: Cut, counted_names: tf.data.Dataset, read: Any) -> list[Any]:

@@ -45,6 +45,7 @@ class Cut:
             each file, so that their parts stay the same.
         section: Which elements of a pass are divided.
         head: The number of elements in the head; with `own_files`, of the records of each file.
+        window: If not 0, the head is a sample of at most this many first elements or records.
     """
 
     node: tf.data.Dataset
@@ -57,6 +58,7 @@ class Cut:
     files: tf.data.Dataset | None = None
     section: Section = Section.WHOLE
     head: tuple[int, ...] = ()
+    window: int = 0
 
     @property
     def owners(self) -> tuple[int, ...]:

@@ -59,11 +59,11 @@ class AutoShares:
         refill: RefillCost | None,
     ) -> None:
         self._worker, self._call, self._fit = worker, call, worker.fit
-        self._min_fraction, self._memory, self._refill = min_fraction, memory, refill
+        self.min_fraction, self._memory, self._refill = min_fraction, memory, refill
         # The length of the last epoch, or else what is known of it in advance.
         self._epoch_steps = call.arguments.get("steps_per_epoch") or math.inf
         self._choice = ShareChoice()
-        self._has_begun = self._has_advised = False
+        self._has_begun = False
         # The step and the total time waited for input at the start of the epoch.
         self._epoch_start = (0, 0.0)
 
@@ -71,11 +71,20 @@ class AutoShares:
     def knows_speeds(self) -> bool:
         return self._choice.knows_speeds
 
+    @property
+    def head_steps(self) -> int:
+        """The length of the first pass's head, which a rejoining worker learns with the shares."""
+        return self._choice.head_steps
+
+    @head_steps.setter
+    def head_steps(self, steps: int) -> None:
+        self._choice = self._choice._replace(head_steps=steps)
+
     def begin_epoch(self, epoch: int, current: Shares, limit: ChangeLimit, step: int = 0) -> Shares:
         """Returns the shares for an epoch, which a resumed job may begin at a later `step`."""
         controller, refill = self._worker.controller, self._refill or RefillCost()
         occasion = Occasion(
-            self._min_fraction,
+            self.min_fraction,
             # At the start of a `fit`, the times are those of the previous call.
             ends_epoch=self._has_begun,
             remaining_steps=self._remaining_steps(epoch),
@@ -91,9 +100,9 @@ class AutoShares:
 
     def after_trial(self, step: int, current: Shares) -> Shares:
         """Returns the shares after the first steps."""
-        epoch = self._call.first_epoch
+        epoch, self.head_steps = self._call.first_epoch, step
         remaining = self._remaining_steps(epoch) - step
-        occasion = Occasion(self._min_fraction, is_early=True, remaining_steps=remaining)
+        occasion = Occasion(self.min_fraction, is_early=True, remaining_steps=remaining)
         self._agree(epoch, current, occasion, refill_seconds=0.0)
         self._report(epoch, step, ChangeLimit())
         return self._choice.shares
@@ -152,23 +161,3 @@ class AutoShares:
             size = self._call.global_batch_size
             text = describe_change(before, choice.shares, count, (epoch, step), size)
             say(f"{text}. {_MIXED_PASS}" if limit.mixes_pass else text)
-        elif choice.wanted != before and len(choice.present) == len(now) == count:
-            # A job that has resumed within an epoch can change its shares after that epoch.
-            if not step:
-                self._advise(before, list(choice.wanted) or [1] * count, limit.why)
-
-    def _advise(self, current: Shares, wanted: list[int], why_fixed: str) -> None:
-        if current:
-            # Fixed costs distort the time of a small share, so `wanted` is only a step towards the
-            # best list, and no advice.
-            self._worker.say_once(
-                f"worker_shares={list(current)} no longer suits the workers' speeds, but cannot "
-                f"change, because {why_fixed}. That affects only the speed"
-            )
-        elif not self._has_advised:
-            self._has_advised = True
-            say(
-                f"worker_shares={wanted} would be faster, but the shares cannot change in this "
-                f"epoch, because {why_fixed}. If no host will be lost, pass that list instead of "
-                '"auto"'
-            )

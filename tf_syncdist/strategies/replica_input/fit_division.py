@@ -1,6 +1,7 @@
 """Divides the input of a `fit` again while it trains, if the workers' parts have to change."""
 
 import dataclasses
+import math
 from collections.abc import Callable
 
 from tf_syncdist.data import input_warnings
@@ -11,6 +12,7 @@ from tf_syncdist.data.training_input import ChangeLimits
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
+from tf_syncdist.strategies.replica_input.share_advice import ShareAdvice
 from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.worker.worker import Worker
 
@@ -44,6 +46,7 @@ class FitDivision:
 
     def __post_init__(self) -> None:
         self._epoch = self._shift = 0
+        self._advice = ShareAdvice(self.worker)
 
     @property
     def _dataset(self) -> WorkerDataset:
@@ -63,15 +66,19 @@ class FitDivision:
         if not is_first:
             # A job that only moves its rows must keep its order, however long the seeking takes.
             start.is_recovery = call.has_own_batches
-        if parts.section is Section.REST:
+        self._advice.begin_epoch()
+        if parts.head_steps:
             start = dataclasses.replace(start, steps=start.steps - parts.head_steps)
         self._use(parts, self.missing.shift(epoch), start, is_in_epoch=False)
 
     def _choose(self, auto: AutoShares, start: InputStart, last: InputParts) -> InputParts:
         limit, count = self.limits.at(start), self.worker.role.num_workers
+        auto.head_steps = auto.head_steps or last.head_steps
         shares = auto.begin_epoch(self._epoch, last.shares, limit, start.steps)
         if start.steps:
             return last._replace(shares=shares)
+        if auto.head_steps and self.limits.is_endless:
+            return InputParts(shares, Section.REST, auto.head_steps)
         is_new = not (start.epochs or shares or auto.knows_speeds)
         has_head = is_new and self.limits.allows_head(count)
         return InputParts(shares, Section.HEAD if has_head else Section.WHOLE)
@@ -85,7 +92,8 @@ class FitDivision:
         if order.start[0] != self._epoch or len(stored.shares) not in (0, count):
             return None
         # The sections of a pass matter only to a job that resumes within that pass.
-        is_within_pass = self.call.input_start.steps and self.call.has_own_batches
+        has_begun = self.call.input_start.steps or self.limits.is_endless
+        is_within_pass = has_begun and self.call.has_own_batches
         return stored if is_within_pass else InputParts(stored.shares)
 
     @property
@@ -94,7 +102,14 @@ class FitDivision:
         return bool(controller.is_ahead or controller.replays(controller.run))
 
     def end_batch(self, batch: int) -> None:
-        """Does nothing."""
+        if self.auto is None or self.parts.section.is_head or not self._advice.is_due():
+            return
+        following = self._epoch + 1
+        why = self.limits.at(InputStart(following - self.call.first_epoch)).why
+        is_last = following >= self.call.arguments.get("epochs", 1)
+        steps = self.call.arguments.get("steps_per_epoch") or self.limits.batches
+        remaining = math.inf if why or is_last else max(steps - batch, 0)
+        self._advice.check(why, remaining, self.auto.min_fraction)
 
     def _continue_after_head(self) -> None:
         """Lets the epoch continue with the rest of the first pass, and with new shares."""
@@ -103,7 +118,8 @@ class FitDivision:
         steps = head.sizes.index
         shares = self.auto.after_trial(steps, self.parts.shares)
         start = InputStart(is_recovery=False)
-        self._use(InputParts(shares, Section.REST, steps), self._shift, start, is_in_epoch=True)
+        parts = InputParts(shares, self.parts.section.rest, steps)
+        self._use(parts, self._shift, start, is_in_epoch=True)
         rest = self._dataset.agreed
         assert rest is not None
         rest.sizes.begin_epoch(self._epoch, steps)
@@ -120,7 +136,7 @@ class FitDivision:
         self.parts, self._shift = parts, shift
         self._dataset.release()
         dataset = self.divide(parts, shift, start)
-        if parts.section is Section.HEAD:
+        if parts.section.is_head:
             dataset.on_end = self._continue_after_head
         epoch_iterators.replace_dataset(self.call.epoch_iterator, dataset, is_in_epoch)
 

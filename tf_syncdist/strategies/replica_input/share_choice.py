@@ -64,6 +64,7 @@ class ShareChoice(NamedTuple):
         paces: By worker, the fields of its last known `Pace`; empty before the first choice.
         has_epoch: Whether those come from an epoch of the present workers.
         compiled: The latest shares that the job has used.
+        head_steps: How many steps the head of the first pass has taken, once it is complete.
     """
 
     shares: Shares = ()
@@ -72,6 +73,7 @@ class ShareChoice(NamedTuple):
     paces: tuple[tuple[float, ...], ...] = ()
     has_epoch: bool = False
     compiled: tuple[Shares, ...] = ()
+    head_steps: int = 0
 
     @property
     def knows_speeds(self) -> bool:
@@ -119,6 +121,7 @@ def choose(
         tuple(map(tuple, paces)),
         is_complete and occasion.ends_epoch,
         compiled[-_KEPT_SHARES:],
+        last.head_steps,
     )
 
 
