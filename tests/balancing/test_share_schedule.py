@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from tf_syncdist.balancing.proportions import fractions, holders
-from tf_syncdist.balancing.share_schedule import Load, ShareScheduler, first_step
+from tf_syncdist.balancing.share_schedule import Load, ShareChange, ShareScheduler, first_step
 
 
 def play(seconds, steps=400, workers=4, present=None, initial=(), load=lambda worker, step: {}):
@@ -117,6 +117,13 @@ def test_the_excess_of_a_full_worker_goes_to_those_with_room(full, expected):
 
 def test_the_shares_of_a_backup_enter_the_schedule():
     assert play(one_slow, initial=(3, 3, 3, 1)) == [(2, (3, 3, 3, 1))]
+
+
+def test_the_schedule_adopts_the_shares_of_a_fit_that_divides_its_source():
+    scheduler, schedule = ShareScheduler(3), [ShareChange(5, (1, 1, 0))]
+    scheduler.add(0, 20, load=None)
+    assert scheduler.extended(schedule, 23, (0, 1), in_use=(3, 1, 1)) is schedule
+    assert scheduler.extended(schedule, 24, (0, 1), in_use=(3, 1, 0))[-1] == (24, (3, 1, 0))
 
 
 @pytest.mark.parametrize(

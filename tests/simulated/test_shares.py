@@ -2,6 +2,7 @@
 
 import pytest
 
+from . import share_schedule
 from .faults import _split, lose_host
 from .job import Settings
 from .shares import SharesJob, with_faults
@@ -12,6 +13,11 @@ HEALTHY = Settings((), 0, workers=3)
 @pytest.mark.parametrize("seed", range(6))
 def test_the_shares_follow_the_workers_despite_faults(seed):
     assert not with_faults(seed).run().wrong
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_scheduled_parts_cover_each_batch_once_despite_faults(seed):
+    assert not share_schedule.run(seed).wrong
 
 
 class ScriptedJob(SharesJob):

@@ -80,11 +80,16 @@ class ShareScheduler:
         self._since = 0
         # Each worker's pace with the earlier shares, and with the latest ones.
         self._earlier, self._paces = [Pace()] * num_workers, [Pace()] * num_workers
+        self._is_followed = True
         self._compared_at = 0
         self._lost_seconds = 0.0
         self._absent_since: int | None = None
 
-    def add(self, worker: int, step: int, load: Load) -> None:
+    def add(self, worker: int, step: int, load: Load | None) -> None:
+        """Records a step. It has no load if its `fit` does not follow the schedule."""
+        self._is_followed = load is not None
+        if load is None:
+            return
         self._loads[worker] = load
         if step >= self._since and load.seconds > 0 and load.fraction > 0:
             self._recent[worker].append(load)
@@ -94,7 +99,7 @@ class ShareScheduler:
         schedule: Sequence[ShareChange],
         step: int,
         present: Collection[int],
-        initial: Shares = (),
+        in_use: Shares = (),
     ) -> Sequence[ShareChange]:
         """Returns the schedule, with a change from `step` on if one is due.
 
@@ -102,12 +107,17 @@ class ShareScheduler:
             schedule: The changes so far.
             step: The result of `first_step`.
             present: The workers that can compute a share.
-            initial: The shares before the first change, which a resumed job takes from its backup.
+            in_use: The shares of the round that is closing. They may come from a backup, or from a
+                `fit` that divides its source, and the next `fit` then starts with them.
         """
-        latest = schedule[-1] if schedule else ShareChange(0, initial)
+        latest = schedule[-1] if schedule else ShareChange(0, in_use)
         self._begin_period(latest.step)
         compiled = [(), *(change.shares for change in schedule), latest.shares]
-        shares = self._choose(latest.shares, step, tuple(sorted(present)), compiled)
+        here = tuple(sorted(present))
+        if in_use and not self._is_followed and holders(in_use, len(in_use)) == here:
+            shares = in_use
+        else:
+            shares = self._choose(latest.shares, step, here, compiled)
         # A worker that is restarted later must find the initial shares in the schedule.
         if shares == latest.shares and (schedule or not shares):
             return schedule

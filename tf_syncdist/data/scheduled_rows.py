@@ -62,7 +62,9 @@ class ScheduledRows:
         self._expected = self._portion(())
         # On a GPU, each read by the pipeline would wait for the running step.
         with tf.init_scope(), tf.device("/CPU:0"):
-            self._variable = adapter.plain_variable(np.int64(self._expected), trainable=False)
+            self._variable = adapter.plain_variable(
+                np.array(self._expected, np.int64), trainable=False
+            )
         self._last: Part | None = None
 
     def dataset(self, probe: Probe, repeats: bool) -> tf.data.Dataset:
@@ -119,7 +121,7 @@ class ScheduledRows:
         return probe(number, functools.partial(fingerprints.shared_tensors, raw, is_random))
 
     def _part(self, raw: Any, number: tf.Tensor, portion: tf.Tensor, site: CallSite) -> Part:
-        part = rows.portion_of(raw, *tf.unstack(portion), number)
+        part = rows.portion_of(raw, portion, number)
         if self._preparer is None:
             return part
         batch = self._preparer.prepare(part.batch, site)

@@ -1,7 +1,9 @@
 """Unequal shares give the result of plain Keras, whenever they are chosen and whatever fails."""
 
 import json
+import re
 
+import numpy as np
 import pytest
 
 from ...multi_worker import comparison, worker_slots
@@ -27,7 +29,8 @@ def job_of(cases, shares, workers=2, **arguments):
 JOBS = {
     "listed": job_of([*CASES["listed"], "refusals"], [0.5, 1 / 6, 1 / 3], workers=3),
     "auto": job_of(CASES["auto"], "auto", slow=0),
-    "prioritized": job_of(CASES["prioritized"], "auto", slow=1, prioritized=True),
+    "prioritized": job_of([*CASES["prioritized"], "full_memory"], "auto", slow=1, prioritized=True),
+    "learned": job_of(["paused"], "auto", slow=1, learned=True),
     "measured": job_of(CASES["measured"], None, slow=0),
     "lost": job_of(["lost_worker"], [1, 3], options={"min_workers": 1})
     | {"statuses": {"worker 1": -9}},
@@ -51,6 +54,23 @@ def test_the_slow_worker_gets_less_and_the_job_logs_the_list(jobs, case):
     fast, slow = sorted(jobs["auto"].each(case), key=lambda own: own["is_slow"])
     assert fast["sizes"][0] > 6 > slow["sizes"][0]
     assert "by the workers' speeds" in jobs["auto"].results[0][case]["messages"]
+
+
+def test_a_worker_without_memory_returns_to_the_size_that_worked(jobs):
+    job = jobs["prioritized"]
+    assert np.isfinite(job.common("full_memory", "weights")).all()
+    assert job.each("full_memory", "sizes") == [[6] * 3] * 2
+    messages = "".join(job.each("full_memory", "messages"))
+    assert re.search(r"run out of memory with \d+ examples per device, and returns to 6", messages)
+    assert "worker_shares=[1, 1]" in messages and "has left out" in messages
+
+
+def test_a_paused_worker_continues_with_the_batch_of_the_job(jobs):
+    uses = np.reshape(jobs["learned"].common("paused", "uses"), (50, 12))
+    fast, slow = jobs["learned"].each("paused", "size")
+    assert slow < fast and uses.max() == 1
+    # The pause leaves out the rows of worker 1, which trains the last batches again.
+    assert not uses[26:32, -1].any() and uses[40:, -1].any()
 
 
 def test_a_slow_worker_validates_evaluates_and_predicts_less(jobs):

@@ -8,7 +8,7 @@ import keras
 import numpy as np
 import task
 
-from tf_syncdist.cutoff import Deadline
+from tf_syncdist.cutoff import Deadline, LearnedCutoff
 from tf_syncdist.propagation import PriorityPropagation
 
 OPTIONS = task.ARGUMENTS.get("options", {})
@@ -16,6 +16,8 @@ if task.ARGUMENTS.get("prioritized"):
     OPTIONS = OPTIONS | {"propagation": PriorityPropagation()}
 if "deadline" in task.ARGUMENTS:
     OPTIONS = OPTIONS | {"cutoff": Deadline(task.ARGUMENTS["deadline"])}
+if task.ARGUMENTS.get("learned"):
+    OPTIONS = OPTIONS | {"cutoff": LearnedCutoff()}
 HAS_STRATEGY = "TF_CONFIG" in os.environ or task.ARGUMENTS.get("gpu_host")
 STRATEGY = task.sync_replicas(**OPTIONS) if HAS_STRATEGY else None
 

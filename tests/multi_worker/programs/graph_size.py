@@ -9,15 +9,21 @@ import task
 import tensorflow as tf
 
 from tf_syncdist.strategies import replica_options
-from tf_syncdist.strategies.replica_input.auto_shares import AutoShares
+from tf_syncdist.strategies.replica_input.share_follower import ShareFollower
 
 if task.ARGUMENTS.get("hosts"):
     # Loopback addresses count as one host.
     replica_options.spans_hosts = lambda role: True
 # The job's own choice depends on the machine's speed.
-choose_shares = mock.patch.object(
-    AutoShares, "begin_epoch", side_effect=lambda epoch, *_: ((), (3, 1), (1, 3))[epoch]
-).start()
+used_shares = set()
+
+
+def shares_at(_, step):
+    used_shares.add(shares := ((), (3, 1), (1, 3))[step % 3])
+    return shares
+
+
+mock.patch.object(ShareFollower, "_at", shares_at).start()
 strategy = task.sync_replicas(**task.ARGUMENTS.get("options", {}), bucket_bytes=None)
 
 LAST_LAYERS = {
@@ -59,7 +65,7 @@ task.write(
     {
         **task.hashes(model),
         "traces": len(traces),
-        "share_choices": choose_shares.call_count,
+        "share_choices": len(used_shares),
         "variables": len(model.trainable_variables),
         "kernels": kinds["ResourceApplyAdam"],
         "decays": kinds["AssignSubVariableOp"],

@@ -156,6 +156,52 @@ def rejoining():
     return {"last_step": np.rint(uses[-1] - uses[-2]).tolist(), "size": SIZES[True][-1]}
 
 
+def paused():
+    """Worker 1 pauses for several steps. A weight of an example counts the steps that use it."""
+    with beside_plain.scope():
+        counts = layers.Dense(1, use_bias=False, kernel_initializer="zeros")
+        model = keras.Sequential([keras.Input((600,)), Paced(), counts])
+        # This optimizer moves a weight by its learning rate, whatever the size of the gradient.
+        model.compile(keras.optimizers.RMSprop(1.0, rho=0.0, epsilon=1e-20), "mae")
+
+    def pause(batch, logs):
+        if batch == 25 and STRATEGY.worker_index == 1:
+            deadline = time.monotonic() + 60
+            while STRATEGY.report().rounds < 32 and time.monotonic() < deadline:
+                time.sleep(0.02)
+
+    data = tf.data.Dataset.range(600).map(lambda n: (tf.one_hot(n, 600), 1e6)).batch(12)
+    watch = keras.callbacks.LambdaCallback(on_train_batch_end=pause)
+    model.fit(data.prefetch(4), verbose=0, shuffle=False, callbacks=[watch])
+    return {"uses": np.rint(counts.get_weights()[0].ravel()).tolist(), "size": SIZES[True][-1]}
+
+
+class Full(layers.Layer):
+    """Runs out of memory in the backward pass of more than 6 examples."""
+
+    def call(self, inputs):
+        def allocate(gradient):
+            if len(gradient) > 6:
+                raise MemoryError
+            return gradient
+
+        def backward(gradient):
+            checked = tf.numpy_function(allocate, [gradient], gradient.dtype, stateful=False)
+            return tf.ensure_shape(checked, gradient.shape)
+
+        return tf.custom_gradient(lambda x: (tf.identity(x), backward))(inputs)
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+def full_memory():
+    """The step has completed an all-reduce when it fails, and may have sent some gradients."""
+    normalization = functools.partial(layers.BatchNormalization, synchronized=True)
+    model = compiled(lambda: layers.Dense(4), Full, normalization, lambda: layers.Dense(4))
+    return fit(prepared(240), model=model)
+
+
 def resumed():
     def stop(epoch, logs):
         if epoch == task.ARGUMENTS.get("stops_in"):
@@ -195,4 +241,5 @@ beside_plain.main(
         "batch_statistics": batch_statistics,
     }
     | {f.__name__: f for f in (on_batch, inference, refusals, lost_worker, rejoining, resumed)}
+    | {f.__name__: f for f in (paused, full_memory)}
 )

@@ -14,6 +14,7 @@ from tf_syncdist.step.runtime.step_machine import (
     Mode,
     Phase,
     Received,
+    Retry,
     Round,
     Signal,
     Step,
@@ -70,6 +71,18 @@ def test_the_round_decides_the_mode(event, mode, contributes, actions):
         assert advance(waiting, event) == (waiting, (Action.SETTLE,))
 
 
+def test_a_deferred_step_keeps_its_share_and_counts_as_the_last_sum():
+    step = PREPARING
+    for event in (Checked(Round.OPEN, share=0.25), UPDATE, Finish(), Signal.COMPLETED):
+        step, _ = advance(step, event)
+    following, _ = advance(step, Begin(SITE))
+    following, _ = advance(following, Checked(Round.OPEN, share=0.5))
+    assert (following.previous.share, following.share) == (0.25, 0.5)
+    for event in (Signal.SETTLE, Received((1, 1), is_deferred=True), Signal.APPLIED):
+        step, _ = advance(step, event)
+    assert step.is_in_last_sum
+
+
 # The step, the event, the fields that change, and the actions.
 TRANSITIONS = {
     "a step forgets the last one's sums": (
@@ -92,6 +105,12 @@ TRANSITIONS = {
     ),
     "the sums are gone": (PREPARING, Checked(Round.GONE), {}, [Action.CATCH_UP]),
     "settled during the check": (PREPARING, Checked(Round.CLOSED, had_previous=True), {}, []),
+    "another attempt": (
+        RUNNING._replace(mode=Mode.CONTINUE),
+        Retry(OTHER_SITE),
+        {"site": OTHER_SITE, "mode": Mode.COMPUTE},
+        [],
+    ),
     "an omitted microbatch": (RUNNING, Signal.OMIT, {"mode": Mode.REPLAY}, []),
     "late": (RUNNING, Signal.LATE, {"sums": Sums(is_late=True)}, [Action.SEND_LATE]),
     "late again": (RUNNING._replace(sums=Sums(is_late=True)), Signal.LATE, {}, []),
@@ -178,7 +197,7 @@ TRANSITIONS = {
     "applied by a reader": (
         IDLE._replace(previous=APPLYING),
         Signal.APPLIED,
-        {"previous": None},
+        {"previous": None, "sums": SENT},
         [Action.REPORT_PREVIOUS],
     ),
     "lost in the graph": (

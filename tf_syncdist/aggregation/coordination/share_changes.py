@@ -20,11 +20,12 @@ class ShareChanges(JobPart):
         self._is_active = Trait.AUTO_SHARES in shard.traits and not self._rounds.follows
 
     def record(self, worker: int, message: pb.StepFinished) -> None:
-        if self._is_active and message.HasField("load"):
-            load = Load(*(getattr(message.load, name) for name in Load._fields))
-            for value in load:
-                check_seconds(value, worker)
-            self._scheduler.add(worker, message.step, load)
+        if not self._is_active:
+            return
+        load = Load(*(getattr(message.load, name) for name in Load._fields))
+        for value in load:
+            check_seconds(value, worker)
+        self._scheduler.add(worker, message.step, load if message.HasField("load") else None)
 
     def decide(self, step: int, first_changeable: int, in_use: Shares) -> None:
         """Extends the schedule. Call it before sending results of `step`, which has `in_use`."""

@@ -106,10 +106,9 @@ def part(batch: Any, index: Any, pieces: int, number: Any, shares: Sequence[int]
     return Part(own, share_of(stop - start, size), number, extent_of(size))
 
 
-def portion_of(
-    batch: Any, before: tf.Tensor, own: tf.Tensor, total: tf.Tensor, number: Any
-) -> Part:
-    """Like `part`, for the share `own` of `total`, which follows shares that sum to `before`."""
+def portion_of(batch: Any, portion: tf.Tensor, number: Any) -> Part:
+    """Like `part`. `portion` has the sum of the earlier shares, this one, and the sum of all."""
+    before, own, total = tf.unstack(portion)
 
     def edges(size: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
         return before * size // total, (before + own) * size // total

@@ -245,7 +245,7 @@ class RunController:
         with remember_first_error(self):
             self.input.times.end_run()
             self._timeline.applied()
-            self._measure_compilation()
+            self._measure_step()
             results = self._session.exchanges
             has_diverged = results.differs and not self.is_ahead
             step = self._handle(machine.Finish(results.is_void, has_diverged))
@@ -287,7 +287,9 @@ class RunController:
         with remember_first_error(self):
             self._timeline.applied()
             self._applied_at, reports = self._clock(), self.reports
-            reports.wait_seconds = max(0.0, reports.wait_seconds - self._hidden_waits.take())
+            hidden = self._hidden_waits.take()
+            reports.wait_seconds = max(0.0, reports.wait_seconds - hidden)
+            self._waited_before += hidden
             self._handle(Signal.APPLIED)
 
     # Called from outside of steps.
@@ -376,6 +378,11 @@ class RunController:
     @run.setter
     def run(self, number: int) -> None:
         self._handle(machine.Jump(number))
+
+    @property
+    def share(self) -> float:
+        """The fraction of the last step's batch that this worker has computed."""
+        return self._share_in(self.step)
 
     @property
     def is_running(self) -> bool:
@@ -519,9 +526,11 @@ class RunController:
             self.input.times.add_update(self._clock() - started)
         self.finish_pending()
 
-    def _measure_compilation(self) -> None:
+    def _measure_step(self) -> None:
         now, waited = self._clock(), self._exchanges.wait_seconds - self._waited_before
-        self.compilations.end(self.step.mode in _COMPUTING, now - self._begun_at - waited)
+        seconds = now - self._begun_at - waited
+        self.reports.work_seconds = seconds + self.input.times.last_seconds
+        self.compilations.end(self.step.mode in _COMPUTING, seconds)
         if self.compilations.is_compiling and self._first_end:
             if advice := self.compilations.take_advice(now - self._first_end):
                 self.say_once(advice)

@@ -78,7 +78,7 @@ class StepExchanges:
     Attributes:
         nonfinite_rounds: The number of steps whose values were not finite.
         last_plans: The all-reduces of the last step that had any.
-        wait_seconds: The total time that this worker has waited for sums.
+        wait_seconds: The total time that this worker has waited to send values, or for sums.
         weight: The weight of this worker's values in the next all-reduce, if they have one.
     """
 
@@ -145,7 +145,7 @@ class StepExchanges:
         sent = {} if step.sums.is_withholding else tensors
         started = time.monotonic()
         session.send(step.number, index, used, sent, buckets, self.weight)
-        self._reports.wait_seconds += time.monotonic() - started
+        self._count_wait(started)
         if warning := self._nan_origin.on_sent(step.number, site, index, sent, len(plan.specs)):
             session.on_warning(warning)
 
@@ -207,10 +207,13 @@ class StepExchanges:
     def _wait(self, *args: Any, **kwargs: Any) -> tuple[int, int] | None:
         started = time.monotonic()
         slices = self._session.receive(*args, **kwargs)
+        self._count_wait(started)
+        return slices
+
+    def _count_wait(self, started: float) -> None:
         seconds = time.monotonic() - started
         self._reports.wait_seconds += seconds
         self.wait_seconds += seconds
-        return slices
 
     def _allocate(self, specs: Sequence[TensorSpec]) -> list[Output]:
         """Returns one output per spec; a dense one is uninitialized, contiguous and aligned."""

@@ -10,6 +10,9 @@ class StepReports:
     def __init__(self) -> None:
         self.rates = self.pieces = 0
         self.load: pb.ShareLoad | None = None
+        # The last step's input and computation. The difference of the other times would mix two
+        # steps, because a deferred step's wait falls into the next one.
+        self.work_seconds = 0.0
         self._remainder = 0.0
         self._reset()
 
@@ -26,7 +29,7 @@ class StepReports:
             report.load.CopyFrom(self.load)
             report.load.fraction = step.share
             if not (report.is_first or report.has_compiled):
-                report.load.seconds = max(report.step_seconds - report.wait_seconds, 0.0)
+                report.load.seconds = max(self.work_seconds, 0.0)
         if 0 < used < 1:
             # Each slice closes on its own, so even a healthy worker misses some. Reports count
             # whole steps, and the rounding error is carried to the next one.

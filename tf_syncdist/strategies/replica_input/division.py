@@ -144,6 +144,9 @@ class InputDivision:
             # With a cutoff, the workers do not agree on who is absent from an epoch.
             can_rotate and self._layout.waits_for_all and not self._shares.is_auto,
         )
+        auto = None
+        if memory is not None:
+            auto = self._auto_shares(call, divided, min_fraction(call.global_batch_size), memory)
         return FitDivision(
             worker,
             call,
@@ -151,8 +154,7 @@ class InputDivision:
             functools.partial(self._distribute, dataset, order, call),
             ChangeLimits(call, plan, divided.source),
             missing,
-            memory
-            and self._auto_shares(call, divided, min_fraction(call.global_batch_size), memory),
+            auto,
             has_fixed_parts=divided.source is not None and not varies,
         )
 
