@@ -10,12 +10,12 @@ from benchmarks.common import cpu_usage, credentials
 from benchmarks.common.processes import ClusterFailedError
 from benchmarks.hosts import namespaces
 from benchmarks.long_jobs.job_files import Job
+from benchmarks.long_jobs.scenarios import BATCH_SIZE
 from benchmarks.time_to_accuracy.results import Row
 
 TORCH_SYSTEMS = {"ddp", "torchrun"}
 
 _ROOT = pathlib.Path(__file__).resolve().parents[2]
-_GBPS = 10.0
 _TIMEOUT_SECONDS, _POLL_SECONDS = 3600.0, 0.5
 _LOG_TAIL_CHARACTERS = 4000
 _ENVIRONMENT = {
@@ -37,7 +37,7 @@ def measure(job: Job) -> Row:
     """Returns the accuracy, and the seconds until each step of host 0 and the saved model."""
     count = 1 if job.system == "plain" else len(job.scenario.batch_seconds)
     job.output("events").write_text("")
-    with namespaces.Hosts(count, _GBPS) as hosts:
+    with namespaces.Hosts(count, job.scenario.gbps) as hosts:
         before = cpu_usage.sample()
         began = _Cluster(job, hosts).run()
         usage = cpu_usage.between(before, cpu_usage.sample())
@@ -46,7 +46,12 @@ def measure(job: Job) -> Row:
         raise ClusterFailedError(f"{job} made {saved['updates']} of {job.scenario.steps} updates.")
     steps = [round(step["at"] - began, 3) for step in job.events("step") if step["host"] == 0]
     seconds = saved["at"] - began
-    return {"seconds": seconds, "accuracy": saved["accuracy"], **usage, "step_ends": steps}
+    row = {"seconds": seconds, "accuracy": saved["accuracy"], **usage, "step_ends": steps}
+    if job.scenario.pause_period:
+        # An elastic job computes some examples twice after a loss.
+        used = sum(step["examples"] for step in job.events("step"))
+        row["used"] = min(used / (job.scenario.steps * BATCH_SIZE), 1.0)
+    return row
 
 
 class _Cluster:

@@ -13,14 +13,17 @@ from benchmarks.long_jobs.scenarios import BATCH_SIZE, LEARNING_RATE
 
 _OPTIONS = {"default": {}, "shares": {"worker_shares": "auto"}, "elastic": {"elastic": True}}
 _IMAGE_SIZE = (64, 64)
+# The number of examples in each call of the accelerator.
+_COMPUTED: list[int] = []
 
 
 class _Accelerator(layers.Layer):
     """Sleeps in proportion to the training examples, as a host that waits for its GPU does."""
 
-    def __init__(self, batch_seconds: float) -> None:
+    def __init__(self, batch_seconds: float, pause_period: float = 0.0, seed: int = 0) -> None:
         super().__init__()
-        self._example_seconds = batch_seconds / BATCH_SIZE
+        self._example_seconds, self._pause_period = batch_seconds / BATCH_SIZE, pause_period
+        self._seed = seed
 
     def call(self, images: tf.Tensor, training: bool = False) -> tf.Tensor:
         if not training:
@@ -29,14 +32,19 @@ class _Accelerator(layers.Layer):
         return tf.ensure_shape(delayed, images.shape)
 
     def _sleep(self, images: np.ndarray) -> np.ndarray:
-        time.sleep(len(images) * self._example_seconds)
+        seconds = len(images) * self._example_seconds
+        _COMPUTED.append(len(images))
+        if self._pause_period:
+            random = np.random.default_rng([self._seed, len(_COMPUTED)])
+            seconds += random.uniform(1, 2) * (random.random() < seconds / self._pause_period)
+        time.sleep(seconds)
         return images
 
 
-def _small_cnn(batch_seconds: float) -> keras.Model:
+def _small_cnn(accelerator: _Accelerator) -> keras.Model:
     convolutions = [layers.Conv2D(n, 3, strides=2, activation="relu") for n in (8, 16)]
     head = [layers.Flatten(), layers.Dense(48, "relu"), layers.Dense(10)]
-    front = [keras.Input((28, 28, 1)), _Accelerator(batch_seconds), layers.Rescaling(1 / 255)]
+    front = [keras.Input((28, 28, 1)), accelerator, layers.Rescaling(1 / 255)]
     return keras.Sequential([*front, *convolutions, *head])
 
 
@@ -74,16 +82,26 @@ def main(job: Job, host: int) -> None:
     else:
         import tf_syncdist
 
-        strategy = tf_syncdist.SyncReplicasStrategy(**_OPTIONS[job.system])
+        both = {"worker_shares": "auto", "cutoff": tf_syncdist.cutoff.LearnedCutoff()}
+        strategy = tf_syncdist.SyncReplicasStrategy(**(_OPTIONS | {"both": both})[job.system])
     keras.utils.set_random_seed(job.seed)
     with strategy.scope():
-        model = _small_cnn(scenario.batch_seconds[host]) if scenario.is_emulated else _mobilenet()
+        seconds, seed = scenario.batch_seconds[host], 100 * job.seed + host
+        accelerator = _Accelerator(seconds, scenario.pause_period, seed)
+        model = _small_cnn(accelerator) if scenario.is_emulated else _mobilenet()
         rate = keras.optimizers.schedules.CosineDecay(LEARNING_RATE, scenario.steps)
         loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
         model.compile(keras.optimizers.Adam(rate), loss, metrics=["accuracy"])
 
+    calls = late = 0
+
     def record_step(batch: int, logs: dict) -> None:
-        job.record("step", host=host)
+        """Records the examples that this worker has computed, less those that came too late."""
+        nonlocal calls, late
+        now_late = 0 if is_plain else strategy.local_report().late
+        dropped = (now_late - late) * sum(_COMPUTED[-1:])
+        job.record("step", host=host, examples=sum(_COMPUTED[calls:]) - dropped)
+        calls, late = len(_COMPUTED), now_late
 
     history = model.fit(
         _batches(job, "train"),

@@ -10,6 +10,7 @@ LABELS = {
     "plain": "plain Keras, one host",
     "default": "default",
     "shares": '`worker_shares="auto"`',
+    "both": '`worker_shares="auto"`, `LearnedCutoff()`',
     "elastic": "`elastic=True`",
     "ddp": "PyTorch DDP",
     "torchrun": "torchrun with restarts and checkpoints",
@@ -33,6 +34,8 @@ class Scenario:
         batch_seconds: For each host, the time in which its emulated accelerator would compute a
             global batch. With 0, the host computes a standard model on a core of its own.
         outage_period: Once in this many seconds, a host is lost for half as long.
+        pause_period: Each accelerator pauses for 1 to 2 s, on average once in this many seconds.
+        gbps: The rate of each host's link.
     """
 
     label: str
@@ -42,6 +45,8 @@ class Scenario:
     steps_per_epoch: int
     outage_period: float = 0.0
     test_examples: int = 1024
+    pause_period: float = 0.0
+    gbps: float = 10.0
 
     @property
     def is_emulated(self) -> bool:
@@ -84,6 +89,16 @@ SCENARIOS = {
         epochs=2,
         steps_per_epoch=125,
         outage_period=120,
+    ),
+    "all_faults": Scenario(
+        "a slow host, pauses and lost hosts, at 20 Mb/s",
+        ("default", "both", "elastic"),
+        (1.2, 1.2, 1.2, 3.6),
+        epochs=1,
+        steps_per_epoch=300,
+        outage_period=120,
+        pause_period=20,
+        gbps=0.02,
     ),
 }
 

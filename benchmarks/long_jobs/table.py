@@ -55,4 +55,6 @@ def _utilization(runs: Sequence[Row]) -> str:
     later = statistics.median(
         scenario.possible_steps(run["step_ends"][0], run["seconds"]) for run in runs
     )
-    return f"{scenario.steps / whole:.2f} ({(scenario.steps - 1) / later:.2f})"
+    used = statistics.median(run.get("used", 1.0) for run in runs)
+    text = f"{used * scenario.steps / whole:.2f} ({(used * scenario.steps - 1) / later:.2f})"
+    return f"{text}; {100 * (1 - used):.0f} % left out" if "used" in runs[0] else text
