@@ -101,9 +101,10 @@ class SyncReplicasStrategy(KerasStrategy):
             docs/cutoffs.md. Default: `FullSync()`.
         worker_shares: The relative sizes of the workers' parts of each global batch in `fit`, for
             machines of unequal speed or memory. `[2, 1]` gives worker 0 two thirds. "auto" follows
-            the speeds that it measures in each epoch, gives a lost worker's share to the others
-            in the next epoch, and logs its list. The update remains that of one process.
-            A list also divides validation, and a single process ignores it. See docs/cutoffs.md.
+            the speeds that it measures, gives a lost worker's share to the others within a few
+            steps, and logs its list. The update remains that of one process. "auto" also works
+            with `cutoff=LearnedCutoff()`. A list also divides validation, and a single process
+            ignores it. See docs/cutoffs.md.
             Default: equal parts.
         partial: Whether a straggler contributes the microbatches that it has finished. Use it if
             some batches take longer than others, such as long sequences. Requires an optimizer with
