@@ -248,7 +248,7 @@ class StepTracer:
 
     def defers_update(self) -> bool:
         """Returns whether the sums of the gradients reach only the step's `DeferredUpdate`."""
-        deferral = self.site and self.site.deferral
+        deferral = None if self.site is None else self.site.deferral
         return deferral is not None and not deferral.why_not
 
     def leaves_worker(self) -> bool:
@@ -482,8 +482,8 @@ class StepTracer:
         on_host = transfers.to_host(wire)
         packs = transfers.packs_of_sums(table_rows.part_specs(plan.specs))
 
-        def send_rest(*arguments: Any) -> list[np.ndarray]:
-            sums = controller.exchange_last(*arguments, in_place=transfers.uses_sums_in_place)
+        def send_rest(chosen: ExchangePlan, number: int, arrays: Sequence) -> list[np.ndarray]:
+            sums = controller.exchange_last(chosen, number, arrays, transfers.uses_sums_in_place)
             return packs.join_arrays(sums)
 
         def emit(chosen: ExchangePlan) -> list[tf.Tensor]:
