@@ -108,4 +108,5 @@ def get(name: str, is_quick: bool) -> Scenario:
     full = SCENARIOS[name]
     if not is_quick:
         return full
-    return Scenario(full.label, full.systems, full.batch_seconds[:2], 1, 2, test_examples=32)
+    short = Scenario(full.label, full.systems, full.batch_seconds[:2], 1, 2, test_examples=32)
+    return dataclasses.replace(short, pause_period=full.pause_period, gbps=full.gbps)

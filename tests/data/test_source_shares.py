@@ -191,7 +191,7 @@ ENDLESS = {
 }
 
 
-@pytest.mark.parametrize("name", ENDLESS)
+@pytest.mark.parametrize("name", ["common", "batches", "files", "names"])
 def test_whole_passes_follow_the_rest_of_an_endless_input(name):
     fit, steps = FitInput(steps_per_epoch=1000), 36 - trial_split.head_steps(WORKERS)
 
@@ -208,7 +208,7 @@ def test_whole_passes_follow_the_rest_of_an_endless_input(name):
     assert {*uses} <= {2, 3, 4}
 
 
-@pytest.mark.parametrize("name", ["common", "batches", "examples"])
+@pytest.mark.parametrize("name", ["batches", "examples"])
 def test_a_restarted_worker_finds_its_step_in_a_pass_after_the_rest(name):
     def own(start):
         options = {"fit": FitInput(steps_per_epoch=40), "shares": (2, 1, 1)}

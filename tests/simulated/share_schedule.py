@@ -47,6 +47,11 @@ class ScheduleJob(SharesJob):
         ahead = int(self.settings.layered)
         return super().config(host)._replace(traits=(Trait.AUTO_SHARES.name,), steps_ahead=ahead)
 
+    def _direct(self):
+        # In the first steps, `Faults` takes a restarted worker for a voter, and breaks the quorum.
+        self._await(lambda: max(host.run for host in self.hosts) > 3, "the first steps")
+        super()._direct()
+
     def read_input(self, host, program):
         controller = program.controller
         if program not in self._followers:

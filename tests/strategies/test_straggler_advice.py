@@ -48,7 +48,7 @@ def test_pauses_are_random_only_if_they_hit_several_workers(workers, expected):
 def test_random_pauses_lead_to_the_learned_cutoff(is_allowed):
     compute = EVEN.copy()
     compute[[3, 11, 20, 31], [0, 2, 1, 3]] = 8
-    job = frozenset(() if is_allowed else [Trait.AUTO_SHARES])
+    job = frozenset([Trait.AUTO_SHARES if is_allowed else Trait.LISTED_SHARES])
     (_, _, remedy), helps = describe(MeasuredUpdates(compute, 0 * EVEN, 0.0), job)
     assert helps == is_allowed == ("LearnedCutoff() would make steps about 1.6" in remedy)
 

@@ -13,7 +13,10 @@ OPTIONS = {"worker_shares": "auto", "whole_batches": True, "min_workers": 1}
 JOBS = {
     "fleet": {
         "workers": 3,
-        "arguments": {"cases": ["resumed", "records", *LATER, "regularized"], "options": OPTIONS},
+        "arguments": {
+            "cases": ["resumed", "records", *LATER, "regularized", "endless"],
+            "options": OPTIONS,
+        },
         "statuses": {"worker 2": -9},
     }
 }
@@ -52,6 +55,11 @@ def test_the_update_without_a_worker_is_that_of_plain_keras(job):
         for part in ("weights", "non_trainable_weights"):
             np.testing.assert_allclose(own["job"][part], own["plain"][part], atol=2e-5)
         np.testing.assert_allclose(own["job"]["logs"]["loss"], own["plain"]["logs"]["loss"], 1e-4)
+
+
+def test_the_job_says_if_the_shares_cannot_follow_the_speeds(job):
+    messages = job.results[0]["endless"]["messages"]
+    assert re.search(r"would be faster, but .* cannot change soon.*remove `whole_b", messages)
 
 
 def test_a_worker_decodes_what_it_computes(job):

@@ -20,7 +20,7 @@ import tf_syncdist
 FILES, RECORDS, BATCH = 24, 12, 12
 COUNT = FILES * RECORDS
 WORKER, DIRECTORY = STRATEGY.worker_index, Path(task.ARGUMENTS["directory"])
-decoded, computed = [], []
+decoded, computed, slow = [], [], [1]
 
 
 class Interruption(Exception):
@@ -37,7 +37,7 @@ def decode(numbers):
 
 def compute(numbers):
     computed.append(len(numbers))
-    time.sleep((0.03 if WORKER == 1 else 0.003) * len(numbers))
+    time.sleep((0.03 if WORKER in slow else 0.003) * len(numbers))
     return numbers
 
 
@@ -144,7 +144,15 @@ def regularized():
     return found
 
 
+def endless():
+    """Worker 0 is now the slow one, but the parts of this input cannot change."""
+    slow[0] = 0
+    numbers = tf.data.Dataset.range(96).map(decode).cache().repeat()
+    return train(new_model(), numbers.map(labelled).batch(BATCH), steps_per_epoch=44)
+
+
 CASES = {
+    "endless": endless,
     "py_dataset": lambda: train(new_model(), Batches()),
     "arrays": lambda: train(new_model(), np.arange(96), np.full((96, 1), 1e6), batch_size=BATCH),
 }
