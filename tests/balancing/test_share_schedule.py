@@ -32,7 +32,7 @@ def equal(worker, fraction, step):
 
 def test_a_slow_worker_gets_its_share_early_and_in_one_change():
     ((step, shares),) = play(one_slow)
-    assert step <= 16 and shares == (3, 3, 3, 1)
+    assert step <= 8 and shares == (3, 3, 3, 1)
 
 
 @pytest.mark.parametrize("seed", range(5))

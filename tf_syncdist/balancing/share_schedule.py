@@ -23,6 +23,8 @@ from tf_syncdist.balancing.step_times import (
 # A few steps prove only a large imbalance: the ratio of the longest step time to the shortest.
 FEW_STEPS, LARGE_IMBALANCE = 10, 1.4
 _MANY_STEPS = 64
+# The first steps with some shares can prove a gross one. Later, they could be a passing burst.
+_FIRST_STEPS, _GROSS_IMBALANCE = 6, 2.0
 # The speeds are compared once in this many steps, because the coordinator holds its lock meanwhile.
 _INTERVAL = 4
 # The schedule keeps this many changes. They include all that a worker may have yet to reach.
@@ -151,7 +153,8 @@ class ShareScheduler:
         self._absent_since = None
         if not limits.fit_in_memory(current):
             return best_shares(present, self._paces, limits)
-        if step < self._compared_at + _INTERVAL:
+        measured = min(len(self._recent[worker]) for worker in present)
+        if step < self._compared_at + (1 if measured == _FIRST_STEPS else _INTERVAL):
             return current
         steps, self._compared_at = min(step - self._compared_at, _MANY_STEPS), step
         shares, saved = self._faster(current, present, limits)
@@ -172,12 +175,16 @@ class ShareScheduler:
         self, current: Shares, present: Sequence[int], limits: ShareLimits
     ) -> tuple[Shares, float]:
         """Updates the paces; returns better shares, if any, and the time that they save."""
-        for count in (FEW_STEPS, _MANY_STEPS):
-            if min(len(self._recent[worker]) for worker in present) < count:
+        measured = min(len(self._recent[worker]) for worker in present)
+        periods = [(FEW_STEPS, LARGE_IMBALANCE), (_MANY_STEPS, 0.0)]
+        if measured < FEW_STEPS:
+            periods = [(_FIRST_STEPS, _GROSS_IMBALANCE)]
+        for count, imbalance in periods:
+            if measured < count:
                 break
             self._paces = self._measured(present, slice(-count, None))
             times = [self._paces[worker].seconds for worker in present]
-            if count == FEW_STEPS and max(times) <= LARGE_IMBALANCE * min(times):
+            if max(times) <= imbalance * min(times):
                 continue
             shares = best_shares(present, self._paces, limits)
             # The gain must show in both halves, so that the shares do not chase a short burst.
