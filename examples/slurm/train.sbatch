@@ -44,13 +44,15 @@ trap 'is_preempted=true; scancel --signal=TERM "$this_job"' USR1
 
 # A failed worker is restarted up to twice, and restores its state from a peer.
 # Status 143 is no failure: SIGTERM can end the worker before it reaches this shell.
+# Status 70 reports the failure of another worker.
 # Each worker appends to the log itself, because the output of srun ends if this node fails.
 srun --no-kill --kill-on-bad-exit=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   bash -c 'exec >>"digits-$SLURM_JOB_ID.log" 2>&1
     trap "exit 143" TERM
     for restarts in 0 1 2; do
       TF_SYNCDIST_RESTARTS=$restarts TF_SYNCDIST_RESTARTS_LEFT=$((2 - restarts)) "$@" && exit
-      (($? == 143)) && exit 143
+      status=$?
+      ((status == 143 || status == 70)) && exit $status
     done
     exit 1' worker \
   .venv/bin/python examples/train_mnist.py --backup_dir="digits-$SLURM_JOB_ID-backup" "$@" &

@@ -6,6 +6,7 @@ from tf_syncdist import cutoff
 from tf_syncdist.aggregation.coordination.ends import Ends
 from tf_syncdist.aggregation.rounds.rounds import Outcome, Rounds
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.worker import job_status
 
 from .contributing import send, shard_with, told
 
@@ -143,3 +144,35 @@ def test_the_job_is_over_where_the_shortest_program_ended(
         job.ends.finished(worker, run)
     state = job.rounds.quorum.state
     assert (state.job_over.step, state.job_over.worker) == over
+
+
+def goodbye(fault: pb.Fault, step: int = 5, exited_fit: int = 0) -> pb.Goodbye:
+    reason = pb.FINISHED if fault in (pb.NO_FAULT, pb.UNKNOWN_STATUS) else pb.FAILED
+    return pb.Goodbye(reason=reason, step=step, exited_fit=exited_fit, fault=fault)
+
+
+ERROR, EXIT, SUCCESS = map(goodbye, (pb.SCRIPT_ERROR, pb.FAILING_EXIT, pb.NO_FAULT))
+# Worker 1's goodbyes in the job's second `fit`; whether they fail it, and an elastic job.
+GOODBYES = {
+    "success": ([SUCCESS], False, False),
+    "error": ([ERROR], True, False),
+    "error, replaced": ([ERROR, SUCCESS], False, False),
+    "failing exit, skipped by a restart": ([EXIT, SUCCESS], True, True),
+    "exit after the last fit": ([goodbye(pb.UNKNOWN_STATUS, exited_fit=3)], False, False),
+    "exit between fits": ([goodbye(pb.UNKNOWN_STATUS, exited_fit=2), SUCCESS], True, True),
+    "clean exit in fit": ([goodbye(pb.NO_FAULT, exited_fit=2)], False, False),
+    "exit before training": ([goodbye(pb.UNKNOWN_STATUS, step=0)], True, False),
+}
+
+
+@pytest.mark.parametrize(("goodbyes", "fails", "fails_elastic"), GOODBYES.values(), ids=GOODBYES)
+def test_the_goodbyes_decide_the_status_of_worker_0(
+    goodbyes: list[pb.Goodbye], fails: bool, fails_elastic: bool
+) -> None:
+    job = Job(2, needed=2)
+    job.ends._on_epoch_begun(0, pb.EpochBegun(fit=2))
+    for one in goodbyes:
+        job.ends.left(1, one)
+    faults = job.rounds.quorum.state.faults
+    assert bool(job_status.failures(faults, needed={0, 1})) == fails
+    assert bool(job_status.failures(faults, needed=())) == fails_elastic

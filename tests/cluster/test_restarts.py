@@ -125,7 +125,7 @@ def test_the_first_failure_beyond_restarts_can_stop_the_job(launch: Launch) -> N
     assert len(job.wait_for("life")) == 3
 
 
-def test_a_refused_worker_is_not_restarted_and_the_job_succeeds(launch: Launch) -> None:
+def test_a_refused_worker_is_not_restarted(launch: Launch) -> None:
     script = f"""{WHO}
     from tf_syncdist.cluster import departures
     if index == 1:

@@ -39,7 +39,7 @@ ENDS = {
     "preempted": ([(143, Departure(12))], False),
     "evicted as hung": ([(124, None)], False),
     "partitioned": ([(1, Departure(12, is_cut_off=True))], False),
-    "killed, then refused": ([KILLED, REFUSED], False),
+    "killed, then refused": ([KILLED, REFUSED], True),
     "killed, then too late": ([KILLED, TOO_LATE], False),
     "killed, then an exception": ([KILLED, RAISED], True),
     "exception, then refused": ([RAISED, REFUSED], True),

@@ -7,6 +7,8 @@ import signal
 
 import pytest
 
+from tf_syncdist.worker.job_status import JOB_FAILED_STATUS
+
 from ..multi_worker import worker_slots
 from ..multi_worker.harness import Processes, fork_server, free_cluster, service, tf_config
 
@@ -80,6 +82,27 @@ def test_only_the_same_code_rejoins(tmp_path, project, strategy, victim):
         job.wait(500, {f"worker {victim}": -9, "labels.py": 1, "train.py": 1})
 
 
+def test_a_refused_worker_idles_under_a_scheduler_and_fails_the_job(tmp_path, project):
+    script = project / "train.py"
+    with worker_slots.reserved(2), free_cluster(2) as cluster, Processes(tmp_path) as job:
+
+        def start(name, task):
+            variables = {"TF_SYNCDIST_RESTARTS_LEFT": "1"}
+            command = [str(script), "SyncReplicasStrategy"]
+            return job.start(name, command, tf_config(cluster, task) | variables)
+
+        _, victim = start("worker 0", "worker 0"), start("worker 1", "worker 1")
+        job.wait_for("worker 1", "epoch ended")
+        victim.kill()
+        script.write_text(SCRIPT + "# Edited.\n")
+        refused = start("refused", "worker 1")
+        job.wait_for("refused", "idles until the job ends")
+        job.wait_for("worker 0", "epoch ended", count=job.text("worker 0").count("epoch ended") + 8)
+        assert refused.poll() is None
+        (tmp_path / "stop").touch()
+        job.wait(200, {"worker 0": JOB_FAILED_STATUS, "worker 1": -9, "refused": 1})
+
+
 def test_a_refused_worker_0_keeps_the_only_aggregator_running(tmp_path, project):
     script = project / "train.py"
     launch = ["-m", "tf_syncdist.launch", "--num_workers=3", "--max_restarts=2"]
@@ -91,7 +114,7 @@ def test_a_refused_worker_0_keeps_the_only_aggregator_running(tmp_path, project)
         job.wait_for("job", re.escape(f"Edited since the job started: {script}."))
         job.wait_for("job", "epoch ended", count=job.text("job").count("epoch ended") + 8)
         (tmp_path / "stop").touch()
-        job.wait(500, {})
+        job.wait(500, {"job": 1})
     assert job.text("job").count("restarting it") == 1
 
 

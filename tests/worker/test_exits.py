@@ -6,16 +6,25 @@ import sys
 
 import pytest
 
+from tf_syncdist.worker.job_status import JOB_FAILED_STATUS
+
 from ..multi_worker import worker_slots
-from ..multi_worker.harness import PROGRAMS, Processes, environment, fork_server
+from ..multi_worker.harness import (
+    PROGRAMS,
+    Processes,
+    environment,
+    fork_server,
+    free_cluster,
+    tf_config,
+)
 
 pytestmark = pytest.mark.timeout(300)
 
 
-def launch(directory, status, warns=(), **arguments):
+def launch(directory, status, warns=(), flags=(), **arguments):
     """Returns the output of a job of two workers and 20 steps, and the models that it has saved."""
     program = fork_server().proxy_for(PROGRAMS / "exits.py")
-    flags = ["--num_workers=2", "--log_dir=logs", *program, json.dumps(arguments)]
+    flags = ["--num_workers=2", "--log_dir=logs", *flags, *program, json.dumps(arguments)]
     with worker_slots.reserved(2), Processes(directory, warns) as processes:
         processes.start("launcher", ["-m", "tf_syncdist.launch", *flags], {})
         processes.wait(240, {"launcher": status})
@@ -29,7 +38,9 @@ def status_of(directory):
 
 
 def test_a_late_error_fails_the_job_although_the_chief_saves(tmp_path):
-    _, saved = launch(tmp_path, 7, ["missing"], at=[1, 12], statement="sys.exit(7)")
+    flags = ["--max_restarts=1"]
+    log, saved = launch(tmp_path, 7, ["missing"], flags, at=[1, 12], statement="sys.exit(7)")
+    assert "not restarting worker 1: a restart would skip its `sys.exit`" in log, log
     status = status_of(tmp_path)
     assert saved == ["final.keras"] and status.returncode == 1
     assert "step 12, which left out about 20 % of all examples. Saved: final.keras" in status.stdout
@@ -52,3 +63,21 @@ def test_a_clean_exit_ends_the_job_but_a_model_with_nan_is_no_success(tmp_path):
     assert "[launcher] job finished. Training was ended by `sys.exit` on worker 0" in log, log
     status = status_of(tmp_path)
     assert status.returncode == 1 and "state: ended with NaN in the model" in status.stdout
+
+
+@pytest.mark.parametrize(
+    ("place", "statement", "cause"),
+    [
+        ("after fit", "sys.exit('no data')", "has ended training with `sys.exit`"),
+        (12, "raise OSError('bad record')", "has failed"),
+    ],
+)
+def test_without_the_launcher_worker_0_has_the_jobs_status(tmp_path, place, statement, cause):
+    arguments = {"at": [1, place], "statement": statement, "fits_twice": place == "after fit"}
+    with worker_slots.reserved(2), free_cluster(2) as cluster, Processes(tmp_path) as job:
+        for name in ("worker 0", "worker 1"):
+            variables = tf_config(cluster, name)
+            job.start(name, [str(PROGRAMS / "exits.py"), json.dumps(arguments)], variables)
+        job.wait(240, {"worker 0": JOB_FAILED_STATUS, "worker 1": 1})
+    assert f"the job has failed: worker 1 {cause}" in job.text("worker 0")
+    assert (tmp_path / "final.keras").exists() == (place == 12)

@@ -19,8 +19,10 @@ CASES = [
     ("arguments", [1], False),
 ]
 BEFORE_STEP, AFTER_STEP, IN_INPUT = CASES[0], ("on_train_batch_end", [0], False), CASES[-2]
+# After how many steps `fit` fails, on which workers, and whether accumulated gradients are lost.
+ACCUMULATED = [(2, [1], True), (2, [0, 1], False), (4, [0], False)]
 ARGUMENTS = {
-    "default": {"cases": CASES},
+    "default": {"cases": CASES, "accumulated": [case[:2] for case in ACCUMULATED]},
     "idle": {"cases": [("on_train_batch_end", [1], False)], "idles": True},
     "priority": {"cases": [AFTER_STEP], "options": {"priority": True}},
     "in_order": {"cases": [BEFORE_STEP], "options": {"deterministic": True, "transport": "tcp"}},
@@ -51,3 +53,10 @@ def test_all_workers_raise_and_train_again(jobs, name, place, failing, is_by_bat
     if name != "averaging":
         before_error = job.each(key, "steps_before_error")[failing[0]]
         assert job.common(key, "steps") == before_error + (2 if is_by_batch else 12)
+
+
+@pytest.mark.parametrize(("steps", "failing", "is_lost"), ACCUMULATED, ids=str)
+def test_accumulated_gradients_are_kept_or_reported(jobs, steps, failing, is_lost):
+    job, key = jobs["default"], f"accumulated {steps} {failing}"
+    assert any(job.each(key, "is_warned")) == is_lost
+    assert job.common(key, "bias") == pytest.approx(1.75 if is_lost else 2.0)

@@ -210,6 +210,7 @@ def _outcome(worker: Worker) -> bool | None:
         return None
     if member is None or (end.is_chief and end.ending is not Ending.RETURNED):
         return end.ending is Ending.RETURNED
+    member.is_exiting = True
     member.close(stays_for_chief=not end.is_chief)
     if end.is_chief:
         return not member.has_failed_peer

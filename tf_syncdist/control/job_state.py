@@ -122,6 +122,14 @@ class JobState:
         """Returns the decision that all workers exit in a `fit`, if there is one."""
         return self._decided.get((pb.SCRIPT_EXITS, fit))
 
+    @property
+    def faults(self) -> dict[int, pb.Fault]:
+        """The workers' unresolved faults, including exits that have ended worker 0's `fit`."""
+        decided = [one for one in self.message.decided if one.fault]
+        exits = (one for one in decided if one.kind == pb.SCRIPT_EXITS and one.worker)
+        faults = {one.worker: one.fault for one in decided if one.kind == pb.WORKER_FAILS}
+        return faults | {e.worker: pb.FAILING_EXIT for e in exits if e.about <= self.epoch.fit}
+
     def failure_of(self, fit: int) -> pb.StepDecision | None:
         """Returns the decision that a `fit` has failed for all workers, if there is one."""
         found = self._decided.get((pb.FIT_FAILS, fit))

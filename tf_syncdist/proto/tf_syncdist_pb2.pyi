@@ -79,6 +79,14 @@ class Change(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     FIT_COMPLETES: _ClassVar[Change]
     SCRIPT_ENDS: _ClassVar[Change]
     SCRIPT_EXITS: _ClassVar[Change]
+    WORKER_FAILS: _ClassVar[Change]
+
+class Fault(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    NO_FAULT: _ClassVar[Fault]
+    UNKNOWN_STATUS: _ClassVar[Fault]
+    SCRIPT_ERROR: _ClassVar[Fault]
+    FAILING_EXIT: _ClassVar[Fault]
 DATA_TYPE_UNSPECIFIED: DataType
 FLOAT32: DataType
 FLOAT64: DataType
@@ -129,6 +137,11 @@ JOB_FAILS: Change
 FIT_COMPLETES: Change
 SCRIPT_ENDS: Change
 SCRIPT_EXITS: Change
+WORKER_FAILS: Change
+NO_FAULT: Fault
+UNKNOWN_STATUS: Fault
+SCRIPT_ERROR: Fault
+FAILING_EXIT: Fault
 
 class ToAggregator(_message.Message):
     __slots__ = ("hello", "contribution", "late", "step_finished", "manifest", "state_chunk", "state_request", "goodbye", "collective_part", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_collective", "state_manifest", "ack", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack", "termination_grace", "fit_completed", "fit_result_request", "fit_result_chunk", "fit_label", "scattered_chunk", "input_outline", "layer_means", "compiling")
@@ -1420,20 +1433,22 @@ class FitResultChunk(_message.Message):
     def __init__(self, request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., total: _Optional[int] = ..., is_pending: bool = ...) -> None: ...
 
 class StepDecision(_message.Message):
-    __slots__ = ("kind", "about", "step", "worker", "error", "is_pending")
+    __slots__ = ("kind", "about", "step", "worker", "error", "is_pending", "fault")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ABOUT_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     WORKER_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     IS_PENDING_FIELD_NUMBER: _ClassVar[int]
+    FAULT_FIELD_NUMBER: _ClassVar[int]
     kind: Change
     about: int
     step: int
     worker: int
     error: RaisedError
     is_pending: bool
-    def __init__(self, kind: _Optional[_Union[Change, str]] = ..., about: _Optional[int] = ..., step: _Optional[int] = ..., worker: _Optional[int] = ..., error: _Optional[_Union[RaisedError, _Mapping]] = ..., is_pending: bool = ...) -> None: ...
+    fault: Fault
+    def __init__(self, kind: _Optional[_Union[Change, str]] = ..., about: _Optional[int] = ..., step: _Optional[int] = ..., worker: _Optional[int] = ..., error: _Optional[_Union[RaisedError, _Mapping]] = ..., is_pending: bool = ..., fault: _Optional[_Union[Fault, str]] = ...) -> None: ...
 
 class HistoryGone(_message.Message):
     __slots__ = ("step",)
@@ -1456,16 +1471,18 @@ class Notice(_message.Message):
     def __init__(self, text: _Optional[str] = ..., is_for_any_worker: bool = ...) -> None: ...
 
 class Goodbye(_message.Message):
-    __slots__ = ("reason", "step", "ends_script", "exited_fit")
+    __slots__ = ("reason", "step", "ends_script", "exited_fit", "fault")
     REASON_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     ENDS_SCRIPT_FIELD_NUMBER: _ClassVar[int]
     EXITED_FIT_FIELD_NUMBER: _ClassVar[int]
+    FAULT_FIELD_NUMBER: _ClassVar[int]
     reason: Leave
     step: int
     ends_script: bool
     exited_fit: int
-    def __init__(self, reason: _Optional[_Union[Leave, str]] = ..., step: _Optional[int] = ..., ends_script: bool = ..., exited_fit: _Optional[int] = ...) -> None: ...
+    fault: Fault
+    def __init__(self, reason: _Optional[_Union[Leave, str]] = ..., step: _Optional[int] = ..., ends_script: bool = ..., exited_fit: _Optional[int] = ..., fault: _Optional[_Union[Fault, str]] = ...) -> None: ...
 
 class ReportRequest(_message.Message):
     __slots__ = ("with_updates",)

@@ -229,22 +229,25 @@ class CommonState:
             elif id(variable) in self._in_last_step and id(variable) in self.usage.current:
                 raise _missing(entry.name, variable)
         self.now_common(self._alive())
-        self._drop_local_gradients()
+        self._registry.reset_compression()
+        # The gradients that were accumulated for skipped steps belong to no update any more.
+        self.drop_accumulated()
 
     def replace(self, values: dict[VariableKey, np.ndarray]) -> None:
         """Overwrites only the given variables."""
         chosen = [v for v in self._alive() if self._entry(v).key in values]
         vars_lib.assign(chosen, [values[self._entry(v).key] for v in chosen])
         self.now_common(chosen)
-        self._drop_local_gradients()
-
-    def _drop_local_gradients(self) -> None:
         self._registry.reset_compression()
-        if self._accumulates_sums:
-            return
-        # The gradients that were accumulated for skipped steps belong to no update any more.
-        accumulators = [v for v in self._registry.alive() if vars_lib.is_accumulator(v)]
-        vars_lib.assign(accumulators, [np.zeros(v.shape) for v in accumulators])
+
+    def accumulators(self, of_last_step: bool) -> list[tf.Variable]:
+        """Returns the variables that accumulate only this worker's gradients."""
+        own = (v for v in self._registry.alive() if id(v) in self._in_last_step or not of_last_step)
+        return [v for v in own if vars_lib.is_accumulator(v) and not self._accumulates_sums]
+
+    def drop_accumulated(self, of_last_step: bool = False) -> None:
+        own = self.accumulators(of_last_step)
+        vars_lib.assign(own, [np.zeros(v.shape) for v in own])
 
     def read_by_key(self) -> dict[VariableKey, np.ndarray]:
         return {self._entry(v).key: vars_lib.read([v])[0] for v in self._alive()}

@@ -60,6 +60,7 @@ class FitFailures:
         self._forget_steps, self._own_variables = forget_steps, own_variables
         # The `fit` from which this worker has yet to recover, and the exception that ended it.
         self._failed: tuple[int, pb.RaisedError] | None = None
+        self._failed_step = 0.0
         self._timer: threading.Timer | None = None
 
     @contextlib.contextmanager
@@ -101,7 +102,9 @@ class FitFailures:
     def _on_failure(self, fit: int, error: Exception | SystemExit) -> None:
         if self._session.has_failed:
             return
-        if self._controller.error is None and not self._controller.is_running:
+        is_in_step = self._controller.error is not None or self._controller.is_running
+        self._failed_step = self._controller.run + is_in_step / 2
+        if not is_in_step:
             # The last complete step may have deferred its update.
             with contextlib.suppress(SyncDistError):
                 self._controller.settle()
@@ -147,7 +150,7 @@ class FitFailures:
         skip_to(int(found.values[0]))
         self._forget_steps()
         own = None if self._controller.is_ahead else self._own_variables()
-        interrupted_steps.undo(session, fit, failure.worker, own)
+        interrupted_steps.undo(session, fit, failure.worker, own, self._failed_step)
 
 
 def is_abort(error: Exception) -> bool:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from tf_syncdist.cluster.departures import will_restart
 from tf_syncdist.errors import (
     AggregatorUnreachableError,
+    ModelMismatchError,
     RemoteError,
     ResultUnavailableError,
     ServiceError,
@@ -61,6 +62,8 @@ class ExitCause(NamedTuple):
         is_cut_off: Whether the worker has lost the job or its place in it, through no fault of the
             program.
         is_clean_exit: Whether it is the script's `sys.exit(0)`.
+        is_mismatch: Whether the worker's code, data, settings or model differ from the job's.
+        fault: What the other workers learn of it.
     """
 
     error: pb.RaisedError
@@ -68,21 +71,26 @@ class ExitCause(NamedTuple):
     is_of_program: bool = False
     is_cut_off: bool = False
     is_clean_exit: bool = False
+    is_mismatch: bool = False
+    fault: pb.Fault = pb.NO_FAULT
 
 
 def cause_of(error: BaseException) -> ExitCause:
     if script_ending.is_preemption(error):
         return ExitCause(pb.RaisedError(), is_cut_off=True)
     if isinstance(error, SystemExit) and script_ending.is_failing_exit(error):
-        return ExitCause(describe(error), is_of_program=True)
+        return ExitCause(describe(error), is_of_program=True, fault=pb.FAILING_EXIT)
     if not isinstance(error, Exception):
         return ExitCause(pb.RaisedError(), is_clean_exit=script_ending.is_clean_exit(error))
     is_rejection = isinstance(error, ServiceError) and error.is_rejection
+    is_cut_off = isinstance(error, _CUT_OFF) and not is_rejection
     return ExitCause(
         describe(error),
         is_rejection,
         is_of_program=not isinstance(error, SyncDistError),
-        is_cut_off=isinstance(error, _CUT_OFF) and not is_rejection,
+        is_cut_off=is_cut_off,
+        is_mismatch=isinstance(error, ModelMismatchError),
+        fault=pb.NO_FAULT if is_cut_off else pb.SCRIPT_ERROR,
     )
 
 
@@ -104,10 +112,11 @@ def is_fatal(session: Session, cause: ExitCause, steps: int) -> bool:
     """Returns whether an exit with `cause` ends the job; the arguments are as above."""
     if session.started is None or not (cause.is_rejection or cause.is_of_program):
         return False
+    is_exit = cause.fault == pb.FAILING_EXIT
     failure = WorkerFailure(
         steps,
         cause.is_rejection,
-        will_be_replaced=will_restart() or session.config.elastic,
+        will_be_replaced=session.config.elastic or (will_restart() and not is_exit),
         follows_healthy_process=session.started.in_progress and _may_have_trained(session),
     )
     return failure.ends_job

@@ -25,25 +25,42 @@ class OwnVariables(NamedTuple):
         interrupted: Those that its steps have used in the failed `fit`.
         read: Returns the values of some of them.
         replace: Overwrites variables with the result of another worker's `read`.
+        has_accumulated: Whether it holds gradients for the next update.
+        drop_accumulated: Discards them.
     """
 
     ballot: Ballot
     interrupted: list[int]
     read: Callable[[Collection[int]], dict]
     replace: Callable[[dict], None]
+    has_accumulated: bool = False
+    drop_accumulated: Callable[[], None] = lambda: None
 
 
-def undo(session: Session, fit: int, failed: int, own: OwnVariables | None) -> None:
-    """Copies the variables that differ since worker `failed` raised. All workers must call it."""
-    part = own and (own.ballot, own.interrupted)
+def undo(session: Session, fit: int, failed: int, own: OwnVariables | None, step: float) -> None:
+    """Copies the variables that differ since worker `failed` raised. All workers must call it.
+
+    `step` is the number of steps that this worker had completed, plus 0.5 if it had begun another.
+    """
+    part = own and (own.ballot, own.interrupted, step)
     gathered = session.collectives.all_gather(_COMPARISON.at(None, fit), part).values
     found = {worker: value for worker, value in gathered.items() if value is not None}
-    ballots = {worker: Ballot(*ballot) for worker, (ballot, _) in found.items()}
-    interrupted = {key for _, keys in found.values() for key in keys}
+    ballots = {worker: Ballot(*ballot) for worker, (ballot, *_) in found.items()}
+    interrupted = {key for _, keys, _ in found.values() for key in keys}
     source, differing = elect_after_failure(ballots, interrupted, failed)
+    is_source = session.config.worker == source
+    # Accumulated gradients have no copy from which later steps could be undone.
+    elsewhere = [worker for worker in sorted(found) if found[worker][2] != found[source][2]]
+    if own and session.config.worker in elsewhere:
+        own.drop_accumulated()
+    if own and is_source and own.has_accumulated and elsewhere:
+        session.on_warning(
+            f"the next update lacks the accumulated gradients of worker(s) {elsewhere}, which were "
+            f"in another step when `fit` failed on worker {failed}. To keep them, end `fit` with "
+            "`stop_training`, or raise the exception on all workers after the same step"
+        )
     if not differing:
         return
-    is_source = session.config.worker == source
     values = own.read(differing) if own and is_source else None
     values = session.collectives.broadcast(_VALUES.at(None, fit), values)
     if own and values and not is_source:

@@ -27,6 +27,7 @@ from tf_syncdist.observability.reports import CutoffReport, Report, TimingReport
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.scout import Scout
 from tf_syncdist.transport.session.session import Session, SessionConfig
+from tf_syncdist.worker import job_status, refusal
 from tf_syncdist.worker.fatal_errors import ExitCause, cause_of
 
 # How long a worker that is done stays for those that are behind it. Worker 0 stays longer where
@@ -298,12 +299,20 @@ class Membership:
 
         threading.Thread(target=end, name="tf_syncdist_evicted").start()
 
-    def _say_goodbye(self, reason: int) -> None:
+    def _say_goodbye(self, reason: int, fault: pb.Fault = pb.NO_FAULT) -> None:
         if self._goodbye.acquire(blocking=False):
             run = self._controller.run if self._controller is not None else 0
             end = self.script_end()
             has_succeeded = end.is_chief and end.ending is departures.Ending.RETURNED
-            self.session.goodbye(reason, run, has_succeeded, end.exited_fit)
+            if end.ending is departures.Ending.RETURNED:
+                fault = pb.NO_FAULT
+            elif end.ending is departures.Ending.EXITED and self.is_exiting and not fault:
+                fault = pb.UNKNOWN_STATUS
+            elif fault == pb.FAILING_EXIT and departures.will_restart():
+                departures.record(refusal="a restart would skip its `sys.exit` in `fit`")
+            self.session.goodbye(
+                reason, run, ends_script=has_succeeded, exited_fit=end.exited_fit, fault=fault
+            )
             self._final_members = self._addresses(self.session.final_members())
             left_at = self.session.left_at.copy()
             reassigned = self._reassigned if self.covers_absences else {}
@@ -311,7 +320,7 @@ class Membership:
                 step=run,
                 final_members=self._final_members,
                 is_chief=end.is_chief,
-                has_finished=reason == pb.FINISHED,
+                has_finished=reason == pb.FINISHED or fault == pb.FAILING_EXIT,
                 shares=self._shares(),
                 reassigned_at={self.role.workers[w]: at for w, (_, at) in reassigned.items()},
                 left_at={a: left_at[w] for w, a in enumerate(self.role.workers) if w in left_at},
@@ -370,6 +379,14 @@ class Membership:
                 "without waiting for them"
             )
 
+    def _judge_job(self) -> None:
+        """Fails worker 0 if the launcher would fail the job, because schedulers judge by it."""
+        needed = self.session.final_members() | {w for w, s in enumerate(self._shares()) if s}
+        if causes := job_status.failures(self.session.job_state.faults, needed):
+            say(f"the job has failed: {'; '.join(causes)}. Check that worker's log")
+            self.has_failed_peer = True
+            job_status.fail_at_exit()
+
     def report(self) -> Report:
         reply, cutoff = self.session.report(), None
         if reply.HasField("cutoff"):
@@ -423,6 +440,8 @@ class Membership:
             if cause is not None and self.interrupted is None:
                 departures.record(is_cut_off=cause.is_cut_off)
                 self.on_error(cause)
+                if cause.is_mismatch and self.script_end().ending is not departures.Ending.RETURNED:
+                    refusal.avoid_restarts(self.session)
             if not failed and self.interrupted is None:
                 controller.settle()
             run = controller.run if controller is not None else 0
@@ -430,7 +449,8 @@ class Membership:
             is_chief = self.is_chief
             reason = _REASONS[self.interrupted] if failed else pb.FINISHED
             has_timed_out = reason == pb.FAILED and isinstance(error, WaitTimeoutError)
-            self._say_goodbye(pb.TIMED_OUT if has_timed_out else reason)
+            fault = cause.fault if cause is not None and reason == pb.FAILED else pb.NO_FAULT
+            self._say_goodbye(pb.TIMED_OUT if has_timed_out else reason, fault)
             if failed:
                 # If the script exits with 0 nevertheless, a restart would find no job.
                 members = self._final_members
@@ -441,6 +461,9 @@ class Membership:
                 exited_fit = self.script_end().exited_fit
                 if 0 < exited_fit <= self.session.job_state.epoch.fit and departures.will_restart():
                     departures.record(refusal="its exit has ended the other workers' scripts")
+                has_trained = run or self.session.job_state.epoch.fit
+                if has_trained and self.role.task_index == 0 and not departures.is_collected():
+                    self._judge_job()
                 if self._print_report and is_chief and run:
                     print(self._final_report(), flush=True)
         except Exception as e:  # noqa: BLE001 - the program is over; this must not hide its result

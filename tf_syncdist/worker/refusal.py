@@ -30,6 +30,19 @@ def leave_refused(session: Session, error: ModelMismatchError, summary: str) -> 
     raise error
 
 
+def avoid_restarts(session: Session) -> None:
+    """Delays a refused worker's exit, because a scheduler may end a job after many restarts."""
+    is_late = session.joined_at or session.came_again is not None
+    is_scheduled = departures.will_restart() and not departures.is_collected()
+    if is_late and is_scheduled and not session.is_leaving:
+        session.on_warning(
+            f"worker {session.config.worker} is refused, and idles until the job ends, because a "
+            "restart would be refused too. After you have fixed the cause, end it with SIGTERM"
+        )
+        session.resign()
+        session.wait_all_gone(math.inf, lambda: None)
+
+
 def check_input(session: Session) -> None:
     """Raises the error that the coordinator has found in this worker's training input, if any.
 

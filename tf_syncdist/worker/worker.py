@@ -20,7 +20,7 @@ from tf_syncdist.propagation.policies import cutter
 from tf_syncdist.step.common_variables import CommonState
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.weight_vote import Ballot
-from tf_syncdist.tf_internals.variables import VariableRegistry
+from tf_syncdist.tf_internals.variables import VariableRegistry, read
 from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.worker import fatal_errors, interrupted_steps, refusal, script_ending
 from tf_syncdist.worker.chief_duty import ChiefDuty
@@ -211,6 +211,8 @@ class Worker:
             list(map(stable_hash, state.take_interrupted())),
             lambda ids: {k: v for k, v in state.read_by_key().items() if stable_hash(k) in ids},
             state.replace,
+            any(np.any(value) for value in read(state.accumulators(of_last_step=True))),
+            lambda: state.drop_accumulated(of_last_step=True),
         )
 
     def on_workers_met(self, workers: Collection[int]) -> None:

@@ -26,5 +26,8 @@ with strategy.scope():
 reach("before fit")
 callback = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: reach(batch + 1))
 model.fit(x, 9 * x[:, 0], 2, verbose=0, callbacks=[callback])
+reach("after fit")
+if ARGUMENTS.get("fits_twice"):
+    model.fit(x, 9 * x[:, 0], 2, verbose=0)
 if strategy.is_chief:
     model.save("final.keras")

@@ -66,6 +66,26 @@ def train_again(is_by_batch):
     return model.fit(data, epochs=2, **QUIET).history["loss"][-1]
 
 
+def accumulate(steps, failing):
+    """Fails after `steps` steps, and returns the bias after eight, which make two updates."""
+
+    def fail(batch, logs):
+        if WORKER in failing and batch + 1 == steps:
+            raise Diverged("a step", WORKER)
+
+    with strategy.scope():
+        own = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+        # The gradient of the bias is -1 in every step.
+        own.compile(keras.optimizers.SGD(1.0, gradient_accumulation_steps=4), lambda _, y: -y)
+    callback = keras.callbacks.LambdaCallback(on_train_batch_end=fail)
+    with contextlib.redirect_stderr(io.StringIO()) as messages:
+        with contextlib.suppress(Diverged):
+            own.fit(X, X, 4, callbacks=[callback], **QUIET)
+        own.fit(X, X, 4, steps_per_epoch=8 - steps, **QUIET)
+    is_warned = "lacks the accumulated gradients" in messages.getvalue()
+    return {"bias": float(own.get_weights()[1][0]), "is_warned": is_warned}
+
+
 warnings.simplefilter("ignore")
 options = dict(task.ARGUMENTS.get("options", {}))
 if options.pop("priority", False):
@@ -99,6 +119,8 @@ for place, failing, is_by_batch in task.ARGUMENTS["cases"]:
         "steps_before_error": own_steps,
         "steps": int(model.optimizer.iterations) - before,
     }
+for steps, failing in task.ARGUMENTS.get("accumulated", ()):
+    results[f"accumulated {steps} {failing}"] = accumulate(steps, failing)
 ways = sorted({is_by_batch for _, _, is_by_batch in task.ARGUMENTS["cases"]})
 results["expected"] = {str(is_by_batch): train_again(is_by_batch) for is_by_batch in ways}
 task.write(WORKER, results)

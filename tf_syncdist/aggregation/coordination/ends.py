@@ -7,6 +7,7 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 _LOG_LINES = {
     pb.SCRIPT_ENDS: "the script of the chief, worker {worker}, has ended",
     pb.SCRIPT_EXITS: "the script of worker {worker} will not complete fit {about}",
+    pb.WORKER_FAILS: "recorded how the script of worker {worker} has ended",
     pb.PASS_ENDS: "input pass {about} ends at step {step}",
     pb.JOB_ENDS: "the job ends after {step} steps because worker {worker}'s script finished",
 }
@@ -46,10 +47,17 @@ class Ends(JobPart):
     def script_ended(self, chief: int) -> None:
         self._write(pb.SCRIPT_ENDS, 0, 0, chief)
 
-    def exited(self, worker: int, fit: int, step: int) -> None:
-        """Makes the other workers exit in `fit`, which `worker`'s script will not complete."""
-        if self._step_of(pb.SCRIPT_EXITS, fit) is None:
-            self._write(pb.SCRIPT_EXITS, fit, step, worker)
+    def left(self, worker: int, goodbye: pb.Goodbye) -> None:
+        """Records `worker`'s fault, and makes the others exit in a `fit` that it has skipped."""
+        fit, step, fault = goodbye.exited_fit, goodbye.step, goodbye.fault
+        if goodbye.reason == pb.FINISHED and fit and self._step_of(pb.SCRIPT_EXITS, fit) is None:
+            self._write(pb.SCRIPT_EXITS, fit, step, worker, fault)
+        if fault == pb.UNKNOWN_STATUS and (step or not self.shard.config.has_rounds):
+            # Many scripts end with `sys.exit`, as with `absl.app.run`.
+            fault = pb.NO_FAULT
+        # A restarted worker skips the step with the `sys.exit`, so its success proves nothing.
+        if self._quorum.state.faults.get(worker, pb.NO_FAULT) not in (fault, pb.FAILING_EXIT):
+            self._write(pb.WORKER_FAILS, worker, step, worker, fault)
 
     def finished(self, worker: int, step: int) -> None:
         """Ends the job because `worker`'s script finished after `step` steps."""
@@ -153,8 +161,10 @@ class Ends(JobPart):
     def _step_of(self, kind: pb.Change, about: int) -> int | None:
         return self._quorum.state.step_of(kind, about)
 
-    def _write(self, kind: pb.Change, about: int, step: int, worker: int = 0) -> None:
+    def _write(
+        self, kind: pb.Change, about: int, step: int, worker: int = 0, fault: pb.Fault = pb.NO_FAULT
+    ) -> None:
         if not self._rounds.follows:
             self._log(_LOG_LINES[kind].format(about=about, step=step, worker=worker))
-            entry = pb.StepDecision(kind=kind, about=about, step=step, worker=worker)
+            entry = pb.StepDecision(kind=kind, about=about, step=step, worker=worker, fault=fault)
             self._quorum.write(decided=self._quorum.state.decided_with(entry))

@@ -238,8 +238,7 @@ class Task:
 
     def _attribute_failure(self, status: int) -> None:
         departure = self.departure or Departure()
-        could_not_join = departure.refusal or (departure.is_cut_off and not departure.step)
-        if could_not_join or self.is_unreachable:
+        if (departure.is_cut_off and not departure.step) or self.is_unreachable:
             return
         is_own = self.task_type == "worker" and not (self.lost or departure.is_cut_off)
         self.has_program_error = is_own and self.failed and is_error_status(status)

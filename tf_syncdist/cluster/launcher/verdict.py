@@ -13,7 +13,7 @@ def fatal_failures(failed: Sequence[Task], tasks: Sequence[Task]) -> list[Task]:
 
     The job survived a failure if other workers trained on afterwards and exited with 0, one of
     them as the chief. A failure after the last step is fatal, because the worker may have been
-    saving the model. So is an error of the program that has left examples out.
+    saving the model. So is an error of the program or a refusal that has left examples out.
     """
     departures = finishers(tasks)
     return [
@@ -55,7 +55,7 @@ def _was_survived(task: Task, departures: Sequence[Departure]) -> bool:
         return False
     if task.departure and task.departure.step:
         is_early = task.departure.step < max(departure.step for departure in departures)
-        # A failing `sys.exit` outside of `fit` looks like the script's end, and cuts the job short.
+        # A failing `sys.exit` is the script's own verdict, and may have cut the job short.
         return is_early and not task.departure.has_finished
     return not any(task.address in departure.final_members for departure in departures)
 

@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -220,15 +221,11 @@ class Session(Reconnecting):
         """Leaves the job, and any role as its chief, although this worker's aggregator stays."""
         if self.config.worker == 0:
             self.collectives.barrier(_RESIGNATION)
-        self.goodbye(pb.FAILED, self.exchanges.finished)
+        self.goodbye(pb.FAILED, self.exchanges.finished, fault=pb.SCRIPT_ERROR)
 
-    def goodbye(
-        self, reason: int, run: int, ends_script: bool = False, exited_fit: int = 0
-    ) -> None:
+    def goodbye(self, reason: int, run: int, **fields: Any) -> None:
         """Tells the service that this worker does no more runs; see `pb.Goodbye`."""
-        goodbye = pb.Goodbye(
-            reason=reason, step=run, ends_script=ends_script, exited_fit=exited_fit
-        )
+        goodbye = pb.Goodbye(reason=reason, step=run, **fields)
         with self.changed:
             self.is_leaving = True
             self.say("goodbye", to_all=True, goodbye=goodbye)
