@@ -335,6 +335,9 @@ class Connection:
     def report(self, with_updates: bool = False) -> pb.ReportReply:
         return self._call_once(pb.ReportRequest())
 
+    def check_delivery(self, reachable_since: float) -> None:
+        """A simulated stream has no kernel whose statistics it could check."""
+
     def abort(self, request: pb.AbortRequest) -> None:
         self._call_once(request)
 

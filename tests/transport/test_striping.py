@@ -5,12 +5,14 @@ import contextlib
 import itertools
 import re
 import select
+import shutil
 import socket
 import ssl
 import struct
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -409,6 +411,64 @@ def test_both_directions_of_a_long_link_get_more_connections(tmp_path: Path) -> 
         assert min(map(bulk_senders, range(2))) >= 8
         running.end()
         assert running.done(0) == running.done(1)
+
+
+class WithoutStatistics(socket.socket):
+    """Reports only the state and the smoothed round trip, like gVisor."""
+
+    def getsockopt(self, level, name, *size):
+        found = super().getsockopt(level, name, *size)
+        if (level, name) != (socket.IPPROTO_TCP, socket.TCP_INFO):
+            return found
+        return found[:1].ljust(68, b"\0") + struct.pack("=I", 20_000).ljust(156, b"\0")
+
+
+@pytest.mark.parametrize(
+    ("kind", "message_rtt", "is_far"),
+    [(WithoutStatistics, 0.0, True), (socket.socket, 60.0, True), (socket.socket, 0.005, False)],
+    ids=["gVisor", "proxy", "busy host"],
+)
+def test_a_long_link_is_found_without_the_kernels_help(
+    kind: type[socket.socket], message_rtt: float, is_far: bool
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, kind() as plain:
+        plain.connect(listener.getsockname())
+        connected = MessageSocket(plain)
+        connected.message_rtt_seconds = message_rtt
+        state = connected.measure()
+        connected.share_link(7)
+    assert state.is_far == state.has_large_window == (connected._share is None) == is_far
+    assert connection_count.wanted_connections([state], 2**22, True) == (4 if is_far else 1)
+    assert not is_far or state.chunk_bytes > connection_count.MIN_CHUNK_BYTES
+
+
+@pytest.mark.timeout(200)
+@pytest.mark.parametrize("counter", ["bytes_acked", "bytes_received"])
+def test_a_connection_that_drops_everything_is_replaced(tmp_path: Path, counter: str) -> None:
+    if reason := why_not() or (not shutil.which("nft") and "needs nftables"):
+        pytest.skip(reason)
+    with Hosts(2, apart=False) as hosts:
+
+        def run(*command: str) -> str:
+            return subprocess.check_output([*hosts.prefix(1), *command], text=True, timeout=30)
+
+        running = Job(hosts, tmp_path, b=0, detection_seconds=10.0, elements=2**16)
+        running.allow(5)
+        running.wait(5)
+        # The worker has connected, so its end does not have a listening port.
+        listening = re.findall(r":(\d+) ", run("ss", "-tlnH"))
+        text = run("ss", "-tinHO", "dst", hosts.addresses[0])
+        found = re.findall(rf"^ESTAB[^:]*:(\d+) .*{counter}:(\d+)", text, re.MULTILINE)
+        _, port = max((int(nbytes), port) for port, nbytes in found if port not in listening)
+        chain = f"chain in {{ type filter hook input priority 0; tcp dport {port} drop; }}"
+        run("nft", f"table inet lossy {{ {chain}; }}")
+        began = time.monotonic()
+        running.allow(10)
+        running.wait(10)
+        # Without the check, only the timeouts of a minute or more would end the stall.
+        assert time.monotonic() - began < message_socket.STALL_SECONDS
+        running.end()
+        assert "a connection has delivered nothing for" in running.logs()
 
 
 @pytest.mark.timeout(200)

@@ -158,8 +158,9 @@ class TrainStream:
         worker = refusal = None
         try:
             data = self._next()
-            if data in (self._key, self._key + STRIPED) and self._sockets:
+            if data and (data == self._key or data[:-4] == self._key + STRIPED) and self._sockets:
                 if data != self._key:
+                    self._sockets[1].message_rtt_seconds = int.from_bytes(data[-4:], "little") / 1e6
                     self._sockets = (
                         StripedReceiver(self._sockets[0]),
                         StripedSender(self._sockets[1]),

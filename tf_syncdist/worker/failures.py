@@ -60,7 +60,7 @@ class FitFailures:
         self._forget_steps, self._own_variables = forget_steps, own_variables
         # The `fit` from which this worker has yet to recover, and the exception that ended it.
         self._failed: tuple[int, pb.RaisedError] | None = None
-        self._failed_step = 0.0
+        self._failed_at: tuple = ()
         self._timer: threading.Timer | None = None
 
     @contextlib.contextmanager
@@ -103,7 +103,8 @@ class FitFailures:
         if self._session.has_failed:
             return
         is_in_step = self._controller.error is not None or self._controller.is_running
-        self._failed_step = self._controller.run + is_in_step / 2
+        # Workers with equal places have accumulated the same steps. An abort may undo some.
+        self._failed_at = (self._controller.run, is_in_step, is_in_step and is_abort(error))
         if not is_in_step:
             # The last complete step may have deferred its update.
             with contextlib.suppress(SyncDistError):
@@ -150,10 +151,10 @@ class FitFailures:
         skip_to(int(found.values[0]))
         self._forget_steps()
         own = None if self._controller.is_ahead else self._own_variables()
-        interrupted_steps.undo(session, fit, failure.worker, own, self._failed_step)
+        interrupted_steps.undo(session, fit, failure.worker, own, self._failed_at)
 
 
-def is_abort(error: Exception) -> bool:
+def is_abort(error: BaseException) -> bool:
     """Returns whether an error is a `FitAborted`, which TensorFlow may have turned into its own."""
     return FitAborted.__name__ in _text_of(error)
 

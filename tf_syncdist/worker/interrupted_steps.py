@@ -37,12 +37,9 @@ class OwnVariables(NamedTuple):
     drop_accumulated: Callable[[], None] = lambda: None
 
 
-def undo(session: Session, fit: int, failed: int, own: OwnVariables | None, step: float) -> None:
-    """Copies the variables that differ since worker `failed` raised. All workers must call it.
-
-    `step` is the number of steps that this worker had completed, plus 0.5 if it had begun another.
-    """
-    part = own and (own.ballot, own.interrupted, step)
+def undo(session: Session, fit: int, failed: int, own: OwnVariables | None, place: tuple) -> None:
+    """Copies the variables that differ since worker `failed` raised. All workers must call it."""
+    part = own and (own.ballot, own.interrupted, place)
     gathered = session.collectives.all_gather(_COMPARISON.at(None, fit), part).values
     found = {worker: value for worker, value in gathered.items() if value is not None}
     ballots = {worker: Ballot(*ballot) for worker, (ballot, *_) in found.items()}

@@ -382,7 +382,8 @@ class Membership:
     def _judge_job(self) -> None:
         """Fails worker 0 if the launcher would fail the job, because schedulers judge by it."""
         needed = self.session.final_members() | {w for w, s in enumerate(self._shares()) if s}
-        if causes := job_status.failures(self.session.job_state.faults, needed):
+        faults = {} if departures.is_collected() else self.session.job_state.faults
+        if causes := job_status.failures(faults, needed):
             say(f"the job has failed: {'; '.join(causes)}. Check that worker's log")
             self.has_failed_peer = True
             job_status.fail_at_exit()
@@ -461,8 +462,7 @@ class Membership:
                 exited_fit = self.script_end().exited_fit
                 if 0 < exited_fit <= self.session.job_state.epoch.fit and departures.will_restart():
                     departures.record(refusal="its exit has ended the other workers' scripts")
-                has_trained = run or self.session.job_state.epoch.fit
-                if has_trained and self.role.task_index == 0 and not departures.is_collected():
+                if self.role.task_index == 0 and (run or self.session.job_state.epoch.fit):
                     self._judge_job()
                 if self._print_report and is_chief and run:
                     print(self._final_report(), flush=True)

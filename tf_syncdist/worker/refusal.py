@@ -32,9 +32,8 @@ def leave_refused(session: Session, error: ModelMismatchError, summary: str) -> 
 
 def avoid_restarts(session: Session) -> None:
     """Delays a refused worker's exit, because a scheduler may end a job after many restarts."""
-    is_late = session.joined_at or session.came_again is not None
     is_scheduled = departures.will_restart() and not departures.is_collected()
-    if is_late and is_scheduled and not session.is_leaving:
+    if is_scheduled and (session.joined_at or session.came_again) and not session.is_leaving:
         session.on_warning(
             f"worker {session.config.worker} is refused, and idles until the job ends, because a "
             "restart would be refused too. After you have fixed the cause, end it with SIGTERM"

@@ -1,6 +1,7 @@
 """One worker's stream to one shard."""
 
 import collections
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -8,7 +9,7 @@ from typing import Any, NamedTuple
 
 import grpc
 
-from tf_syncdist.cluster.ports import host_of
+from tf_syncdist.cluster.ports import host_of, is_loopback
 from tf_syncdist.errors import CredentialsError, ServiceError
 from tf_syncdist.propagation.queue import Acknowledging, CreditQueue, Urgency
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -62,6 +63,7 @@ _ACCEPT_SECONDS, _ACCEPT_AGAIN_SECONDS = 1.5, 0.5
 _FLUSH_SECONDS = 2.0
 
 _REPORT_SECONDS = 10.0
+_SILENT_SECONDS, _ROUND_TRIPS = 5.0, 4
 
 Buffers = Sequence[memoryview]
 _Sockets = tuple[MessageSocket | StripedSender, MessageSocket | StripedReceiver]
@@ -359,7 +361,8 @@ class Connection:
                 seconds = (_SOCKET_SECONDS, Connection._accept_seconds)
                 made.append(MessageSocket.connect(host, port, greeting, tls, *seconds))
             made[1].await_let_in(_SOCKET_SECONDS)
-            is_far = made[0].measure().is_far
+            self._time_messages(made[0])
+            state = made[0].measure()
         except (OSError, CredentialsError) as e:
             for one in made:
                 one.close()
@@ -370,7 +373,7 @@ class Connection:
             return
         sockets: _Sockets = made[0], made[1]
         fixed = self._fixed_connections
-        is_striped = fixed > 1 if fixed else is_far
+        is_striped = fixed > 1 if fixed else state.is_far
         if is_striped:
             further = FurtherConnections(host, offer, tls, self._config, fixed, self._warn_once)
             sockets = further.stripe(*made)
@@ -378,9 +381,30 @@ class Connection:
         up.share_link(self._config.num_workers - 1)
         if self._config.credit_bytes:
             up.limit_unsent()
-        self._key, self._sockets = offer.key + (STRIPED if is_striped else b""), (up, down)
+        striped = STRIPED + round(1e6 * state.min_rtt_seconds).to_bytes(4, "little")
+        self._key, self._sockets = offer.key + (striped if is_striped else b""), (up, down)
         if self._closed or not self._call.is_active():
             self._close_sockets()
+
+    def _time_messages(self, up: MessageSocket) -> None:
+        """Measures the round trip past any proxy. Only repeated delays rule out a busy host."""
+        with contextlib.suppress(ServiceError):
+            for _ in range(0 if is_loopback(host_of(self.address)) else _ROUND_TRIPS):
+                began = time.monotonic()
+                self._call_once(messages.BEAT, pb.BeatRequest(incarnation=1), pb.BeatReply)
+                up.message_rtt_seconds = time.monotonic() - began
+                if not up.measure().is_estimate:
+                    return
+
+    def check_delivery(self, reachable_since: float) -> None:
+        """Ends the stream if a connection is silent, although heartbeats reach its host."""
+        ends = [[end] if isinstance(end, MessageSocket) else end for end in self._sockets or ()]
+        with contextlib.suppress(OSError):
+            silent = max((one.measure().silent_seconds for end in ends for one in end), default=0)
+            if min(silent, time.monotonic() - reachable_since) > _SILENT_SECONDS:
+                why = f"a connection has delivered nothing for {silent:.0f} s; check the firewalls"
+                self._warn_once("silent", f"reconnects to {self.address}, because {why}")
+                self.abandon()
 
     def _handle(self, data: bytes | memoryview | Parts) -> None:
         self._receives.take(len(data))

@@ -84,6 +84,7 @@ class Heartbeat:
 
     Attributes:
         is_answered: Whether the latest heartbeat got a reply.
+        reachable_since: When the latest outage of several seconds has ended.
         delay_seconds: The aggregator's delay in its latest reply; `None` if it is unresponsive.
         mean_delay_seconds: Its mean delay in that reply; see `DelayMeter`.
     """
@@ -123,7 +124,7 @@ class Heartbeat:
         self._generation = 0
         # The generation in which the host was last probed, and the endpoint at which it answered.
         self._machine: tuple[int, Endpoint | None] = (-1, None)
-        self.is_answered = False
+        self.is_answered, self.reachable_since = False, time.monotonic()
         self.delay_seconds: float | None = None
         self.mean_delay_seconds = 0.0
         self._lock = threading.Lock()
@@ -236,6 +237,8 @@ class Heartbeat:
             try:
                 reply = self._say(self._call_seconds(failures, time.monotonic() - answered))
                 pause = min(self._pause, max(0.05, reply.next_seconds))
+                if failures > 2 or (failures and time.monotonic() - answered > 3.0):
+                    self.reachable_since = time.monotonic()
                 failures, answered = 0, time.monotonic()
                 self.is_answered, self.delay_seconds = True, reply.delay_seconds
                 self.mean_delay_seconds = reply.mean_delay_seconds

@@ -43,6 +43,8 @@ class TcpState(NamedTuple):
         busy_seconds: For how long the connection has had data to deliver.
         receiver_limited_seconds: The part of that time in which the receiver's window was full.
         buffer_limited_seconds: The part of that time in which the send buffer was full.
+        silent_seconds: For how long the peer has ignored retransmissions or keepalive probes.
+        is_estimate: Whether only the round trip is known, so that the windows count as the limit.
     """
 
     rtt_seconds: float = 0.0
@@ -57,6 +59,8 @@ class TcpState(NamedTuple):
     busy_seconds: float = 0.0
     receiver_limited_seconds: float = 0.0
     buffer_limited_seconds: float = 0.0
+    silent_seconds: float = 0.0
+    is_estimate: bool = False
 
     @property
     def is_far(self) -> bool:
@@ -66,11 +70,13 @@ class TcpState(NamedTuple):
     @property
     def has_large_window(self) -> bool:
         """Whether the window should be kept open between steps; see `window_keeper.py`."""
-        return self.is_far and self.window_bytes >= _LARGE_WINDOW_BYTES
+        return self.is_far and (self.is_estimate or self.window_bytes >= _LARGE_WINDOW_BYTES)
 
     @property
     def chunk_bytes(self) -> int:
         """How much to write next, or 0 if that would have to wait for an acknowledgement."""
+        if self.is_estimate:
+            return _LARGE_WINDOW_BYTES
         # Linux wakes a waiting writer only while a third of the buffer is free.
         limit = min(self.window_bytes, self.receiver_window_bytes, 5 * self.buffer_bytes // 8)
         room = limit - self.in_flight_bytes - self.unsent_bytes
@@ -95,7 +101,7 @@ class TcpState(NamedTuple):
         is_buffer_full = 2 * self.in_flight_bytes > max_buffer_bytes
         is_receiver_full = 2 * self.receiver_limited_seconds > self._observed_seconds
         is_lossy = self.has_backed_off and self.in_flight_bytes >= self.window_bytes
-        return is_buffer_full or is_receiver_full or is_lossy
+        return is_buffer_full or is_receiver_full or is_lossy or self.is_estimate
 
 
 def disproves_pacing(before: TcpState, after: TcpState, nbytes: int, seconds: float) -> bool:

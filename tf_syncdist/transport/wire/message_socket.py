@@ -19,8 +19,8 @@ from tf_syncdist.transport.wire.tls_socket import TlsSocket
 
 # Between messages a peer may be silent for long, inside of one it may not.
 STALL_SECONDS = 60
-# A peer that is gone without a word is noticed after about so long.
-_IDLE_SECONDS, _PROBE_SECONDS, _PROBES = 20, 5, 4
+# Keepalive probes reveal within seconds that an idle connection drops everything.
+_IDLE_SECONDS, _PROBE_SECONDS, _PROBES = 2, 1, 38
 # While something is on its way there are no probes. A peer that reads nothing counts as gone, too:
 # with sums in order it may have to wait for another worker, and comes again if that takes so long.
 _UNCONFIRMED_SECONDS = 120
@@ -31,7 +31,7 @@ KEY_BYTES = 32
 DIRECTIONS = (b"u", b"d")
 # The same for the further connections of a striped stream.
 FURTHER_DIRECTIONS = (b"U", b"D")
-# Follows the key in the worker's gRPC message if the stream is striped.
+# Follows the key in a striped stream's gRPC message, and precedes its round trip in microseconds.
 STRIPED = b"s"
 
 # What the service says first, by which a worker knows that it has not come to something else: an
@@ -64,6 +64,7 @@ class MessageSocket(FrameReader):
         self._socket = connected
         plain = self._plain = connected.plain if isinstance(connected, TlsSocket) else connected
         self._share: LinkShare | None = None
+        self.message_rtt_seconds = 0.0
         # Of a message of which the system has taken a part. It leaves before anything else.
         self._left = b""
         plain.settimeout(None)
@@ -112,8 +113,9 @@ class MessageSocket(FrameReader):
     def share_link(self, connections: int) -> None:
         """Takes note of how many connections bring large messages to a machine together."""
         # Who reads comes to know that a connection has broken. Some systems tell less of one.
-        with contextlib.suppress(OSError, struct.error):
-            self._share = LinkShare(self._plain, connections)
+        with contextlib.suppress(OSError):
+            if not self.measure().is_estimate:
+                self._share = LinkShare(self._plain, connections)
 
     def limit_unsent(self, nbytes: int = _UNSENT_BYTES) -> None:
         """Keeps messages in the sender's queue until the link can take them.
@@ -126,7 +128,7 @@ class MessageSocket(FrameReader):
 
     def measure(self) -> TcpState:
         """Returns the kernel's measurements of the connection."""
-        return tcp_info.measure(self._plain)
+        return tcp_info.measure(self._plain, self.message_rtt_seconds)
 
     def fileno(self) -> int:
         """Returns the descriptor, for polling."""

@@ -9,8 +9,9 @@ start to queue.
 
 import contextlib
 import socket
-import struct
 from typing import NamedTuple
+
+from tf_syncdist.transport.wire import tcp_info
 
 # Assumed capacity of a link's queue, and the minimum window of one connection.
 _LINK_BYTES = 128 * 1024
@@ -28,9 +29,6 @@ _NEAR_MICROSECONDS = 100
 
 # SO_BUF_LOCK, which Python does not define. It requires Linux 5.15.
 _BUFFER_LOCK = 72
-
-# In Linux' `struct tcp_info`: the typical and the shortest round trip, in microseconds.
-_INFO = struct.Struct("=68xI76xI")
 
 
 class RoundTrip(NamedTuple):
@@ -68,10 +66,7 @@ class SendWindow:
 
 
 class LinkShare:
-    """Limits a socket's send buffer to its share of a link that `connections` sockets use.
-
-    Raises `struct.error` if the kernel does not report round-trip times (Linux before 4.6).
-    """
+    """Limits a socket's send buffer to its share of a link that `connections` sockets use."""
 
     def __init__(self, connected: socket.socket, connections: int) -> None:
         self._socket = connected
@@ -87,8 +82,8 @@ class LinkShare:
             self._apply()
 
     def _round_trip(self) -> RoundTrip:
-        info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
-        return RoundTrip(*_INFO.unpack(info))
+        state = tcp_info.measure(self._socket)
+        return RoundTrip(round(1e6 * state.rtt_seconds), round(1e6 * state.min_rtt_seconds))
 
     def _apply(self) -> None:
         if self._window.nbytes is not None:

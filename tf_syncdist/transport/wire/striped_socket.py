@@ -8,7 +8,7 @@ import contextlib
 import select
 import struct
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import ClassVar
 
 from tf_syncdist.transport.wire.connection_count import MAX_CONNECTIONS, MAX_FURTHER_CONNECTIONS
@@ -78,10 +78,14 @@ class StripedSocket:
             with self._lock:
                 if self.is_closed or len(self) >= MAX_CONNECTIONS:
                     raise ConnectionRefusedError("the stream takes no further connection")
+                connected.message_rtt_seconds = self._connections[0].message_rtt_seconds
                 self._connections += (connected,)
             undo.pop_all()
         if not self._SENDS:
             connected.send(LET_IN)
+
+    def __iter__(self) -> Iterator[MessageSocket]:
+        return iter(self._connections)
 
     def close(self) -> None:
         """Breaks all connections, and ends what other threads do with them. May be called twice."""

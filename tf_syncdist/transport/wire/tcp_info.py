@@ -8,7 +8,7 @@ import struct
 from tf_syncdist.transport.wire.connection_count import TcpState
 
 # Fields of Linux's `struct tcp_info`, in the order in which `measure` unpacks them.
-_INFO = struct.Struct("=8xI4xI4xI16xI20xI4xII16xIQ32xII16xQQQ36xI")
+_INFO = struct.Struct("=2xBB4xI4xI4xI16xI4xII8xI4xII16xIQ32xII16xQQQ36xI")
 _MICROSECOND = 1e-6
 _INITIAL_WINDOW_PACKETS = 10
 _DEFAULT_MAX_BUFFER_BYTES = 4 * 2**20
@@ -21,12 +21,17 @@ def max_buffer_bytes() -> int:
     return _DEFAULT_MAX_BUFFER_BYTES
 
 
-def measure(connected: socket.socket) -> TcpState:
-    """Returns the connection's state. An old kernel lacks some of the fields."""
+def measure(connected: socket.socket, message_rtt_seconds: float = 0.0) -> TcpState:
+    """Returns the connection's state; an estimate if the kernel lacks it or measures a proxy."""
     info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
-    fields = _INFO.unpack(info.ljust(_INFO.size, b"\0"))
-    timeout, mss, unacked, idle_ms, rtt, threshold, window, retransmitted = fields[:8]
-    pacing_rate, unsent, min_rtt, busy, limited, buffer_limited, receiver_window = fields[8:]
+    retries, probes, timeout, mss, unacked, *rest = _INFO.unpack(info.ljust(_INFO.size, b"\0"))
+    idle_ms, data_ms, ack_ms, rtt, threshold, window, retransmitted = rest[:7]
+    pacing_rate, unsent, min_rtt, busy, limited, buffer_limited, receiver_window = rest[7:]
+    silent_seconds = min(data_ms, ack_ms) / 1000 if max(retries, probes) > 1 else 0.0
+    # gVisor reports zeros, and a proxy ends the connection early. The margin is for busy hosts.
+    if not (mss and min_rtt) or message_rtt_seconds > 4 * min_rtt * _MICROSECOND + 0.01:
+        seconds = max(rtt * _MICROSECOND, message_rtt_seconds)
+        return TcpState(min_rtt_seconds=seconds, silent_seconds=silent_seconds, is_estimate=True)
     if not unacked and 1000 * idle_ms > timeout:
         # Linux shrinks the window of an idle connection, but only at the next write.
         window = min(window, _INITIAL_WINDOW_PACKETS)
@@ -44,4 +49,5 @@ def measure(connected: socket.socket) -> TcpState:
         busy_seconds=busy * _MICROSECOND,
         receiver_limited_seconds=limited * _MICROSECOND,
         buffer_limited_seconds=buffer_limited * _MICROSECOND,
+        silent_seconds=silent_seconds,
     )
