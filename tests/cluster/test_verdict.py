@@ -62,8 +62,9 @@ def test_an_error_fails_the_job_unless_others_have_its_share_at_once(step, is_fa
     assert verdict.fatal_failures([worker], tasks) == [worker] * is_fatal
 
 
-def test_a_failing_exit_that_has_cut_training_short_fails_an_elastic_job_too():
-    worker = ended(1, (1, Departure(59, has_finished=True)))
+@pytest.mark.parametrize("fields", [{"has_finished": True}, {"exit_of": 1}], ids=str)
+def test_a_failing_exit_fails_an_elastic_job_too(fields):
+    worker = ended(1, (1, Departure(59, **fields)))
     assert verdict.fatal_failures([worker], [chief(shares=[0, 0]), worker]) == [worker]
 
 

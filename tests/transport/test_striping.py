@@ -420,7 +420,7 @@ class WithoutStatistics(socket.socket):
         found = super().getsockopt(level, name, *size)
         if (level, name) != (socket.IPPROTO_TCP, socket.TCP_INFO):
             return found
-        return found[:1].ljust(68, b"\0") + struct.pack("=I", 20_000).ljust(156, b"\0")
+        return found[:1].ljust(68, b"\0") + struct.pack("=I", 40_000).ljust(156, b"\0")
 
 
 @pytest.mark.parametrize(

@@ -99,7 +99,7 @@ class Departure:
         absent: Addresses of the workers that had neither finished nor rejoined when the job ended.
         ending: The `Ending` of its script, if it has results that await the launcher's cleanup.
         refusal: Why this worker must not be restarted, as when the job has refused it.
-        has_finished: Whether its script has ended, or has called `sys.exit`, rather than raised.
+        has_finished: Whether it has left as at the end of its script, which ends the job.
         is_cut_off: Whether it has failed because it lost the job, or could not rejoin it.
         shares: By worker, the fraction of the examples that its absence leaves out.
         reassigned_at: For each worker's address, the step from which others have its share.

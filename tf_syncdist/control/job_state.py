@@ -125,9 +125,9 @@ class JobState:
     @property
     def faults(self) -> dict[int, pb.Fault]:
         """The workers' unresolved faults, including exits that have ended worker 0's `fit`."""
-        decided = [one for one in self.message.decided if one.fault]
-        exits = (one for one in decided if one.kind == pb.SCRIPT_EXITS and one.worker)
-        faults = {one.worker: one.fault for one in decided if one.kind == pb.WORKER_FAILS}
+        found = [one for one in self.message.decided if one.fault]
+        exits = (one for one in found if one.kind == pb.SCRIPT_EXITS and one.worker)
+        faults = {one.worker: one.fault for one in found if one.kind == pb.WORKER_FAILS}
         return faults | {e.worker: pb.FAILING_EXIT for e in exits if e.about <= self.epoch.fit}
 
     def failure_of(self, fit: int) -> pb.StepDecision | None:

@@ -130,7 +130,8 @@ class ShardMembership:
         # it could take the job back to its own step when the others are lost.
         up_to_date = roster.has_state - (roster.behind - self._quorum.members)
         active = up_to_date if self._config.has_rounds else roster.live
-        members = active | roster.done
+        # A refused worker stays connected, but must be neither awaited nor the chief.
+        members = active | (roster.done - (self._quorum.left & self._quorum.state.faults.keys()))
         if self._can_defer(members):
             self._quorum.write(terms=shard_terms)
         else:

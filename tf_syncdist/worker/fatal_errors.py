@@ -112,11 +112,11 @@ def is_fatal(session: Session, cause: ExitCause, steps: int) -> bool:
     """Returns whether an exit with `cause` ends the job; the arguments are as above."""
     if session.started is None or not (cause.is_rejection or cause.is_of_program):
         return False
-    is_exit = cause.fault == pb.FAILING_EXIT
+    is_restarted = will_restart() and cause.fault != pb.FAILING_EXIT
     failure = WorkerFailure(
         steps,
         cause.is_rejection,
-        will_be_replaced=session.config.elastic or (will_restart() and not is_exit),
+        will_be_replaced=is_restarted or session.config.elastic,
         follows_healthy_process=session.started.in_progress and _may_have_trained(session),
     )
     return failure.ends_job

@@ -12,11 +12,9 @@ def failures(faults: Mapping[int, pb.Fault], needed: Collection[int]) -> list[st
     """Returns why a finished job has failed. Only `needed` workers can leave work undone."""
     exited = "has ended training with `sys.exit`, whose status was an error or is unknown"
     absent = "has failed, exited or been refused, and no restart has finished its script"
-    return [
-        f"worker {worker} {exited if fault == pb.FAILING_EXIT else absent}"
-        for worker, fault in faults.items()
-        if worker in needed or fault == pb.FAILING_EXIT
-    ]
+    exits = [worker for worker, fault in faults.items() if fault == pb.FAILING_EXIT]
+    fatal = [worker for worker in faults if worker in needed or worker in exits]
+    return [f"worker {worker} {exited if worker in exits else absent}" for worker in fatal]
 
 
 def fail_at_exit() -> None:

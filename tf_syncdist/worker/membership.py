@@ -308,8 +308,9 @@ class Membership:
                 fault = pb.NO_FAULT
             elif end.ending is departures.Ending.EXITED and self.is_exiting and not fault:
                 fault = pb.UNKNOWN_STATUS
-            elif fault == pb.FAILING_EXIT and departures.will_restart():
-                departures.record(refusal="a restart would skip its `sys.exit` in `fit`")
+            elif fault == pb.FAILING_EXIT:
+                why = "a restart would skip its `sys.exit` in `fit`" * departures.will_restart()
+                departures.record(exit_of=self.role.task_index, refusal=why)
             self.session.goodbye(
                 reason, run, ends_script=has_succeeded, exited_fit=end.exited_fit, fault=fault
             )
@@ -320,7 +321,7 @@ class Membership:
                 step=run,
                 final_members=self._final_members,
                 is_chief=end.is_chief,
-                has_finished=reason == pb.FINISHED or fault == pb.FAILING_EXIT,
+                has_finished=reason == pb.FINISHED,
                 shares=self._shares(),
                 reassigned_at={self.role.workers[w]: at for w, (_, at) in reassigned.items()},
                 left_at={a: left_at[w] for w, a in enumerate(self.role.workers) if w in left_at},

@@ -53,8 +53,7 @@ class Ends(JobPart):
         if goodbye.reason == pb.FINISHED and fit and self._step_of(pb.SCRIPT_EXITS, fit) is None:
             self._write(pb.SCRIPT_EXITS, fit, step, worker, fault)
         if fault == pb.UNKNOWN_STATUS and (step or not self.shard.config.has_rounds):
-            # Many scripts end with `sys.exit`, as with `absl.app.run`.
-            fault = pb.NO_FAULT
+            fault = pb.NO_FAULT  # Many scripts end with `sys.exit`, as with `absl.app.run`.
         # A restarted worker skips the step with the `sys.exit`, so its success proves nothing.
         if self._quorum.state.faults.get(worker, pb.NO_FAULT) not in (fault, pb.FAILING_EXIT):
             self._write(pb.WORKER_FAILS, worker, step, worker, fault)

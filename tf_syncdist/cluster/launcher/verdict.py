@@ -13,13 +13,14 @@ def fatal_failures(failed: Sequence[Task], tasks: Sequence[Task]) -> list[Task]:
 
     The job survived a failure if other workers trained on afterwards and exited with 0, one of
     them as the chief. A failure after the last step is fatal, because the worker may have been
-    saving the model. So is an error of the program or a refusal that has left examples out.
+    saving the model. So are a `sys.exit` in `fit`, and an error or refusal that left examples out.
     """
     departures = finishers(tasks)
     return [
         task
         for task in failed
         if not _was_survived(task, departures)
+        or (task.departure and task.departure.exit_of == task.index)
         or (task.has_program_error and _share_of(task, tasks))
     ]
 
@@ -55,7 +56,7 @@ def _was_survived(task: Task, departures: Sequence[Departure]) -> bool:
         return False
     if task.departure and task.departure.step:
         is_early = task.departure.step < max(departure.step for departure in departures)
-        # A failing `sys.exit` is the script's own verdict, and may have cut the job short.
+        # A failing `sys.exit` outside of `fit` looks like the script's end, and cuts the job short.
         return is_early and not task.departure.has_finished
     return not any(task.address in departure.final_members for departure in departures)
 

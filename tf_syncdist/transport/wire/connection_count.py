@@ -16,8 +16,8 @@ MAX_FURTHER_CONNECTIONS = 64
 MIN_CHUNK_BYTES, MAX_CHUNK_BYTES = 2**15, 2**20
 _CHUNKS_PER_WINDOW = 4
 
-# Below this round-trip time, Linux's default buffer of 4 MiB allows more than 10 Gb/s.
-_FAR_SECONDS = 0.002
+# Below these round-trip times, Linux's default buffer of 4 MiB allows more than 10 Gb/s, or 1 Gb/s.
+_FAR_SECONDS, _VERY_FAR_SECONDS = 0.002, 0.03
 # Packets are queueing if the round-trip time exceeds its minimum by this factor.
 _QUEUEING = 1.25
 # Buffers start small, so they count as a lasting limit only after this many round trips.
@@ -44,7 +44,7 @@ class TcpState(NamedTuple):
         receiver_limited_seconds: The part of that time in which the receiver's window was full.
         buffer_limited_seconds: The part of that time in which the send buffer was full.
         silent_seconds: For how long the peer has ignored retransmissions or keepalive probes.
-        is_estimate: Whether only the round trip is known, so that the windows count as the limit.
+        is_estimate: Whether only the round trip is known.
     """
 
     rtt_seconds: float = 0.0
@@ -100,8 +100,9 @@ class TcpState(NamedTuple):
             return False
         is_buffer_full = 2 * self.in_flight_bytes > max_buffer_bytes
         is_receiver_full = 2 * self.receiver_limited_seconds > self._observed_seconds
+        is_very_far = self.is_estimate and self.min_rtt_seconds > _VERY_FAR_SECONDS
         is_lossy = self.has_backed_off and self.in_flight_bytes >= self.window_bytes
-        return is_buffer_full or is_receiver_full or is_lossy or self.is_estimate
+        return is_buffer_full or is_receiver_full or is_lossy or is_very_far
 
 
 def disproves_pacing(before: TcpState, after: TcpState, nbytes: int, seconds: float) -> bool:

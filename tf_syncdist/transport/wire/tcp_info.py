@@ -29,16 +29,16 @@ def measure(connected: socket.socket, message_rtt_seconds: float = 0.0) -> TcpSt
     pacing_rate, unsent, min_rtt, busy, limited, buffer_limited, receiver_window = rest[7:]
     silent_seconds = min(data_ms, ack_ms) / 1000 if max(retries, probes) > 1 else 0.0
     # gVisor reports zeros, and a proxy ends the connection early. The margin is for busy hosts.
-    if not (mss and min_rtt) or message_rtt_seconds > 4 * min_rtt * _MICROSECOND + 0.01:
-        seconds = max(rtt * _MICROSECOND, message_rtt_seconds)
+    least = min(min_rtt or rtt, rtt) * _MICROSECOND  # It is 2**32 - 1 until the first sample.
+    if (is_hidden := message_rtt_seconds > 4 * least + 0.01) or not (mss and min_rtt):
+        seconds = message_rtt_seconds if is_hidden else min(least, message_rtt_seconds or least)
         return TcpState(min_rtt_seconds=seconds, silent_seconds=silent_seconds, is_estimate=True)
     if not unacked and 1000 * idle_ms > timeout:
         # Linux shrinks the window of an idle connection, but only at the next write.
         window = min(window, _INITIAL_WINDOW_PACKETS)
     return TcpState(
         rtt_seconds=rtt * _MICROSECOND,
-        # The kernel reports 2**32 - 1 until it has a sample.
-        min_rtt_seconds=min(min_rtt, rtt) * _MICROSECOND,
+        min_rtt_seconds=least,
         in_flight_bytes=unacked * mss,
         unsent_bytes=unsent,
         window_bytes=window * mss,
