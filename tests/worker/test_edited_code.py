@@ -116,8 +116,7 @@ def test_a_refused_worker_0_keeps_the_only_aggregator_running(tmp_path, project)
         (tmp_path / "stop").touch()
         job.wait(500, {"job": 1})
     assert job.text("job").count("restarting it") == 1
-    # Only a chief prints the report.
-    assert re.search(r"worker 1\] \d+ steps with 3 workers", job.text("job")), job.text("job")
+    assert "worker 1 is now the chief" in job.text("job") and "no chief" not in job.text("job")
 
 
 def test_a_job_with_a_refused_worker_0_warns_and_saves_on_sigterm(tmp_path, project):
