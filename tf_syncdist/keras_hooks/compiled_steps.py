@@ -23,7 +23,7 @@ from tf_syncdist.step.stages.update_marker import (
     NotDivisibleError,
     without_update,
 )
-from tf_syncdist.tf_internals import adapter, subgraphs
+from tf_syncdist.tf_internals import adapter, replicas, subgraphs
 from tf_syncdist.tf_internals.datasets import composite_inputs
 from tf_syncdist.tf_internals.devices import are_gpus, local_devices
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
@@ -36,6 +36,10 @@ _MOST_TEXT = 200
 # How TensorFlow names an operation in its errors.
 _NODE = re.compile(r"\{\{node ([^}]+)\}\}")
 _OPERATION = re.compile(r"(\w+) \(No registered")
+_COMBINES_DEVICES = (
+    "the forward pass combines values of the worker's devices, as in the assignment of a weight "
+    "with an `aggregation`"
+)
 
 
 # The models for which XLA was requested, and whether the trial compilation has been run.
@@ -144,7 +148,7 @@ def compiled(
         pairs = updates[-1].tensors_by_variable()
         dense = (variable for variable, tensors in pairs if len(tensors) == 1)
         dense_bytes = sum(v.shape.num_elements() * v.dtype.size for v in dense)
-        if overlaps and dense_bytes > MAX_UNDIVIDED_BYTES and _can_segment(model, traced):
+        if overlaps and dense_bytes > MAX_UNDIVIDED_BYTES:
             tensors = filter(tf.is_tensor, tf.nest.flatten(arguments))
             on_gpu = are_gpus(model.distribute_strategy.extended.worker_devices)
             logs, gradients, weight = call_in_segments(traced, list(tensors), pairs, on_gpu)
@@ -157,20 +161,6 @@ def compiled(
         return logs
 
     return step
-
-
-def _can_segment(model: keras.Model, traced: Any) -> bool:
-    """Returns whether a compiled step may be cut, and otherwise records the reason in the step.
-
-    XLA's own collectives must not run beside those that sum the gradients, or NCCL can deadlock.
-    """
-    extended = model.distribute_strategy.extended
-    operations = subgraphs.operations_in(traced.graph) if len(extended.worker_devices) > 1 else ()
-    if not any(op.type.startswith("Collective") for op in operations):
-        return True
-    if (site := extended.tracer.site) is not None:
-        site.why_not_segmented = "the compiled step communicates between the worker's devices"
-    return False
 
 
 def _backward(model: keras.Model, step: Callable, updates: list[MarkedUpdate], data: Any) -> tuple:
@@ -215,6 +205,9 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
             traced = try_compiling(
                 lambda data: _backward(model, step, updates, data), spec, devices[-1]
             )
+        # XLA's own collectives have no place in the order of those that sum the gradients.
+        if any(op.type.startswith("Collective") for op in subgraphs.operations_in(traced.graph)):
+            raise NotDivisibleError(_COMBINES_DEVICES)
         if _has_learners_on_other_devices(strategy):
             _check_learners_have_copies(traced, updates[-1], strategy)
 
@@ -252,6 +245,8 @@ def try_compiling(step: Callable, spec: Any, device: str) -> Any:
 
 def reason_of(error: Exception) -> str:
     """Returns why a trial compilation has failed, for `log_uncompiled`."""
+    if replicas.NESTED_MERGE in str(error):
+        return _COMBINES_DEVICES
     return str(error) if isinstance(error, NotDivisibleError) else _in_short(str(error))
 
 

@@ -68,7 +68,6 @@ class TracedStep:
         exchanges: For each exchange, in which conditions and loops it is.
         changes_gradients: Whether it changes gradients between their all-reduce and the optimizer.
         custom_update: Names its custom optimizer, as a reason against a replay; empty without one.
-        why_not_segmented: Why XLA compiles its backward pass as a whole, although it is large.
         plans: How exchanges are cut, by their numbers, where that is known in the trace.
         compressed: By the number of an update's first all-reduce, the indices of the gradients
             that are sent as low-rank factors. If there are any, a second all-reduce follows.
@@ -116,7 +115,7 @@ class TracedStep:
         """Forgets what was found; TensorFlow traces again when variables were created."""
         self.exchanges: list[tuple[str, ...]] = []
         self.changes_gradients = False
-        self.custom_update = self.why_not_segmented = ""
+        self.custom_update = ""
         self.plans: dict[int, ExchangePlan] = {}
         self.replayed_exchanges: list[tuple[str, ...]] = []
         self.compressed: dict[int, list[int]] = {}

@@ -116,4 +116,4 @@ class SwitchedOff:
             if step.scalers:
                 return "loss scaling checks all gradients before it sends any"
             return "the gradients are sent in a condition, as with gradient accumulation"
-        return step.why_not_segmented
+        return ""

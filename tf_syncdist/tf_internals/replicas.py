@@ -23,6 +23,9 @@ _PLAIN_ITERATOR = tf.distribute.InputOptions(
     experimental_replication_mode=tf.distribute.InputReplicationMode.PER_REPLICA,
 )
 
+NESTED_MERGE = "An update or all-reduce inside a condition or loop requires one device per worker"
+"""The start of the error for devices that communicate within an inner graph."""
+
 _NO_GRADIENT = ("Const", "OnesLike", "StopGradient", "ZerosLike")
 
 
@@ -129,9 +132,8 @@ class WorkerReplicaContext(tf.distribute.ReplicaContext):
             if "`merge_call` called while defining a new graph" not in str(e):
                 raise
             raise NotImplementedError(
-                "An update or all-reduce inside a condition or loop requires one device per "
-                "worker. This includes an optimizer's `ema_overwrite_frequency` before Keras "
-                "3.16. Received: "
+                f"{NESTED_MERGE}. This includes an optimizer's `ema_overwrite_frequency` before "
+                "Keras 3.16. Received: "
                 f"{len(self.strategy.extended.worker_devices)} devices. Start one worker per "
                 "device, or remove the option."
             ) from e
