@@ -237,11 +237,12 @@ class AllReduce(JobPart):
 
 def report_of(rounds: Rounds, cutoff: pb.CutoffReport | None = None) -> pb.ReportReply:
     """Builds the job report from per-worker round counters and optional cutoff statistics."""
-    timing = rounds.update_times.report()
+    timing = rounds.worker_times.timing()
     return pb.ReportReply(
         rounds=rounds.rounds,
         inherited_rounds=rounds.inherited_rounds,
         cutoff=cutoff,
+        examples=rounds.examples.counts,
         timing=None if timing is None else pb.TimingReport(**timing._asdict()),
         workers=[
             pb.WorkerReport(

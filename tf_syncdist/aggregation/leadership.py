@@ -377,6 +377,8 @@ class Leadership(JobPart):
         self._rounds.restore(plan.positions, counts, plan.all_reduces, closed)
         incarnations, tallies = self._quorum.processes, self.shard.tallies
         tallies.restore(recovery.state, {w: incarnations[w] for w in recovery.snapshots})
+        latest = (snapshot.examples for snapshot in recovery.snapshots.values())
+        self._rounds.examples.restore([*recovery.state.examples, *latest])
         for worker in self._streams:
             tallies.enter(worker, incarnations[worker], recovery.snapshots.get(worker))
         for stored in self._collective_results.values():

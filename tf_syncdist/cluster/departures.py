@@ -101,8 +101,8 @@ class Departure:
         refusal: Why this worker must not be restarted, as when the job has refused it.
         has_finished: Whether it has left as at the end of its script, which ends the job.
         is_cut_off: Whether it has failed because it lost the job, or could not rejoin it.
-        shares: By worker, the fraction of the examples that its absence leaves out.
-        reassigned_at: For each worker's address, the step from which others have its share.
+        missed_workers: The workers whose absence has left examples out; `None` if that is unknown.
+        left_out: The job's count of the examples left out, in words, for each of its strategies.
         left_at: For each former member's address, the step at which it left the job.
         exit_of: The worker whose `sys.exit` has ended this worker's `fit`, possibly itself.
         saved: The latest paths to which it has saved a model or weights, oldest first.
@@ -117,8 +117,8 @@ class Departure:
     refusal: str = ""
     has_finished: bool = False
     is_cut_off: bool = False
-    shares: list[float] = dataclasses.field(default_factory=list)
-    reassigned_at: dict[str, int] = dataclasses.field(default_factory=dict)
+    missed_workers: list[int] | None = None
+    left_out: list[str] = dataclasses.field(default_factory=list)
     left_at: dict[str, int] = dataclasses.field(default_factory=dict)
     exit_of: int | None = None
     saved: list[str] = dataclasses.field(default_factory=list)
@@ -146,12 +146,18 @@ def record_save(path: str) -> None:
     record(saved=[*earlier, path][-_MAX_SAVED:])
 
 
+def record_examples(left_out: str, missed_workers: list[int]) -> None:
+    """Adds a strategy's count to `Departure.left_out`, unless it is empty."""
+    counts = [*_recorded.get("left_out", ()), left_out]
+    record(left_out=list(filter(None, counts)), missed_workers=missed_workers)
+
+
 def retract() -> None:
     """Forgets this worker's previous job, because it has joined another strategy's.
 
     If the worker were killed now, the record of its previous job would make it look finished.
     """
-    for name in _recorded.keys() - {"saved", "has_nan"}:
+    for name in _recorded.keys() - {"saved", "has_nan", "left_out"}:
         del _recorded[name]
     record()
 

@@ -38,9 +38,8 @@ class JobState:
             return self.message
         trimmed = pb.JobState()
         trimmed.CopyFrom(self.message)
-        trimmed.ClearField("pinned_results")
-        trimmed.ClearField("tallies")
-        trimmed.ClearField("share_changes")
+        for name in ("pinned_results", "tallies", "share_changes", "examples"):
+            trimmed.ClearField(name)
         return trimmed
 
     def take(self, message: pb.JobState) -> bool:

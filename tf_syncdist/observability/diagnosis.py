@@ -1,10 +1,10 @@
 """Finds where a job loses time. No I/O or clocks.
 
-The status page, the early advice and the final report only put this diagnosis into words.
+`simulation/speed_verdict.py` and `advice.py` put this diagnosis into words.
 """
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -16,10 +16,8 @@ _ISOLATED_STALLS = 2
 # Waiting for workers, and communication, count from this fraction of an update and this total.
 _MIN_WAITING_FRACTION, _MIN_WAITING_SECONDS = 0.1, 2.0
 _MIN_COMMUNICATION_FRACTION, _MIN_COMMUNICATION_SECONDS = 0.5, 5.0
-# A worker is slow if it lags the fastest by this fraction of a step and of the largest lag, ...
+# A worker is slow if it lags the fastest by this fraction of a step and of the largest lag.
 _SLOW, _LIKE_SLOWEST = 0.1, 0.25
-# ... or if its on-time rate is below this fraction of the average rate.
-_SELDOM = 0.3
 # Delays are not random if a single worker causes this fraction of the waiting.
 _MAIN_CAUSE = 0.8
 # Aggregators whose delay is this fraction of the communication time are named as its cause. A
@@ -39,11 +37,13 @@ class MeasuredUpdates:
         compute: By update and worker, the time that is assumed to grow with the examples.
         other: Likewise, the time for input and callbacks.
         communication: The typical time of the all-reduces.
+        input: The part of `other` that is a wait for input, if that is known.
     """
 
     compute: np.ndarray
     other: np.ndarray
     communication: float
+    input: np.ndarray | None = None
 
     def seconds(self, factors: np.ndarray | float = 1.0) -> np.ndarray:
         """Returns the total times, with isolated stalls shortened to the next longest update.
@@ -64,6 +64,10 @@ class MeasuredUpdates:
         """Each worker's typical time for an update."""
         return np.median(self.compute + self.other, axis=0)
 
+    def is_input_bound(self, worker: int) -> bool:
+        """Returns whether a worker spends more time on input than in callbacks."""
+        return self.input is None or 2 * self.input[:, worker].sum() > self.other[:, worker].sum()
+
 
 class WorkerDiagnosis(NamedTuple):
     """Why workers wait for each other. If no worker is named, the delays are random.
@@ -71,27 +75,18 @@ class WorkerDiagnosis(NamedTuple):
     Attributes:
         waiting_seconds: The average worker's wait for the slowest in an update; 0 if negligible.
         slow: The workers that are slow in most steps, the slowest first.
-        input_bound: Those of them that lose the time in input or callbacks.
         pausing: A worker that causes nearly all waiting, although its typical step is fast.
+        between_steps: That worker, or the slowest, if it loses the time in input or callbacks.
     """
 
     waiting_seconds: float
     slow: list[int]
-    input_bound: list[int]
     pausing: int | None
+    between_steps: int | None
 
 
-def diagnose_workers(
-    updates: MeasuredUpdates, rounds: int, on_time_rates: Sequence[float] = ()
-) -> WorkerDiagnosis:
-    """Finds the stragglers.
-
-    Args:
-        updates: The measured times.
-        rounds: The number of updates for which those are typical.
-        on_time_rates: The fraction of rounds to which each worker has contributed. It reveals a
-            worker that is too late to compute at all, and so has no times of its own.
-    """
+def diagnose_workers(updates: MeasuredUpdates, rounds: int) -> WorkerDiagnosis:
+    """Finds the stragglers. `rounds` is the number of updates for which the times are typical."""
     seconds, busy = updates.seconds(), updates.busy_seconds
     waits = seconds.max(axis=1) - seconds.mean(axis=1)
     waiting = float(waits.mean())
@@ -102,15 +97,18 @@ def diagnose_workers(
     lags = busy - busy.min()
     lags_explain_waiting = 0 < waiting <= 2 * (lags.max() - lags.mean())
     is_slow = lags_explain_waiting & (lags > max(_SLOW * busy.min(), _LIKE_SLOWEST * lags.max()))
-    if on_time_rates:
-        is_slow |= np.array(on_time_rates) < _SELDOM * np.mean(on_time_rates)
     slow = [int(worker) for worker in np.argsort(-busy, kind="stable") if is_slow[worker]]
 
-    other = np.median(updates.other, axis=0)
-    input_bound = [worker for worker in slow if other[worker] - other.min() > lags[worker] / 2]
     caused = np.bincount(seconds.argmax(axis=1), waits)
     pauses = waiting and not slow and caused.max() > _MAIN_CAUSE * caused.sum()
-    return WorkerDiagnosis(waiting, slow, input_bound, int(caused.argmax()) if pauses else None)
+    pausing = int(caused.argmax()) if pauses else None
+    if (worker := slow[0] if slow else pausing) is not None:
+        # A single long step, such as an evaluation in a callback, must not decide this.
+        is_last = seconds.argmax(axis=1) == worker
+        compute, other = (t[:, worker] - t.mean(axis=1) for t in (updates.compute, updates.other))
+        weights = waits * is_last
+        worker = worker if 2 * weights[other > compute].sum() > weights.sum() else None
+    return WorkerDiagnosis(waiting, slow, pausing, worker)
 
 
 class CommunicationDiagnosis(NamedTuple):

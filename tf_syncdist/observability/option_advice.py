@@ -18,6 +18,7 @@ class Problem(enum.Enum):
     SLOW_HOST = "a machine is always slow"
     LOST_HOST = "a lost worker's examples are left out"
     RANDOM_DELAYS = "steps wait for delays, and no machine is always slow"
+    LONG_EXAMPLES = "a cutoff drops long examples more often than others"
     HEAVY_INPUT = "all workers repeat the work of the input"
     SLOW_NETWORK = "communication dominates"
     COPIED_GRADIENTS = "the workers on a host sum their gradients through host memory"
@@ -54,6 +55,7 @@ _REMEDIES = {
         replaceable=(*_DROPS_WORK, Trait.LISTED_SHARES),
     ),
     Problem.RANDOM_DELAYS: _Row(((Trait.CUTOFF,),)),
+    Problem.LONG_EXAMPLES: _Row(((Trait.PARTIAL,),), replaceable=(Trait.CUTOFF,)),
     Problem.HEAVY_INPUT: _Row(((Trait.WHOLE_BATCHES,),), replaceable=(Trait.CUTOFF_WITH_SHARES,)),
     Problem.SLOW_NETWORK: _Row(((Trait.LOW_RANK,),)),
     Problem.COPIED_GRADIENTS: _Row(((Trait.SEVERAL_DEVICES,),)),

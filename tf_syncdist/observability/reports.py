@@ -5,7 +5,8 @@ import types
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from tf_syncdist.observability import outliers
+from tf_syncdist.observability import examples, outliers
+from tf_syncdist.observability.examples import ExampleCount
 
 # Input is slow if a worker has waited for this fraction of its step time, and this long in all. A
 # busy or throttled host causes shorter waits, by interrupting a worker while it fetches a batch.
@@ -144,6 +145,7 @@ class Report(NamedTuple):
             delay in seconds. Those that are not in `idle` delay every round.
         waits_for_all: Whether the job has no cutoff. Its workers then have `late` and `replayed`
             rounds for other reasons than their speed, such as catching up after a restart.
+        examples: For each `fit`, how many examples have reached an update, and why others have not.
     """
 
     rounds: int
@@ -157,6 +159,7 @@ class Report(NamedTuple):
     timing: TimingReport | None = None
     late_aggregators: Mapping[str, float] = types.MappingProxyType({})
     waits_for_all: bool = False
+    examples: tuple[ExampleCount, ...] = ()
 
     def __str__(self) -> str:
         if not self.workers:
@@ -169,6 +172,8 @@ class Report(NamedTuple):
         if others := [w.worker for w in self.workers if w not in there]:
             indices = outliers.index_ranges(others)
             lines.append(f"worker{'s' * (len(others) > 1)} {indices} took part in no step")
+        if left_out := examples.describe(self.examples):
+            lines.append(f"training has {left_out}")
         if self.cutoff is not None:
             lines.append(self.cutoff.describe(len(self.workers)))
         for host in self.idle:

@@ -350,7 +350,7 @@ class Hello(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., steps_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ..., has_found_job: bool = ..., traits: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class JobState(_message.Message):
-    __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "pinned_results", "entered_pass", "offered", "processes", "processes_before", "began_at", "fit_labels", "schedule", "tallies", "inputs", "share_changes")
+    __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "pinned_results", "entered_pass", "offered", "processes", "processes_before", "began_at", "fit_labels", "schedule", "tallies", "inputs", "share_changes", "examples")
     TERM_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -374,6 +374,7 @@ class JobState(_message.Message):
     TALLIES_FIELD_NUMBER: _ClassVar[int]
     INPUTS_FIELD_NUMBER: _ClassVar[int]
     SHARE_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     term: int
     number: int
     members: _containers.RepeatedScalarFieldContainer[int]
@@ -397,7 +398,56 @@ class JobState(_message.Message):
     tallies: _containers.RepeatedCompositeFieldContainer[WorkerTally]
     inputs: _containers.RepeatedCompositeFieldContainer[InputRecord]
     share_changes: _containers.RepeatedCompositeFieldContainer[ShareChange]
-    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[StepDecision, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., pinned_results: _Optional[_Iterable[_Union[PinnedResult, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ..., fit_labels: _Optional[_Iterable[_Union[FitLabel, _Mapping]]] = ..., schedule: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ..., tallies: _Optional[_Iterable[_Union[WorkerTally, _Mapping]]] = ..., inputs: _Optional[_Iterable[_Union[InputRecord, _Mapping]]] = ..., share_changes: _Optional[_Iterable[_Union[ShareChange, _Mapping]]] = ...) -> None: ...
+    examples: _containers.RepeatedCompositeFieldContainer[ExampleCount]
+    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[StepDecision, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., pinned_results: _Optional[_Iterable[_Union[PinnedResult, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ..., fit_labels: _Optional[_Iterable[_Union[FitLabel, _Mapping]]] = ..., schedule: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ..., tallies: _Optional[_Iterable[_Union[WorkerTally, _Mapping]]] = ..., inputs: _Optional[_Iterable[_Union[InputRecord, _Mapping]]] = ..., share_changes: _Optional[_Iterable[_Union[ShareChange, _Mapping]]] = ..., examples: _Optional[_Iterable[_Union[ExampleCount, _Mapping]]] = ...) -> None: ...
+
+class ExampleCount(_message.Message):
+    __slots__ = ("fit", "total", "late", "absent", "nonfinite", "memory", "in_batches", "first_step", "next_step", "updates", "absent_workers", "has_warned")
+    FIT_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    LATE_FIELD_NUMBER: _ClassVar[int]
+    ABSENT_FIELD_NUMBER: _ClassVar[int]
+    NONFINITE_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_FIELD_NUMBER: _ClassVar[int]
+    IN_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    FIRST_STEP_FIELD_NUMBER: _ClassVar[int]
+    NEXT_STEP_FIELD_NUMBER: _ClassVar[int]
+    UPDATES_FIELD_NUMBER: _ClassVar[int]
+    ABSENT_WORKERS_FIELD_NUMBER: _ClassVar[int]
+    HAS_WARNED_FIELD_NUMBER: _ClassVar[int]
+    fit: int
+    total: float
+    late: float
+    absent: float
+    nonfinite: float
+    memory: float
+    in_batches: bool
+    first_step: int
+    next_step: int
+    updates: int
+    absent_workers: _containers.RepeatedScalarFieldContainer[int]
+    has_warned: bool
+    def __init__(self, fit: _Optional[int] = ..., total: _Optional[float] = ..., late: _Optional[float] = ..., absent: _Optional[float] = ..., nonfinite: _Optional[float] = ..., memory: _Optional[float] = ..., in_batches: bool = ..., first_step: _Optional[int] = ..., next_step: _Optional[int] = ..., updates: _Optional[int] = ..., absent_workers: _Optional[_Iterable[int]] = ..., has_warned: bool = ...) -> None: ...
+
+class StepInput(_message.Message):
+    __slots__ = ("batch_size", "is_only_epoch", "is_skipped", "cut_fraction", "example_size", "seconds", "traits", "why_fixed")
+    BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
+    IS_ONLY_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    IS_SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    CUT_FRACTION_FIELD_NUMBER: _ClassVar[int]
+    EXAMPLE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    TRAITS_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIXED_FIELD_NUMBER: _ClassVar[int]
+    batch_size: int
+    is_only_epoch: bool
+    is_skipped: bool
+    cut_fraction: float
+    example_size: float
+    seconds: float
+    traits: _containers.RepeatedScalarFieldContainer[str]
+    why_fixed: str
+    def __init__(self, batch_size: _Optional[int] = ..., is_only_epoch: bool = ..., is_skipped: bool = ..., cut_fraction: _Optional[float] = ..., example_size: _Optional[float] = ..., seconds: _Optional[float] = ..., traits: _Optional[_Iterable[str]] = ..., why_fixed: _Optional[str] = ...) -> None: ...
 
 class ShareChange(_message.Message):
     __slots__ = ("step", "shares")
@@ -476,7 +526,7 @@ class Partner(_message.Message):
     def __init__(self, worker: _Optional[int] = ..., address: _Optional[str] = ..., is_done: bool = ...) -> None: ...
 
 class WorkerSnapshot(_message.Message):
-    __slots__ = ("aggregator", "step", "state", "term", "is_void", "held", "contributed", "late", "replayed", "missed", "variables", "nonfinite", "center_version", "center_fit", "center_revision", "stored_collectives")
+    __slots__ = ("aggregator", "step", "state", "term", "is_void", "held", "contributed", "late", "replayed", "missed", "variables", "nonfinite", "center_version", "center_fit", "center_revision", "stored_collectives", "examples")
     AGGREGATOR_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -493,6 +543,7 @@ class WorkerSnapshot(_message.Message):
     CENTER_FIT_FIELD_NUMBER: _ClassVar[int]
     CENTER_REVISION_FIELD_NUMBER: _ClassVar[int]
     STORED_COLLECTIVES_FIELD_NUMBER: _ClassVar[int]
+    EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     aggregator: int
     step: int
     state: JobState
@@ -509,7 +560,8 @@ class WorkerSnapshot(_message.Message):
     center_fit: int
     center_revision: int
     stored_collectives: int
-    def __init__(self, aggregator: _Optional[int] = ..., step: _Optional[int] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., term: _Optional[int] = ..., is_void: bool = ..., held: _Optional[_Iterable[_Union[HeldStep, _Mapping]]] = ..., contributed: _Optional[int] = ..., late: _Optional[int] = ..., replayed: _Optional[int] = ..., missed: _Optional[int] = ..., variables: _Optional[_Iterable[int]] = ..., nonfinite: _Optional[int] = ..., center_version: _Optional[int] = ..., center_fit: _Optional[int] = ..., center_revision: _Optional[int] = ..., stored_collectives: _Optional[int] = ...) -> None: ...
+    examples: ExampleCount
+    def __init__(self, aggregator: _Optional[int] = ..., step: _Optional[int] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., term: _Optional[int] = ..., is_void: bool = ..., held: _Optional[_Iterable[_Union[HeldStep, _Mapping]]] = ..., contributed: _Optional[int] = ..., late: _Optional[int] = ..., replayed: _Optional[int] = ..., missed: _Optional[int] = ..., variables: _Optional[_Iterable[int]] = ..., nonfinite: _Optional[int] = ..., center_version: _Optional[int] = ..., center_fit: _Optional[int] = ..., center_revision: _Optional[int] = ..., stored_collectives: _Optional[int] = ..., examples: _Optional[_Union[ExampleCount, _Mapping]] = ...) -> None: ...
 
 class HeldStep(_message.Message):
     __slots__ = ("step", "done", "all_reduces", "slices")
@@ -1001,7 +1053,7 @@ class CutoffPlan(_message.Message):
     def __init__(self, count: _Optional[int] = ..., limit_seconds: _Optional[float] = ...) -> None: ...
 
 class StepFinished(_message.Message):
-    __slots__ = ("step", "all_reduces", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage", "wait_seconds", "elapsed_seconds", "is_first", "extra_slices", "used_fraction", "has_compiled", "load")
+    __slots__ = ("step", "all_reduces", "outcome", "nonfinite", "reads", "rates", "pieces", "step_seconds", "input_seconds", "lineage", "wait_seconds", "elapsed_seconds", "is_first", "extra_slices", "used_fraction", "has_compiled", "load", "input")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCES_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
@@ -1019,6 +1071,7 @@ class StepFinished(_message.Message):
     USED_FRACTION_FIELD_NUMBER: _ClassVar[int]
     HAS_COMPILED_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
+    INPUT_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduces: int
     outcome: Outcome
@@ -1036,7 +1089,8 @@ class StepFinished(_message.Message):
     used_fraction: float
     has_compiled: bool
     load: ShareLoad
-    def __init__(self, step: _Optional[int] = ..., all_reduces: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ..., wait_seconds: _Optional[float] = ..., elapsed_seconds: _Optional[float] = ..., is_first: bool = ..., extra_slices: _Optional[int] = ..., used_fraction: _Optional[float] = ..., has_compiled: bool = ..., load: _Optional[_Union[ShareLoad, _Mapping]] = ...) -> None: ...
+    input: StepInput
+    def __init__(self, step: _Optional[int] = ..., all_reduces: _Optional[int] = ..., outcome: _Optional[_Union[Outcome, str]] = ..., nonfinite: _Optional[int] = ..., reads: _Optional[_Iterable[int]] = ..., rates: _Optional[int] = ..., pieces: _Optional[int] = ..., step_seconds: _Optional[float] = ..., input_seconds: _Optional[float] = ..., lineage: _Optional[int] = ..., wait_seconds: _Optional[float] = ..., elapsed_seconds: _Optional[float] = ..., is_first: bool = ..., extra_slices: _Optional[int] = ..., used_fraction: _Optional[float] = ..., has_compiled: bool = ..., load: _Optional[_Union[ShareLoad, _Mapping]] = ..., input: _Optional[_Union[StepInput, _Mapping]] = ...) -> None: ...
 
 class CollectiveKey(_message.Message):
     __slots__ = ("name", "index")
@@ -1309,7 +1363,7 @@ class CenterValue(_message.Message):
     def __init__(self, slice: _Optional[int] = ..., serial: _Optional[int] = ..., version: _Optional[int] = ..., staleness: _Optional[int] = ..., verdict: _Optional[_Union[CenterVerdict, str]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("step", "all_reduce", "slice", "num_slices", "contributors", "location", "bytes", "row_elements", "dtype", "elements", "layout", "priority", "sum_seconds", "memory", "aggregator", "lineage", "incarnations")
+    __slots__ = ("step", "all_reduce", "slice", "num_slices", "contributors", "location", "bytes", "row_elements", "dtype", "elements", "layout", "priority", "sum_seconds", "memory", "aggregator", "lineage", "incarnations", "examples")
     STEP_FIELD_NUMBER: _ClassVar[int]
     ALL_REDUCE_FIELD_NUMBER: _ClassVar[int]
     SLICE_FIELD_NUMBER: _ClassVar[int]
@@ -1327,6 +1381,7 @@ class Result(_message.Message):
     AGGREGATOR_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
+    EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     step: int
     all_reduce: int
     slice: int
@@ -1344,7 +1399,8 @@ class Result(_message.Message):
     aggregator: int
     lineage: int
     incarnations: int
-    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., bytes: _Optional[int] = ..., row_elements: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., priority: _Optional[int] = ..., sum_seconds: _Optional[float] = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., aggregator: _Optional[int] = ..., lineage: _Optional[int] = ..., incarnations: _Optional[int] = ...) -> None: ...
+    examples: ExampleCount
+    def __init__(self, step: _Optional[int] = ..., all_reduce: _Optional[int] = ..., slice: _Optional[int] = ..., num_slices: _Optional[int] = ..., contributors: _Optional[_Iterable[int]] = ..., location: _Optional[_Union[Location, _Mapping]] = ..., bytes: _Optional[int] = ..., row_elements: _Optional[int] = ..., dtype: _Optional[_Union[DataType, str]] = ..., elements: _Optional[int] = ..., layout: _Optional[int] = ..., priority: _Optional[int] = ..., sum_seconds: _Optional[float] = ..., memory: _Optional[_Union[Segment, _Mapping]] = ..., aggregator: _Optional[int] = ..., lineage: _Optional[int] = ..., incarnations: _Optional[int] = ..., examples: _Optional[_Union[ExampleCount, _Mapping]] = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("bytes", "state_bytes")
@@ -1491,14 +1547,16 @@ class ReportRequest(_message.Message):
     def __init__(self, with_updates: bool = ...) -> None: ...
 
 class UpdateSample(_message.Message):
-    __slots__ = ("compute_seconds", "other_seconds", "communication_seconds")
+    __slots__ = ("compute_seconds", "other_seconds", "communication_seconds", "input_seconds")
     COMPUTE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     OTHER_SECONDS_FIELD_NUMBER: _ClassVar[int]
     COMMUNICATION_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    INPUT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     compute_seconds: _containers.RepeatedScalarFieldContainer[float]
     other_seconds: _containers.RepeatedScalarFieldContainer[float]
     communication_seconds: float
-    def __init__(self, compute_seconds: _Optional[_Iterable[float]] = ..., other_seconds: _Optional[_Iterable[float]] = ..., communication_seconds: _Optional[float] = ...) -> None: ...
+    input_seconds: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, compute_seconds: _Optional[_Iterable[float]] = ..., other_seconds: _Optional[_Iterable[float]] = ..., communication_seconds: _Optional[float] = ..., input_seconds: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
     __slots__ = ("worker", "contributed", "late", "partly_used", "replayed", "missed", "mean_delay_seconds", "delays", "nonfinite", "step_seconds", "input_seconds", "busy_seconds", "uncounted", "mixed", "staleness_sum", "staleness_max", "too_stale")
@@ -1561,7 +1619,7 @@ class CutoffReport(_message.Message):
     def __init__(self, policy: _Optional[str] = ..., rounds: _Optional[int] = ..., mean_count: _Optional[float] = ..., least: _Optional[int] = ..., most: _Optional[int] = ..., closed_seconds: _Optional[float] = ..., expected_seconds: _Optional[float] = ..., reason: _Optional[str] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class ReportReply(_message.Message):
-    __slots__ = ("rounds", "workers", "inherited_rounds", "refused", "cutoff", "center_bytes", "timing", "recent_updates")
+    __slots__ = ("rounds", "workers", "inherited_rounds", "refused", "cutoff", "center_bytes", "timing", "recent_updates", "sampled_workers", "worker_shares", "traits", "examples")
     class RefusedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1577,6 +1635,10 @@ class ReportReply(_message.Message):
     CENTER_BYTES_FIELD_NUMBER: _ClassVar[int]
     TIMING_FIELD_NUMBER: _ClassVar[int]
     RECENT_UPDATES_FIELD_NUMBER: _ClassVar[int]
+    SAMPLED_WORKERS_FIELD_NUMBER: _ClassVar[int]
+    WORKER_SHARES_FIELD_NUMBER: _ClassVar[int]
+    TRAITS_FIELD_NUMBER: _ClassVar[int]
+    EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     rounds: int
     workers: _containers.RepeatedCompositeFieldContainer[WorkerReport]
     inherited_rounds: int
@@ -1585,7 +1647,11 @@ class ReportReply(_message.Message):
     center_bytes: int
     timing: TimingReport
     recent_updates: _containers.RepeatedCompositeFieldContainer[UpdateSample]
-    def __init__(self, rounds: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerReport, _Mapping]]] = ..., inherited_rounds: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ..., cutoff: _Optional[_Union[CutoffReport, _Mapping]] = ..., center_bytes: _Optional[int] = ..., timing: _Optional[_Union[TimingReport, _Mapping]] = ..., recent_updates: _Optional[_Iterable[_Union[UpdateSample, _Mapping]]] = ...) -> None: ...
+    sampled_workers: _containers.RepeatedScalarFieldContainer[int]
+    worker_shares: _containers.RepeatedScalarFieldContainer[int]
+    traits: _containers.RepeatedScalarFieldContainer[str]
+    examples: _containers.RepeatedCompositeFieldContainer[ExampleCount]
+    def __init__(self, rounds: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[WorkerReport, _Mapping]]] = ..., inherited_rounds: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ..., cutoff: _Optional[_Union[CutoffReport, _Mapping]] = ..., center_bytes: _Optional[int] = ..., timing: _Optional[_Union[TimingReport, _Mapping]] = ..., recent_updates: _Optional[_Iterable[_Union[UpdateSample, _Mapping]]] = ..., sampled_workers: _Optional[_Iterable[int]] = ..., worker_shares: _Optional[_Iterable[int]] = ..., traits: _Optional[_Iterable[str]] = ..., examples: _Optional[_Iterable[_Union[ExampleCount, _Mapping]]] = ...) -> None: ...
 
 class TimingReport(_message.Message):
     __slots__ = ("update_seconds", "compute_seconds", "communication_seconds")

@@ -11,9 +11,11 @@ import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from tf_syncdist.aggregation.job import Job
 from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.aggregation.watched_job import JobView, view_of
 from tf_syncdist.cluster.ports import HOST
+from tf_syncdist.simulation.speed_verdict import SpeedVerdict, verdict_of
 from tf_syncdist.simulation.straggler_remedies import Alternative
 from tf_syncdist.status import summary
 from tf_syncdist.status.server import Answer, Page, StatusServer
@@ -89,7 +91,7 @@ _MOST_EVENTS = 200
 # How long the status is cached, so that the cost does not grow with the number of clients.
 _LEAST_SECONDS = 0.5
 # Simulations compete with the aggregator's threads, so they are limited to 1/50 of the time.
-_SIMULATION_SECONDS = 10.0
+_SIMULATION_SECONDS = 2.0
 _SHARE = 50.0
 
 
@@ -116,6 +118,7 @@ class JobPage:
         self._looked_at = 0.0
         self._received: collections.deque[tuple[float, int]] = collections.deque(maxlen=20)
         self._alternatives: list[Alternative] = []
+        self._verdict: SpeedVerdict | None = None
         self._simulate_at = 0.0
 
     def status(self) -> dict[str, Any]:
@@ -138,19 +141,20 @@ class JobPage:
         else:
             view = view_of(job)
             if view.shard == 0:
-                self._simulate(view)
+                self._simulate(job, view)
             reply = job.report()
-            status = summary.summarize(view, reply, self._alternatives, time.time())
+            status = summary.summarize(view, reply, self._alternatives, time.time(), self._verdict)
             status["received_bytes"] = view.received_bytes
             status["received_bytes_per_second"] = self._bytes_per_second(view)
         status["refused"] = self._aggregator.refusals.counts()
         status["events"] = list(self._events.last.copy())[::-1]
         return status
 
-    def _simulate(self, view: JobView) -> None:
+    def _simulate(self, job: Job, view: JobView) -> None:
         began = time.monotonic()
         if began >= self._simulate_at:
-            self._alternatives = alternatives(view.records)
+            reply = job.report(with_updates=True)
+            self._alternatives, self._verdict = alternatives(reply, view.records), verdict_of(reply)
             ended = time.monotonic()
             pause = _SIMULATION_SECONDS if self._alternatives else 0.0
             self._simulate_at = ended + max(pause, _SHARE * (ended - began))

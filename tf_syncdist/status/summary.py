@@ -2,10 +2,8 @@
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
-
-import numpy as np
 
 from tf_syncdist.aggregation.rounds.recorded_rounds import (
     MOST_SPANS,
@@ -15,68 +13,27 @@ from tf_syncdist.aggregation.rounds.recorded_rounds import (
 )
 from tf_syncdist.aggregation.rounds.round_events import Outcome
 from tf_syncdist.aggregation.watched_job import JobView, WorkerView
-from tf_syncdist.cutoff.traces import Trace, fill
-from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_workers
-from tf_syncdist.observability.option_advice import Problem, advise
+from tf_syncdist.observability import examples
 from tf_syncdist.observability.reports import notable_input_share
 from tf_syncdist.option_table import Trait
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.simulation.straggler_remedies import (
-    MIN_GAIN,
-    Alternative,
-    best_backup_workers,
-    with_backup_workers,
-)
+from tf_syncdist.simulation.speed_verdict import SpeedVerdict, names, updates_of
+from tf_syncdist.simulation.straggler_remedies import Alternative, with_backup_workers
 
 _BACKUP_WORKERS = (0, 1, 2)
-_LEAST_ROUNDS = 5
 # Bounds a simulation: each contribution takes about 30 us and can delay the aggregator's threads.
 _MOST_CONTRIBUTIONS = 2000
-_MOST_NAMED = 3
 
 
-def alternatives(records: Sequence[Record]) -> list[Alternative]:
-    """Simulates recent rounds with 0, 1, 2 and the job's current number of backup workers.
-
-    Only connected workers are included. Returns an empty list if there are too few rounds.
-    """
-    times = [record.times for record in records if record.times is not None]
-    if len(times) < _LEAST_ROUNDS or times[-1].present.sum() < 2:
+def alternatives(reply: pb.ReportReply, records: Sequence[Record]) -> list[Alternative]:
+    """Simulates recent updates with 0, 1, 2 and the job's current number of backup workers."""
+    workers = len(reply.sampled_workers)
+    updates = updates_of(reply, _MOST_CONTRIBUTIONS // workers) if workers > 1 else None
+    if updates is None or not records:
         return []
-    workers = np.flatnonzero(times[-1].present).tolist()
-    updates = _updates(records, workers)
     contributors = int(statistics.median(record.contributors for record in records))
-    counts = sorted({*_BACKUP_WORKERS, max(0, len(workers) - contributors)})
-    return [with_backup_workers(updates, count) for count in counts if count < len(workers)]
-
-
-def _updates(
-    records: Sequence[Record], workers: list[int], input_shares: Sequence[float] = (0.0,)
-) -> MeasuredUpdates:
-    """Returns the times of some workers in recent rounds, with estimates for missing ones."""
-    known = [(r, r.times) for r in records if r.times is not None]
-    known = known[-max(_LEAST_ROUNDS, _MOST_CONTRIBUTIONS // len(workers)) :]
-    trace = Trace(
-        np.array([_seconds(record) for record, _ in known]),
-        np.array([times.closed_seconds for _, times in known]),
-        np.array([times.present for _, times in known]),
-    )
-    seconds = fill(trace).seconds[:, workers]
-    reading = seconds * (np.array(input_shares) - min(input_shares))
-    # The gap between two rounds does not depend on the number of backup workers.
-    gaps = np.diff([record.closed_at for record, _ in known]) - trace.closed_seconds[1:]
-    gap = max(0.0, statistics.median(gaps.tolist() or [0.0]))
-    return MeasuredUpdates(seconds - reading, reading, gap)
-
-
-def _seconds(record: Record) -> np.ndarray:
-    """Returns each worker's step time in a round, including workers that arrived late."""
-    assert record.times is not None
-    seconds = record.times.seconds.copy()
-    for worker, elapsed in record.late.items():
-        if elapsed > 0:
-            seconds[worker] = elapsed
-    return seconds
+    counts = sorted({*_BACKUP_WORKERS, max(0, workers - contributors)})
+    return [with_backup_workers(updates, count) for count in counts if count < workers]
 
 
 class Headline(NamedTuple):
@@ -89,84 +46,18 @@ class Headline(NamedTuple):
 
 
 def _of_training(
-    view: JobView,
-    reply: pb.ReportReply,
-    here: Sequence[Mapping[str, Any]],
-    gone: Sequence[int],
-    behind: Sequence[int],
-    alternatives: Sequence[Alternative],
+    speed: SpeedVerdict | None, gone: Sequence[int], behind: Sequence[int], input_share: float
 ) -> Headline:
-    """Returns the headline for a running job, given the status rows of its training workers."""
-    workers = [row["worker"] for row in here]
-    input_shares = [notable_input_share(*_recent_input(reply.workers[w], view)) for w in workers]
-    rates = [_on_time_rate(row["outcomes"]) for row in here]
-    found = diagnose_workers(_updates(view.records, workers, input_shares), reply.rounds, rates)
-    slow = [workers[position] for position in found.slow]
-    reading = [workers[position] for position in found.input_bound]
-    contributions = int(statistics.median(record.contributors for record in view.records))
-    waits = contributions >= len(here)
-    is_delayed = waits and found.waiting_seconds and not slow
-    gain = best_backup_workers(alternatives) if is_delayed else None
-    findings, cost = [], []
-    if gone:
-        findings.append(f"{names(gone, 'is', 'are')} disconnected.")
-    if behind:
-        findings.append(f"{names(behind, 'is', 'are')} catching up.")
-    if reading:
-        findings.append(f"{names(reading, 'waits', 'wait')} for input.")
-    others = [worker for worker in slow if worker not in reading]
-    if others:
-        findings.append(f"{names(others, 'is', 'are')} slow.")
-    if found.pausing is not None:
-        findings.append(f"Worker {workers[found.pausing]} is slow in some steps.")
-    elif gain is not None:
-        findings.append("The straggler varies from step to step.")
-    if waits and (slow or gain is not None):
-        cost.append("Every round waits for the slowest worker.")
-    elif not waits and alternatives:
-        cost.append(_cost_of_waiting(len(here) - contributions, alternatives))
-    if gain is not None and advise(Problem.RANDOM_DELAYS, view.traits):
-        best, factor = gain
-        if Trait.AUTO_SHARES in view.traits:
-            cost.append("With cutoff=LearnedCutoff() the job would not wait for such delays.")
-        else:
-            cost.append(f"With backup_workers={best} the job would be {factor:.1f} times as fast.")
-            cost.append("For such delays, cutoff=LearnedCutoff() needs no tuning.")
-    if others and (change := advise(Problem.SLOW_HOST, view.traits)):
-        option = str(change).replace("`", "")
-        cost.append(f"In fit, {option} gives a slow machine less work and drops no data.")
-    if usual := statistics.median_low(input_shares):
-        cost.append(f"Most workers wait for input {100 * usual:.0f} % of the time.")
-    level = "slow" if findings else "good"
-    text = " ".join(findings) or "All workers keep pace."
-    return Headline(level, text, " ".join(cost), tuple(slow))
-
-
-def _cost_of_waiting(spared: int, alternatives: Sequence[Alternative]) -> str:
-    """Describes how much slower the job would be without its `spared` backup workers."""
-    speeds = {a.backup_workers: a.rounds_per_second for a in alternatives}
-    factor = speeds.get(spared, speeds[0]) / speeds[0]
-    if factor < MIN_GAIN:
-        return "Waiting for all workers would hardly cost time."
-    return (
-        f"No round waits for the slowest. If the job waited for all workers, it would take "
-        f"{factor:.1f} times as long."
-    )
-
-
-def _on_time_rate(outcomes: str) -> float:
-    done = [letter for letter in outcomes if letter in _LETTERS.values()]
-    return done.count(_LETTERS[Outcome.CONTRIBUTED]) / len(done) if done else 1.0
-
-
-def names(workers: Sequence[int], one: str, many: str) -> str:
-    """Returns the beginning of a sentence about workers, such as "Workers 0 and 2 are"."""
-    if len(workers) == 1:
-        return f"Worker {workers[0]} {one}"
-    if len(workers) > _MOST_NAMED:
-        return f"{len(workers)} workers, including worker {workers[0]}, {many}"
-    *others, last = map(str, workers)
-    return f"Workers {', '.join(others)} and {last} {many}"
+    """Returns the headline for a running job. Most workers wait for input for `input_share`."""
+    found = speed or SpeedVerdict()
+    findings = [f"{names(gone, 'is', 'are')} disconnected."] if gone else []
+    findings += [f"{names(behind, 'is', 'are')} catching up."] if behind else []
+    findings += [found.headline] if found.headline else []
+    details = [f"{'; '.join(found.lines)}."] if found.lines else []
+    if input_share:
+        details.append(f"Most workers wait for input {100 * input_share:.0f} % of the time.")
+    text = " ".join(findings) or ("All workers keep pace." if speed else "Measuring step times.")
+    return Headline("slow" if findings else "good", text, " ".join(details), found.slow)
 
 
 # Throughput is measured over this time window, extended to at least this number of rounds.
@@ -190,7 +81,11 @@ _GONE = ("silent", "away", "done", "left")
 
 
 def summarize(
-    view: JobView, reply: pb.ReportReply, alternatives: Sequence[Alternative], time: float
+    view: JobView,
+    reply: pb.ReportReply,
+    alternatives: Sequence[Alternative],
+    time: float,
+    speed_verdict: SpeedVerdict | None = None,
 ) -> dict[str, Any]:
     """Returns the contents of /status.json without the events. `time` is the Unix time."""
     records = view.records
@@ -200,7 +95,10 @@ def summarize(
         for number, worker in enumerate(view.workers)
     ]
     speed = rounds_per_second([r.closed_at for r in records], view.now)
-    verdict = _verdict(view, reply, rows, alternatives)
+    verdict = _verdict(view, reply, rows, speed_verdict)
+    counts = [examples.ExampleCount.of(count) for count in reply.examples]
+    if left_out := examples.describe(counts):
+        verdict = verdict._replace(detail=f"Training has {left_out}. {verdict.detail}".rstrip())
     spans = _without_gaps(view.spans)
     for worker, row in enumerate(rows):
         # One digit per half minute: the worker's on-time rate, scaled to 0-9.
@@ -242,6 +140,7 @@ def summarize(
             "rounds": [span.rounds if span else 0 for span in spans],
         },
         "workers": rows,
+        "examples": [count._asdict() for count in counts],
         "what_if": [a._asdict() for a in alternatives],
         "refused": dict(reply.refused),
     }
@@ -304,10 +203,7 @@ def _letter(number: int, worker: WorkerView, record: Record) -> str:
 
 
 def _verdict(
-    view: JobView,
-    reply: pb.ReportReply,
-    rows: Sequence[dict[str, Any]],
-    alternatives: Sequence[Alternative],
+    view: JobView, reply: pb.ReportReply, rows: Sequence[dict[str, Any]], speed: SpeedVerdict | None
 ) -> Headline:
     here = [row for row in rows if row["place"] in _THERE]
     if view.is_over:
@@ -316,6 +212,9 @@ def _verdict(
         at = view.moved_to[:1]
         where = f"the machine of worker {at[0]}, {rows[at[0]]['address']}" if at else "its machine"
         return Headline("waiting", "The job failed over to another aggregator.", f"See {where}.")
+    if Trait.ELASTIC in view.traits and view.records:
+        # A slot that no worker has ever used is not missed.
+        rows = [row for row in rows if row["place"] in _THERE or any(map(row.get, _COUNTS))]
     expected = [row["worker"] for row in rows if row["place"] == "expected"]
     if expected:
         there = len(rows) - len(expected)
@@ -350,7 +249,9 @@ def _verdict(
         return Headline("slow", f"No round has ended for {idle:.0f} s.", detail, slow)
     if not training:
         return Headline("slow", f"{names(behind, 'is', 'are')} catching up.")
-    return _of_training(view, reply, training, gone, behind, alternatives)
+    waits = (_recent_input(reply.workers[row["worker"]], view) for row in training)
+    input_share = statistics.median_low(notable_input_share(*times) for times in waits)
+    return _of_training(speed, gone, behind, input_share)
 
 
 def _without_gaps(spans: Sequence[RecordedSpan]) -> list[RecordedSpan | None]:

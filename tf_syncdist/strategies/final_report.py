@@ -27,7 +27,8 @@ class FinalReport:
     def text(self) -> str:
         report = self._tracer.strategy.report()
         setup, delays = self._job_setup(), self._stragglers.aggregator_delays.recurring()
-        lines = [*self._stragglers.lines(), *advice.about_communication(report, setup, delays)]
+        lines = [*self._stragglers.verdict().lines]
+        lines += advice.about_communication(report, setup, delays)
         if self._worker.has_nonfinite_loss:
             lines.append(
                 "The loss of the last epoch is nan or inf. Check the input for missing values, "

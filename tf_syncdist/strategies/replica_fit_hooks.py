@@ -8,6 +8,7 @@ import tensorflow as tf
 
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.data import elastic_batches, sharding
+from tf_syncdist.data.batches import rows
 from tf_syncdist.data.batches.rows import Part
 from tf_syncdist.data.elastic_batches import Preparer, Unprepared
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
@@ -78,6 +79,11 @@ class ReplicaFitHooks(FitHooks):
             self.worker.seeds.fold()
         if call.trains and self.worker.member is not None:
             self._prepare_shares(call)
+            known = self.worker.controller.reports.next_input
+            for name in ("batch_size", "is_only_epoch"):
+                call.cleanup.callback(setattr, known, name, getattr(known, name))
+            known.batch_size = call.global_batch_size or call.batch_size or 0
+            known.is_only_epoch = call.method == "fit" and call.arguments.get("epochs", 1) == 1
         if call.method == "fit" and self.worker.member is not None and not call.is_legacy:
             send = self._send_means
             means = LayerMeans(
@@ -177,7 +183,18 @@ class ReplicaFitHooks(FitHooks):
             self._layer_means.begin_epoch(self.worker.fit, epoch)
 
     def take_step(self, step: Callable[[Any], Any], batch: Any) -> Any:
+        if self.worker.member is not None:
+            self._describe(batch, self.worker.controller.reports.next_input)
         return step(batch) if self.memory is None else self.memory.take_step(step, batch)
+
+    def _describe(self, batch: Any, known: pb.StepInput) -> None:
+        """Reads the sizes for the job's count of examples, without waiting for a device."""
+        if isinstance(batch, Part):
+            known.batch_size = adapter.select_replica(0, batch.extent).shape[0]
+        elif self.is_elastic:
+            known.batch_size = rows.size_of_arrays(getattr(batch, "source", batch)) or 0
+        if not self.tracer.capabilities.waits_for_all:
+            known.example_size = rows.mean_example_size(rows.batch_of(batch))
 
     def end_batch(self, batch: int) -> None:
         if self.division is not None:
@@ -190,7 +207,5 @@ class ReplicaFitHooks(FitHooks):
     def end_epoch(self) -> None:
         if self.division is not None:
             self.division.end_epoch()
-        if self.memory is not None:
-            self.memory.end_epoch()
         if self._layer_means is not None:
             self._layer_means.end_window()

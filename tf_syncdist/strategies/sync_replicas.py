@@ -392,6 +392,7 @@ class SyncReplicasStrategy(KerasStrategy):
                 f"{rule.fix}"
             )
         drops_examples = chosen.partial or not layout.is_aligned
+        self._controller.reports.counts_examples = True
         self._division = InputDivision(worker, layout, shares, drops_examples, self._begin_input)
         worker.turn_policy = TurnPolicy(shares.shares, may_measure=not chosen.deterministic)
         self._advice = StragglerAdvice(worker, chosen)
@@ -399,7 +400,6 @@ class SyncReplicasStrategy(KerasStrategy):
         self._controller.after_round = self._after_round
 
     def _after_round(self, outcome: int) -> None:
-        self._division.unused_data.after_round(outcome)
         self._advice.after_round()
         self._switched_off.after_round()
 
@@ -411,6 +411,10 @@ class SyncReplicasStrategy(KerasStrategy):
         super()._on_traced(traced_step)
         of_step = traits_of_step(traced_step, call, self._has_own_data)
         self._worker.traits = self._traits | of_step
+        if self._member is not None:
+            names = {trait.name for trait in self._worker.traits}
+            known = self._worker.session.config.traits
+            self._controller.reports.next_input.traits[:] = sorted(names.difference(known))
         self._switched_off.record_step(traced_step)
         self._final_report.record_step(traced_step)
 

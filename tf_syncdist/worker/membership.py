@@ -8,7 +8,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from typing import Any, ClassVar, NamedTuple
 
 from tf_syncdist.cluster import departures, failed_tasks, hung_process, terminal
@@ -22,6 +22,7 @@ from tf_syncdist.errors import (
     SyncDistError,
     WaitTimeoutError,
 )
+from tf_syncdist.observability import examples
 from tf_syncdist.observability.lines import unfailing
 from tf_syncdist.observability.reports import CutoffReport, Report, TimingReport, WorkerReport
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -105,10 +106,6 @@ class Membership:
         status_port: int = 0,
     ) -> None:
         self.role = role
-        # False if this worker lacks the memory for what it has taken over from absent workers.
-        self.covers_absences = True
-        # For each worker whose share the others have taken over: that fraction, and the step.
-        self._reassigned: dict[int, tuple[float, int]] = {}
         self._pid = os.getpid()
         # Is called with the exception that ends the script, before this worker leaves the job.
         self.on_error: Callable[[ExitCause], None] = lambda cause: None
@@ -316,34 +313,21 @@ class Membership:
             )
             self._final_members = self._addresses(self.session.final_members())
             left_at = self.session.left_at.copy()
-            reassigned = self._reassigned if self.covers_absences else {}
             departures.record(
                 step=run,
                 final_members=self._final_members,
                 is_chief=end.is_chief,
                 has_finished=reason == pb.FINISHED,
-                shares=self._shares(),
-                reassigned_at={self.role.workers[w]: at for w, (_, at) in reassigned.items()},
+                missed_workers=[] if self.session.config.elastic else None,
                 left_at={a: left_at[w] for w, a in enumerate(self.role.workers) if w in left_at},
             )
 
-    def record_shares(self, before: Sequence[int], now: Sequence[int], step: int) -> None:
-        """Records a change of the shares, so that the launcher can say what a failure has cost."""
-        before = before or (1,) * self.role.num_workers
-        for worker, share in enumerate(before):
-            if not now or now[worker]:
-                self._reassigned.pop(worker, None)
-            elif share:
-                self._reassigned[worker] = (share / sum(before), step)
-
-    def _shares(self) -> list[float]:
-        """See `Departure.shares`."""
-        config = self.session.config
-        shares = self.session.worker_shares or (1,) * config.num_workers
-        fractions = [0.0 if config.elastic else float(share / sum(shares)) for share in shares]
-        for worker, (fraction, _) in self._reassigned.items():
-            fractions[worker] = fraction
-        return fractions
+    def _record_examples(self) -> None:
+        """Passes the job's count of examples to the launcher."""
+        if counts := self.session.report().examples:
+            missed = {worker for count in counts for worker in count.absent_workers}
+            left_out = examples.describe(map(examples.ExampleCount.of, counts))
+            departures.record_examples(left_out, sorted(missed))
 
     def _addresses(self, workers: Collection[int]) -> list[str]:
         return [address for worker, address in enumerate(self.role.workers) if worker in workers]
@@ -409,6 +393,7 @@ class Membership:
             _fields_of(reply.timing, TimingReport) if reply.HasField("timing") else None,
             self.session.late_hosts,
             self.session.config.waits_for_all,
+            tuple(map(examples.ExampleCount.of, reply.examples)),
         )
 
     @classmethod
@@ -465,6 +450,8 @@ class Membership:
                     departures.record(refusal="its exit has ended the other workers' scripts")
                 if self.role.task_index == 0 and (run or self.session.job_state.epoch.fit):
                     self._judge_job()
+                if is_chief and run and departures.is_collected():
+                    self._record_examples()
                 if self._print_report and is_chief and run:
                     print(self._final_report(), flush=True)
         except Exception as e:  # noqa: BLE001 - the program is over; this must not hide its result

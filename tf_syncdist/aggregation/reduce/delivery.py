@@ -1,6 +1,7 @@
 """Sums of contributions on their way to the workers: who is sent which result when."""
 
 import collections
+import copy
 import functools
 import itertools
 from collections.abc import Collection, Sequence
@@ -148,6 +149,7 @@ class Delivery(JobPart):
                 # Who has another one asks for a state, which a worker that is gone cannot give.
                 sources = {w: n for w, n in slot.lineages.items() if w in self._roster.has_state}
                 slot.lineage = prevailing_lineage(sources)
+                slot.examples = copy.copy(next(reversed(self._rounds.examples.counts), None))
             if not slot.claims:
                 self.ready.append(slot)
 

@@ -31,6 +31,7 @@ class SliceSum:
         closed: Set when no more are accepted. Guarded by the job's lock.
         lineages: Those of its contributors, if they have named them. Guarded by the job's lock.
         lineage: The one of them that the result names.
+        examples: With `lineages`, a copy of the latest count of examples.
         incarnations: In an elastic job, the process from which each worker's values have come.
         weights: The weights of the contributions that have one. Guarded by the job's lock.
         nbytes: Size of the values if all of them travel.
@@ -44,6 +45,7 @@ class SliceSum:
         self.closed: Closed | None = None
         self.lineages: dict[int, int] = {}
         self.lineage: int | None = None
+        self.examples: pb.ExampleCount | None = None
         self.incarnations: dict[int, int] = {}
         self.weights: dict[int, float] = {}
         self.row_elements = message.row_elements
@@ -80,7 +82,7 @@ class SliceSum:
 
     def _header(self, nbytes: int, **more: Any) -> pb.ToWorker:
         more.update(aggregator=self._service, lineage=self.lineage, sum_seconds=self._sum_seconds)
-        more.update(incarnations=sum(self.incarnations.values()) % 2**64)
+        more.update(incarnations=sum(self.incarnations.values()) % 2**64, examples=self.examples)
         result = told_of(self.closed, bytes=nbytes, priority=self._message.priority, **more)
         return pb.ToWorker(result=result)
 

@@ -25,7 +25,6 @@ class Record(NamedTuple):
         reason: Why that slice closed.
         outcomes: Each worker's `Outcome` value; 0 if not yet known or the worker took no part.
         delays: Each worker's arrival after the first worker, in seconds; NaN if it did not arrive.
-        late: Step time of each late worker by its own clock, in seconds.
         times: The workers' step times; `None` until the round completes, or if unknown.
     """
 
@@ -35,7 +34,6 @@ class Record(NamedTuple):
     reason: str
     outcomes: list[int]
     delays: list[float]
-    late: dict[int, float]
     times: RoundTimes | None = None
 
 
@@ -68,7 +66,7 @@ class RecordedRounds(Rounds):
     def records(self) -> list[Record]:
         """Returns copies of the records of recently closed rounds, oldest first."""
         return [
-            r._replace(outcomes=r.outcomes.copy(), delays=r.delays.copy(), late=r.late.copy())
+            r._replace(outcomes=r.outcomes.copy(), delays=r.delays.copy())
             for r in self._records.values()
         ]
 
@@ -88,8 +86,6 @@ class RecordedRounds(Rounds):
             record = self._records.get(step)
             if record is not None and state is not None and worker in state.arrivals:
                 record.delays[worker] = state.arrivals[worker] - state.began_at
-                if outcome is Outcome.LATE:
-                    record.late[worker] = self.counts[worker].elapsed_seconds
         return progress
 
     def resume(self, worker: int, step: int, missed: int) -> None:
@@ -125,7 +121,7 @@ class RecordedRounds(Rounds):
             del self._records[next(iter(self._records))]
         workers = self.num_workers
         self._records[step] = Record(
-            step, now, count, closed.reason, [0] * workers, [math.nan] * workers, {}
+            step, now, count, closed.reason, [0] * workers, [math.nan] * workers
         )
         number = int(now // SPAN_SECONDS)
         if not self._spans or self._spans[-1].number != number:

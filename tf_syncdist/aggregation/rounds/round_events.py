@@ -62,6 +62,8 @@ class Progress(NamedTuple):
         times: How long the workers took for the rounds that ended now, as far as that is known.
         is_alike: Whether the worker had the same learning rates as the first that has done the run.
         has_compiled: Whether `times` include a worker's trace or compilation.
+        unused: Only for the first worker that finishes a step. For each worker that is not in all
+            slices: the fraction of the values that lacks it, and whether it has withheld any.
     """
 
     over: tuple[tuple[int, int], ...] = ()
@@ -69,6 +71,7 @@ class Progress(NamedTuple):
     times: tuple[RoundTimes, ...] = ()
     is_alike: bool = True
     has_compiled: bool = False
+    unused: dict[int, tuple[float, bool]] | None = None
 
 
 class RoundError(ValueError):

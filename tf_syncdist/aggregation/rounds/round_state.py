@@ -6,9 +6,9 @@ import math
 from collections.abc import Collection, Iterable
 
 from tf_syncdist.aggregation.rounds.compiling_workers import CompilingWorkers
+from tf_syncdist.aggregation.rounds.example_ledger import ExampleLedger
 from tf_syncdist.aggregation.rounds.round_events import SliceKey, SliceSpec, WorkerCounts
 from tf_syncdist.aggregation.rounds.round_timer import RoundTimer
-from tf_syncdist.aggregation.rounds.update_times import UpdateTimes
 from tf_syncdist.aggregation.rounds.worker_times import WorkerTimes
 from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.control.roster import Roster
@@ -155,7 +155,7 @@ class RoundState:
         self.num_workers = num_workers
         self.replicas_to_aggregate = policy.replicas_to_aggregate(num_workers)
         self.counts = [WorkerCounts() for _ in range(num_workers)]
-        self.update_times = UpdateTimes()
+        self.examples = ExampleLedger(num_workers, self.replicas_to_aggregate, elastic)
         self.worker_times = WorkerTimes(num_workers)
         self.rounds = self.inherited_rounds = 0
         self.roster = Roster(num_workers)

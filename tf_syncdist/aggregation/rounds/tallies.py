@@ -24,7 +24,8 @@ class Tallies:
         """Replaces the tallies in a job state that is about to be published."""
         if not self._rounds.rounds:
             return
-        del state.tallies[:]
+        del state.tallies[:], state.examples[:]
+        state.examples.extend(self._rounds.examples.counts)
         for worker, counts in enumerate(self._rounds.counts):
             state.tallies.add(
                 incarnation=self._incarnations.get(worker, 0),

@@ -418,13 +418,13 @@ class LaunchedJob:
             self.relay.say(summary)
             return 128 + self._stopped_by, summary
         notes = verdict.success_notes(self._workers)
-        if not (self._failed or notes):
+        consequences = verdict.consequences(self._failed, self.tasks)
+        if not (self._failed or notes or consequences):
             return 0, "job finished successfully"
         self._suggest_remedies()
         fatal = self._failed
         if not self.options.stop_on_failure:
             fatal = verdict.fatal_failures(self._failed, self.tasks)
-        consequences = verdict.consequences(self._failed, self.tasks)
         if not fatal:
             summary = verdict.survival_summary(self._failed, self.tasks)
             summary = ". ".join([summary, *notes, *consequences])

@@ -21,7 +21,7 @@ def fatal_failures(failed: Sequence[Task], tasks: Sequence[Task]) -> list[Task]:
         for task in failed
         if not _was_survived(task, departures)
         or (task.departure and task.departure.exit_of == task.index)
-        or (task.has_program_error and _share_of(task, tasks))
+        or (task.has_program_error and _was_missed(task, tasks))
     ]
 
 
@@ -61,18 +61,10 @@ def _was_survived(task: Task, departures: Sequence[Departure]) -> bool:
     return not any(task.address in departure.final_members for departure in departures)
 
 
-def _share_of(task: Task, tasks: Sequence[Task]) -> float:
-    """Returns the fraction of the examples that the finishers left out while `task` was absent."""
-    if task.task_type != "worker":
-        return 0.0
-    departures = finishers(tasks)
-    reassigned_at = _reassigned_at(task, departures)
-    if reassigned_at is not None and reassigned_at <= _left_at(task, departures):
-        return 0.0
-    # A finisher that has restarted since may not know the share that the worker had.
-    return max(
-        one.shares[task.index] if task.index < len(one.shares) else 0.0 for one in departures
-    )
+def _was_missed(task: Task, tasks: Sequence[Task]) -> bool:
+    """Returns whether the absence of `task` has left examples out, or may have without a count."""
+    known = [one.missed_workers for one in finishers(tasks) if one.missed_workers is not None]
+    return task.task_type == "worker" and (not known or any(task.index in one for one in known))
 
 
 def _left_at(task: Task, departures: Sequence[Departure]) -> int:
@@ -80,44 +72,28 @@ def _left_at(task: Task, departures: Sequence[Departure]) -> int:
     return (task.departure and task.departure.step) or seen_at
 
 
-def _reassigned_at(task: Task, departures: Sequence[Departure]) -> int | None:
-    """Returns the step from which other workers have computed the share of `task`, if they have."""
-    steps = (one.reassigned_at.get(task.address) for one in departures)
-    return min((step for step in steps if step is not None), default=None)
-
-
 def left_out(failed: Sequence[Task], tasks: Sequence[Task]) -> str:
-    """Describes the examples that a finished job has lost with `failed`; "" if there are none."""
-    departures = finishers(tasks)
+    """Names the tasks in `failed` whose examples a finished job has lost; "" if there are none."""
+    departures, absences = finishers(tasks), []
     steps = max((departure.step for departure in departures), default=0)
-    fraction, absences, bound = 0.0, [], "about"
     for task in failed:
-        if _was_survived(task, departures) and (share := _share_of(task, tasks)):
+        if _was_survived(task, departures) and _was_missed(task, tasks):
             step = min(_left_at(task, departures), steps)
-            fraction += share * ((_reassigned_at(task, departures) or steps) - step) / steps
             absences.append(f"{task.name} after step {step}" if step else task.name)
-            if task.restarts:
-                # The job records only the latest absence of each worker.
-                bound = "at least"
-            elif not step:
-                # An asynchronous job does not know the steps of a worker that has crashed.
-                bound = "up to"
-    if not absences:
-        return ""
-    return (
-        f"Training continued to step {steps} without {', '.join(absences)}, which left out {bound} "
-        f"{round(100 * fraction, 1):g} % of all examples"
-    )
+    return f"Training continued to step {steps} without {', '.join(absences)}" if absences else ""
 
 
 def consequences(failed: Sequence[Task], tasks: Sequence[Task]) -> list[str]:
-    """Returns sentences on what a job with failures has left out and saved."""
+    """Returns sentences on what a job has left out, and on what it has saved despite failures."""
     missing = left_out(failed, tasks)
+    counts = max((departure.left_out for departure in finishers(tasks)), key=len, default=[])
+    count = "; then it ".join(counts)
     paths = dict.fromkeys(path for task in tasks if task.departure for path in task.departure.saved)
     saved = f"Saved: {shlex.join(paths)}" if paths else "No model was saved through Keras"
     if missing:
-        return [missing, saved]
-    return [saved] if failed and paths else []
+        return [f"{missing}, and {count}" if count else missing, saved]
+    sentences = [f"Training has {count}"] if count else []
+    return [*sentences, saved] if failed and paths else sentences
 
 
 def success_notes(workers: Sequence[Task]) -> list[str]:

@@ -259,6 +259,14 @@ def size_of_arrays(data: Any) -> int | None:
     return next((int(size) for size in sizes if size is not None), None)
 
 
+def mean_example_size(batch: Any) -> float:
+    """Returns the number of values per example in eager tensors, including their padding."""
+    batch = adapter.select_replica(0, batch)
+    leaves = tf.nest.flatten(batch, expand_composites=True)
+    values = sum(leaf.shape.num_elements() or 0 for leaf in leaves if isinstance(leaf, tf.Tensor))
+    return values / (static_size(batch) or 1)
+
+
 def share_of_arrays(data: Any, index: int, pieces: int, shares: Sequence[int] = ()) -> float:
     """Returns the fraction of a batch of arrays that one piece holds."""
     size = size_of_arrays(data)

@@ -530,6 +530,7 @@ class RunController:
         now, waited = self._clock(), self._exchanges.wait_seconds - self._waited_before
         seconds = now - self._begun_at - waited
         self.reports.work_seconds = seconds + self.input.times.last_seconds
+        self.reports.end_input(seconds)
         self.compilations.end(self.step.mode in _COMPUTING, seconds)
         if self.compilations.is_compiling and self._first_end:
             if advice := self.compilations.take_advice(now - self._first_end):

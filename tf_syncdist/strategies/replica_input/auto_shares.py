@@ -152,8 +152,6 @@ class AutoShares:
                 f"the shares cannot change because {limit.why}. Restart the job; with "
                 "tf_syncdist.callbacks.BackupAndRestore, it resumes from the last backup."
             )
-        assert worker.member is not None
-        worker.member.record_shares(before, choice.shares, worker.controller.run)
         # The chief may be the worker that has left.
         if choice.present[:1] != (worker.role.task_index,) or worker.controller.is_ahead:
             return

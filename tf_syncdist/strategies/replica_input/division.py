@@ -24,7 +24,6 @@ from tf_syncdist.strategies.replica_input.memory_guard import MemoryGuard
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
 from tf_syncdist.strategies.replica_input.scheduled_shares import ScheduledShares
 from tf_syncdist.strategies.replica_input.share_option import ShareOption
-from tf_syncdist.strategies.replica_input.unused_data import UnusedData
 from tf_syncdist.tf_internals import variables
 from tf_syncdist.tf_internals.datasets import private_caches
 from tf_syncdist.worker.worker import Worker
@@ -56,7 +55,7 @@ class InputDivision:
     ) -> None:
         self._worker, self._layout, self._shares = worker, layout, shares
         self._drops_examples, self._on_iter = drops_examples, on_iter
-        self.unused_data = UnusedData(worker)
+        self._step_input = worker.controller.reports.next_input
         self._refill = RefillCost()
         worker.session.worker_shares = shares.shares
 
@@ -104,12 +103,12 @@ class InputDivision:
                 call.has_own_batches = True
                 call.has_own_shapes = _has_labels_of_unknown_shape(dataset.element_spec)
             drops_same = has_fixed_parts(divided.source, call) and not self._layout.waits_for_all
-            self.unused_data.why_fixed = _FIXED_PARTS if drops_same else ""
+            self._step_input.why_fixed = _FIXED_PARTS if drops_same else ""
         return divided
 
     def use_own_data(self) -> None:
         """Records that the script has created this worker's input itself."""
-        self.unused_data.why_fixed = "" if self._layout.waits_for_all else _OWN_DATA
+        self._step_input.why_fixed = "" if self._layout.waits_for_all else _OWN_DATA
 
     def for_fit(
         self,
@@ -193,7 +192,7 @@ class InputDivision:
             return None
         worker, data = self._worker, dataset if call is None else call.data
         why_fixed = self._why_fixed(dataset, call)
-        self.unused_data.why_fixed = "" if self._layout.waits_for_all else why_fixed
+        self._step_input.why_fixed = "" if self._layout.waits_for_all else why_fixed
         if why_fixed or moves_examples(data, call):
             return None
         length = (call and call.batches) or int(dataset.cardinality())

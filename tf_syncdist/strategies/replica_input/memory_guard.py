@@ -12,9 +12,6 @@ from tf_syncdist.tf_internals import adapter
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
 
-# New shares that fit apply within this many steps, if the workers have enough memory in total.
-_STEPS_UNTIL_CHANGE = 16
-
 
 class MemoryGuard:
     """Repeats a step that has run out of memory with the last size that has worked.
@@ -34,7 +31,6 @@ class MemoryGuard:
         # The fraction of a full batch for each enlarged size that has worked.
         self._worked: dict[int, float] = {}
         self._failed_size, self._safe_size = math.inf, 0
-        self._cut_steps = self._left_out = 0
 
     def take_step(self, step: Callable[[Any], Any], part: Any) -> Any:
         """Calls `step` with this worker's part of a batch, or with as much of it as fits."""
@@ -53,6 +49,9 @@ class MemoryGuard:
             if size > max(self._worked, default=0) and fitting is part:
                 # A step that fails while it applies a deferred update could not be repeated.
                 controller.settle()
+            if fitting is not part:
+                kept = sum(_sizes(fitting)) / sum(_sizes(part))
+                controller.reports.next_input.cut_fraction = 1 - kept
             try:
                 with adapter.changed(controller.retry, {"is_wanted": True}):
                     logs = step(fitting)
@@ -63,20 +62,9 @@ class MemoryGuard:
                 if not controller.prepare_retry(number):
                     say(self._cannot_repeat(size))
                     raise
-        if controller.runs_done[1] > computed:
-            if fitting is not part:
-                self._record_cut(sum(_sizes(part)) - sum(_sizes(fitting)))
-            elif extent == self.batch_size:
-                self._worked[size] = fraction
+        if controller.runs_done[1] > computed and fitting is part and extent == self.batch_size:
+            self._worked[size] = fraction
         return logs
-
-    def end_epoch(self) -> None:
-        if self._left_out:
-            say(
-                f"worker {self._worker.role.task_index} has left out {self._left_out} examples in "
-                "this epoch, because they did not fit into its memory"
-            )
-        self._left_out = 0
 
     def _shrink(self, size: int, devices: int) -> bool:
         """Records a failure; returns whether the size is larger than without automatic shares."""
@@ -102,12 +90,6 @@ class MemoryGuard:
             return part._replace(batch=first_rows(part.batch))
         pieces = [first_rows(adapter.select_replica(n, part.batch)) for n in range(devices)]
         return part._replace(batch=adapter.per_replica(pieces))
-
-    def _record_cut(self, examples: int) -> None:
-        self._left_out += examples
-        self._cut_steps += 1
-        if self._cut_steps > _STEPS_UNTIL_CHANGE and self._worker.member is not None:
-            self._worker.member.covers_absences = False
 
     def _cannot_repeat(self, size: int) -> str:
         return (

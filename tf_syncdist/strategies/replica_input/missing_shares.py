@@ -62,7 +62,7 @@ class MissingShares:
         )
         limit, is_auto = find_limit(), Trait.AUTO_SHARES in worker.traits
         if is_auto and limit.follows_members:
-            say(f"{missing}this epoch has left out up to {100 * fraction:.0f} % of the examples")
+            say(f"{missing}this epoch has left out some examples, which the report counts")
             return
         # A share of more than half covers the middle of the batch in every rotation.
         rotates = self._can_rotate and (fraction <= 0.5 or not worker.session.worker_shares)

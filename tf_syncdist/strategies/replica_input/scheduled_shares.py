@@ -78,8 +78,6 @@ class ScheduledShares:
             call.order.parts = InputParts(shares)
         if shares == before:
             return
-        assert worker.member is not None
-        worker.member.record_shares(before, shares, controller.run)
         # The chief may be the worker that has left, or one that has just returned.
         stayed = {*holders(before, count)} & {*holders(shares, count)}
         speaker = min(stayed or holders(shares, count))

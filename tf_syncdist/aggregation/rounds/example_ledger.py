@@ -1,0 +1,111 @@
+"""Counts the examples of each `fit`, and those that have reached no update. No I/O or clocks.
+
+The first report of a round has the size of its batch. The part of a worker that is not in the
+round follows from the shares, and counts by the fraction of the gradients that lacks it.
+"""
+
+import copy
+from collections.abc import Collection, Iterable, Mapping
+
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+
+# The job state carries the counts, so those of older `fit` calls are merged.
+_MAX_COUNTS = 16
+_SUMMED = ("updates", "total", "late", "absent", "nonfinite", "memory")
+
+
+class ExampleLedger:
+    """The job's only count of examples. `parts` of a batch make an update.
+
+    Attributes:
+        counts: One for each recent `fit`, oldest first.
+        shares: The workers' shares in the latest round; empty if they are equal.
+        absent: The workers that were absent from that round.
+    """
+
+    def __init__(self, num_workers: int, parts: int, is_elastic: bool = False) -> None:
+        self._num_workers, self._parts, self._is_elastic = num_workers, parts, is_elastic
+        self.counts: list[pb.ExampleCount] = []
+        self.shares: tuple[int, ...] = ()
+        self.absent: set[int] = set()
+
+    def restore(self, stored: Iterable[pb.ExampleCount]) -> None:
+        """Adopts the newest version of each count in a job state and in the workers' snapshots."""
+        ordered = sorted(stored, key=lambda count: (count.first_step, count.next_step))
+        newest = {count.first_step: count for count in ordered if count.total}
+        self.counts = [copy.copy(count) for count in newest.values()]
+
+    def add_round(
+        self,
+        fit: int,
+        report: pb.StepFinished,
+        unused: Mapping[int, tuple[float, bool]],
+        present: Collection[int],
+    ) -> pb.ExampleCount:
+        """Counts a step when the first worker has completed it; returns the count of its `fit`.
+
+        Args:
+            fit: The number of the current `fit`.
+            report: That worker's report.
+            unused: See `Progress.unused`.
+            present: The workers that count as late, and not as absent, if a round lacks them.
+        """
+        count, size = self._count_for(fit, report), report.input.batch_size
+        if not report.all_reduces:
+            return count
+        # The update includes the steps that have accumulated gradients, or that a failover hides.
+        steps, count.next_step = max(report.step + 1 - count.next_step, 0), report.step + 1
+        # The parts of backup workers are additional batches, which a later epoch will train.
+        read = 1.0 if self._is_elastic else self._num_workers / self._parts
+        spare = 0.0 if report.input.is_only_epoch else read - 1
+        count.updates += 1
+        count.total += steps * (size or 1) * (read - spare)
+        self.absent = {w for w, (_, withheld) in unused.items() if not (withheld or w in present)}
+        if self._is_elastic:
+            return count
+        missing = {w: fraction * self._part(w, size) for w, (fraction, _) in unused.items()}
+        total = sum(missing.values())
+        beyond_spare = max(0.0, total - spare * (size or 1) - 1e-9) if spare else total
+        for worker in filter(missing.get, missing):
+            cause = "nonfinite" if unused[worker][1] else "late"
+            if worker in self.absent:
+                cause = "absent"
+                if worker not in count.absent_workers:
+                    count.absent_workers.append(worker)
+            examples = steps * missing[worker] * beyond_spare / total
+            setattr(count, cause, getattr(count, cause) + examples)
+        return count
+
+    def add_omitted(self, worker: int, report: pb.StepFinished) -> None:
+        """Counts what a worker has not computed of its own part, unless that was late anyway."""
+        count = next((c for c in reversed(self.counts) if c.first_step <= report.step), None)
+        if count is None or self._is_elastic or report.outcome != pb.CONTRIBUTED:
+            return
+        part = self._part(worker, report.input.batch_size)
+        count.late += part * report.input.is_skipped
+        count.memory += part * report.input.cut_fraction
+
+    def _part(self, worker: int, size: int) -> float:
+        """Returns a worker's examples of a batch, as `assignment.bounds` divides it."""
+        before, own, total = worker, 1, self._parts
+        if self.shares:
+            before, own, total = sum(self.shares[:worker]), self.shares[worker], sum(self.shares)
+        if not size or self._parts != self._num_workers:
+            return (size or 1) * own / total
+        return (before + own) * size // total - before * size // total
+
+    def _count_for(self, fit: int, report: pb.StepFinished) -> pb.ExampleCount:
+        counts, in_batches = self.counts, not report.input.batch_size
+        if not counts or (counts[-1].fit, counts[-1].in_batches) != (fit, in_batches):
+            first = {"first_step": report.step, "next_step": report.step}
+            counts.append(pb.ExampleCount(fit=fit, in_batches=in_batches, **first))
+        if len(counts) > _MAX_COUNTS:
+            # Of three counts, two have the same unit.
+            units = [count.in_batches for count in counts[:3]]
+            older, newer, *_ = (n for n in range(3) if units.count(units[n]) > 1)
+            kept, merged = counts[older], counts.pop(newer)
+            for name in _SUMMED:
+                setattr(kept, name, getattr(kept, name) + getattr(merged, name))
+            kept.absent_workers[:] = {*kept.absent_workers, *merged.absent_workers}
+            kept.has_warned |= merged.has_warned
+        return counts[-1]

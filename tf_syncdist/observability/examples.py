@@ -1,0 +1,103 @@
+"""The count of a job's examples, and the words in which all messages state it. No I/O."""
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from tf_syncdist.observability.option_advice import Problem, advise
+from tf_syncdist.option_table import Trait, Traits
+
+CAUSES = {"late": "late", "absent": "absent", "nonfinite": "not finite", "memory": "out of memory"}
+# Even in a healthy job, a cutoff drops a few examples.
+_MIN_LATE_FRACTION = 0.01
+_SEE = '; see "Dropped examples" in docs/cutoffs.md'
+
+
+class ExampleCount(NamedTuple):
+    """The examples of one `fit`, over all its epochs since the job was started or resumed.
+
+    Attributes:
+        fit: The number of the call, from 1. Beyond 16 calls, the first entry sums the oldest.
+        total: The examples that the steps were to train.
+        late: Those that a cutoff has dropped, or that `partial=True` has skipped.
+        absent: Those of workers that were lost or restarting.
+        nonfinite: Those whose gradients were withheld because of NaN or Inf.
+        memory: Those that did not fit into a worker's memory.
+        in_batches: Whether the numbers are global batches, whose size is unknown in a custom loop.
+    """
+
+    fit: int
+    total: float
+    late: float = 0.0
+    absent: float = 0.0
+    nonfinite: float = 0.0
+    memory: float = 0.0
+    in_batches: bool = False
+
+    @classmethod
+    def of(cls, message: Any) -> "ExampleCount":
+        """Converts the protobuf message of the same name."""
+        return cls(*(getattr(message, name) for name in cls._fields))
+
+    @property
+    def trained(self) -> float:
+        """The examples that have reached an update."""
+        return self.total - self.late - self.absent - self.nonfinite - self.memory
+
+    @property
+    def fraction(self) -> float:
+        """The fraction that was left out."""
+        return 1 - self.trained / self.total if self.total else 0.0
+
+
+def describe(counts: Iterable[ExampleCount]) -> str:
+    """Returns "left out 25 % of all examples (...)"; "" if a healthy job could have the counts."""
+    counts = list(counts)
+    found = (_describe([c for c in counts if c.in_batches == unit]) for unit in (False, True))
+    return ", and ".join(filter(None, found))
+
+
+def _describe(counts: list[ExampleCount]) -> str:
+    notable = [
+        count
+        for count in counts
+        if count.absent + count.nonfinite + count.memory
+        or count.late > _MIN_LATE_FRACTION * count.total
+    ]
+    if not notable:
+        return ""
+    whole = ExampleCount(0, **{n: sum(getattr(c, n) for c in counts) for n in ("total", *CAUSES)})
+    causes = [
+        f"{getattr(whole, n):.0f} {words}" for n, words in CAUSES.items() if getattr(whole, n)
+    ]
+    worst = max(notable, key=lambda count: count.fraction)
+    unit = "batches" if worst.in_batches else "examples"
+    where = f"; {_percent(worst.fraction)} in fit {worst.fit}" if len(counts) > 1 else ""
+    return (
+        f"left out {_percent(whole.fraction)} of all {unit} ({whole.trained:.0f} of "
+        f"{whole.total:.0f} trained, {', '.join(causes)}{where})"
+    )
+
+
+def _percent(fraction: float) -> str:
+    return f"{round(100 * fraction, 1) or float(f'{100 * fraction:.1g}'):g} %"
+
+
+def remedy(job: Traits, cause: str = "late") -> str:
+    """Returns what would keep the examples that are left out for a cause."""
+    if cause == "nonfinite":
+        return "Check the input for missing values, and try a lower learning rate"
+    if cause == "memory":
+        return "Use a smaller batch size, or more workers"
+    if cause == "absent":
+        change = advise(Problem.LOST_HOST, job)
+        return f"To keep them, {f'use {change}' if change else 'restart workers (--max_restarts)'}"
+    option = Trait.PARTIAL if Trait.PARTIAL in job else Trait.CUTOFF
+    change = advise(Problem.SLOW_HOST, job)
+    shares = f"If a machine is slow, use {change}. " if change else ""
+    return f"{shares}To keep all examples, remove {option.value}{_SEE}"
+
+
+def remedy_for_bias(job: Traits) -> str:
+    change = advise(Problem.LONG_EXAMPLES, job)
+    option = f"use {change}, with gradient accumulation" if change else "remove the cutoff"
+    return f"To train all lengths alike, {option}{_SEE}"
