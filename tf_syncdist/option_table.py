@@ -145,6 +145,7 @@ TABLE: Mapping[Trait | Ability, Mapping[Trait, Rule]] = {
         Trait.CUTOFF: _refused("every worker contributes to every step"),
         Trait.PRIORITIES: _refused("accumulated gradients all become available at once"),
         Trait.SEVERAL_DEVICES: _refused(_SKIPS, _ONE_DEVICE),
+        Trait.FLOAT8: _not_advised(_SKIPS),
     },
     Trait.ELASTIC: {
         Trait.CUTOFF: _refused(

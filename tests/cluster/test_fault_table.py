@@ -235,7 +235,7 @@ def test_under_a_launcher(
         assert fault.kind != "syntax" or "SyntaxError" in output.splitlines()[-1]
     elif fault.kind == "raise" and not restarts:
         assert status == 1 and summary.startswith("[launcher] job failed: worker 1"), output
-        assert "without worker 1 after step 5, which left out about" in summary
+        assert "without worker 1 after step 5, and left out " in summary
     elif len(survivors(fault, restarts)) == 3:
         assert status == 0 and "job finished with" not in output, output
     else:

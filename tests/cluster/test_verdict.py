@@ -24,10 +24,11 @@ def ended(index, *ends):
 
 
 def chief(**fields):
-    defaults = {"is_chief": True, "shares": [0.5, 0.5], "ending": Ending.RETURNED}
+    defaults = {"is_chief": True, "missed_workers": [1], "ending": Ending.RETURNED}
     return ended(0, (0, Departure(60, **defaults | fields)))
 
 
+COUNT = "left out 40 % of all examples (60 of 100 trained, 10 late, 30 absent)"
 REFUSED = (1, Departure(refusal="train.py was edited"))
 TOO_LATE = (1, Departure(is_cut_off=True))
 RAISED, KILLED = (1, Departure(12)), (-signal.SIGKILL, None)
@@ -52,30 +53,27 @@ ENDS = {
 def test_an_unresolved_error_fails_the_job_unless_it_is_elastic(ends, is_fatal):
     worker = ended(1, *ends)
     assert verdict.fatal_failures([worker], [chief(), worker]) == [worker] * is_fatal
-    assert not verdict.fatal_failures([worker], [chief(shares=[0, 0]), worker])
+    assert not verdict.fatal_failures([worker], [chief(missed_workers=[]), worker])
 
 
-@pytest.mark.parametrize(("step", "is_fatal"), [(12, False), (24, True)])
-def test_an_error_fails_the_job_unless_others_have_its_share_at_once(step, is_fatal):
+@pytest.mark.parametrize(("missed", "is_fatal"), [([2], False), ([1], True), (None, True)])
+def test_an_error_fails_the_job_unless_others_have_its_share_at_once(missed, is_fatal):
     worker = ended(1, RAISED)
-    tasks = [chief(reassigned_at={"127.0.0.1:1": step}), worker]
+    tasks = [chief(missed_workers=missed), worker]
     assert verdict.fatal_failures([worker], tasks) == [worker] * is_fatal
 
 
 @pytest.mark.parametrize("fields", [{"has_finished": True}, {"exit_of": 1}], ids=str)
 def test_a_failing_exit_fails_an_elastic_job_too(fields):
     worker = ended(1, (1, Departure(59, **fields)))
-    assert verdict.fatal_failures([worker], [chief(shares=[0, 0]), worker]) == [worker]
+    assert verdict.fatal_failures([worker], [chief(missed_workers=[]), worker]) == [worker]
 
 
 @pytest.mark.parametrize(
     ("end", "fields", "expected"),
     [
-        (RAISED, {}, "without worker 1 after step 12, which left out about 40 %"),
-        (RAISED, {"shares": [0.75, 0.25]}, "which left out about 20 %"),
-        (KILLED, {"left_at": {"127.0.0.1:1": 30}}, "after step 30, which left out about 25 %"),
-        (RAISED, {"reassigned_at": {"127.0.0.1:1": 24}}, "which left out about 10 %"),
-        (KILLED, {}, "without worker 1, which left out up to 50 %"),
+        (RAISED, {"left_out": [COUNT]}, f"without worker 1 after step 12, and {COUNT}"),
+        (KILLED, {"left_at": {"127.0.0.1:1": 30}}, "to step 60 without worker 1 after step 30"),
     ],
 )
 def test_the_summary_says_what_was_left_out_and_saved(end, fields, expected):
@@ -90,7 +88,10 @@ def test_the_next_run_does_not_restore_a_result_that_lacks_examples():
 
 
 def test_earlier_processes_of_a_restarted_worker_are_not_hidden():
-    failed, replaced = ended(1, RAISED), ended(1, (0, Departure(60)))
-    failed.restarts, replaced.was_restarted_after_error = 1, True
-    assert "left out at least 40 %" in verdict.left_out([failed], [chief(), failed])
+    replaced = ended(1, (0, Departure(60)))
+    replaced.was_restarted_after_error = True
+    assert verdict.consequences([], [chief(left_out=[COUNT]), replaced]) == [
+        f"Training has {COUNT}"
+    ]
+    assert not verdict.consequences([], [chief(), replaced])
     assert "earlier process of worker 1" in verdict.success_notes([chief(), replaced])[0]

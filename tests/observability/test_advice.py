@@ -4,22 +4,25 @@ import dataclasses
 
 import pytest
 
-from tf_syncdist.aggregation.rounds.update_times import UpdateTimes
+from tf_syncdist.aggregation.rounds.worker_times import WorkerTimes
 from tf_syncdist.observability.advice import JobSetup, about_communication
 from tf_syncdist.observability.reports import Report, TimingReport, WorkerReport
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 SETUP = JobSetup(True, 100_000_000, {"low_rank": 2_000_000, "bfloat16": 50_000_000})
 
 
 def advice(waits, steps=100, accumulated=0, **changes):
     """Returns the advice for steps of 1 s, in which the workers take turns with the `waits`."""
-    times, workers = UpdateTimes(), range(len(waits))
+    times, workers = WorkerTimes(len(waits)), range(len(waits))
     for step in range(steps):
         for worker in workers:
-            times.add_local_step(worker, accumulated)
-            times.add_update(worker, step, 1.0, waits[(worker + step) % len(waits)])
+            times.add(worker, pb.StepFinished(step=2 * step, elapsed_seconds=accumulated))
+            update = pb.StepFinished(step=2 * step + 1, all_reduces=1, outcome=pb.CONTRIBUTED)
+            update.elapsed_seconds, update.wait_seconds = 1.0, waits[(worker + step) % len(waits)]
+            times.add(worker, update)
     counts = tuple(WorkerReport(worker, steps, 0, 0, 0, 0, 0.0) for worker in workers)
-    report = Report(steps, counts, timing=times.report())
+    report = Report(steps, counts, timing=times.timing())
     return "\n".join(about_communication(report, dataclasses.replace(SETUP, **changes)))
 
 

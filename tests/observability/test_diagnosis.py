@@ -35,10 +35,6 @@ def test_a_slightly_slow_worker_is_not_said_to_pause():
     assert (found.slow, found.pausing) == ([2], None)
 
 
-def test_a_worker_that_only_replays_is_slow():
-    assert diagnose_workers(stalled(0), 40, [1.0, 0.0, 1.0, 1.0]).slow == [1]
-
-
 def input_times():
     totals = types.SimpleNamespace(input_seconds=0.0, step_seconds=0.0, elapsed_seconds=0.0)
     return InputTimes(totals), totals

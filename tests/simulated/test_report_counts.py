@@ -2,10 +2,27 @@
 
 import pytest
 
+from tf_syncdist.observability.examples import ExampleCount
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.step.runtime.controller import RunController
 
 from .job import Job, Settings
+from .program import Program
 from .test_scenarios import Script
+
+BATCH = 12
+
+
+@pytest.fixture(autouse=True)
+def _count_examples(monkeypatch: pytest.MonkeyPatch) -> None:
+    def counting(*args: object) -> RunController:
+        controller = RunController(*args)
+        controller.reports.counts_examples = True
+        controller.reports.next_input.batch_size = BATCH
+        controller.reports.next_input.is_only_epoch = True
+        return controller
+
+    monkeypatch.setattr(Program, "make_controller", staticmethod(counting))
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -27,6 +44,11 @@ def test_counts_survive_the_loss_of_every_host_in_turn(seed: int, settings: dict
     job.faults = Script(job, [(10.0, lambda _, w=worker: kill(w)) for worker in (0, 1, 2, 0)])
     assert not job.run().wrong
     assert reports[-1].inherited_rounds
+    (examples,) = map(ExampleCount.of, reports[-1].examples)
+    part = BATCH / (3 - job.settings.b)
+    used = part * sum(session.counts[pb.CONTRIBUTED] for session in sessions)
+    assert examples.total == pytest.approx(3 * part * reports[-1].rounds)
+    assert examples.absent and abs(examples.trained - used) <= 0.01 * examples.total
     for counts in reports[-1].workers:
         own = [session for session in sessions if session.config.worker == counts.worker]
         expected = sum(session.counts[pb.CONTRIBUTED] for session in own)

@@ -1,18 +1,24 @@
 """A job without processes: workers with known times, in the rounds of a service."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+from tf_syncdist.aggregation.all_reduce import report_of
 from tf_syncdist.aggregation.rounds.recorded_rounds import RecordedRounds
 from tf_syncdist.aggregation.rounds.round_events import Outcome, SliceKey, SliceSpec
 from tf_syncdist.aggregation.watched_job import JobView, WorkerView
 from tf_syncdist.cutoff import BackupWorkers
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 _SPEC = SliceSpec(1, "float32", 1, 0)
 
 
 def play(
-    times: Sequence[float], rounds: int, b: int = 0, began: float = 0.0
+    times: Sequence[float],
+    rounds: int,
+    b: int = 0,
+    began: float = 0.0,
+    reported: Mapping[tuple[int, int], Mapping[str, float]] | None = None,
 ) -> tuple[RecordedRounds, float]:
     """Plays a job in which late workers come when the round is over, and replay what they missed.
 
@@ -21,6 +27,7 @@ def play(
         rounds: How many rounds.
         b: The number of backup workers.
         began: When the job begins.
+        reported: By step and worker, the times of its report that differ from `times`.
 
     Returns:
         The rounds, and the time at their end.
@@ -41,11 +48,22 @@ def play(
             continue
         waiting = [w for w, (at, r) in busy.items() if r == run and at == math.inf]
         for one in [*waiting, worker]:
-            job.finish(one, run, 1, Outcome.LATE if is_late else Outcome.CONTRIBUTED)
+            outcome = Outcome.LATE if is_late else Outcome.CONTRIBUTED
+            job.finish(one, run, 1, outcome)
+            seconds = dict.fromkeys(("step_seconds", "elapsed_seconds"), times[one])
+            seconds |= (reported or {}).get((run, one), {})
+            report = pb.StepFinished(step=run, all_reduces=1, outcome=outcome, **seconds)
+            job.worker_times.add(one, report)
             while job.position(one) < job.runs_over:
                 job.finish(one, job.position(one), 1, Outcome.REPLAYED)
             busy[one] = (now + times[one], job.position(one))
     return job, now
+
+
+def reply_with_updates(job: RecordedRounds) -> pb.ReportReply:
+    reply = report_of(job)
+    job.worker_times.add_samples(reply, without=())
+    return reply
 
 
 def view(job: RecordedRounds, now: float, places: Sequence[str] = (), **changes: object) -> JobView:

@@ -5,24 +5,31 @@ import pytest
 from tf_syncdist.aggregation.all_reduce import report_of
 from tf_syncdist.aggregation.rounds.recorded_rounds import MOST_ROUNDS, MOST_SPANS, SPAN_SECONDS
 from tf_syncdist.aggregation.rounds.round_events import Outcome, SliceKey, SliceSpec
+from tf_syncdist.option_table import Trait
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.simulation.speed_verdict import verdict_of
 from tf_syncdist.status.summary import alternatives, rounds_per_second, summarize
 
-from .played import play, view
+from .played import play, reply_with_updates, view
 
 FAST, SLOW = 0.05, 0.26
 
 
 def status(times: list[float], rounds: int = 50, b: int = 0, **changes: object) -> dict:
-    job, now = play(times, rounds, b)
-    seen = view(job, now, **changes)
-    return summarize(seen, report_of(job), alternatives(seen.records), time=1e9 + now)
+    return status_of(*play(times, rounds, b), **changes)
+
+
+def status_of(job, now: float, **changes: object) -> dict:
+    seen, reply = view(job, now, **changes), reply_with_updates(job)
+    reply.traits.extend(trait.name for trait in seen.traits)
+    return summarize(seen, reply, alternatives(reply, seen.records), 1e9 + now, verdict_of(reply))
 
 
 def test_full_sync_with_a_slow_worker_says_what_it_costs() -> None:
     found = status([FAST, FAST, SLOW, FAST])
     assert found["rounds_per_second"] == pytest.approx(1 / SLOW, rel=0.01)
     assert found["verdict"]["text"] == "Worker 2 is slow."
-    assert 'worker_shares="auto"' in found["verdict"]["detail"]
+    assert 'worker_shares=[5, 5, 1, 5] or "auto"' in found["verdict"]["detail"]
     assert "backup" not in found["verdict"]["detail"]
     waiting, one, two = found["what_if"]
     assert waiting["rounds_per_second"] == pytest.approx(1 / SLOW, rel=0.01)
@@ -44,15 +51,12 @@ def test_a_worker_that_catches_up_or_was_refused_does_not_keep_pace(place: str, 
 
 @pytest.mark.parametrize("part", [0.1, 0.7])
 def test_who_reads_slowly_is_told_from_who_computes_slowly(part: float) -> None:
-    job, now = play([FAST, FAST, SLOW, SLOW, FAST], 50)
-    for worker, waited in ((2, part), (3, 0.02)):
-        job.counts[worker].step_seconds = now
-        job.counts[worker].input_seconds = waited * now
-    seen = view(job, now)
-    found = summarize(seen, report_of(job), alternatives(seen.records), time=0.0)
-    reads = "Worker 2 waits for input. Worker 3 is slow."
-    assert found["verdict"]["text"] == (reads if part > 0.5 else "Workers 2 and 3 are slow.")
-    assert found["verdict"]["slow"] == (2, 3)
+    reported = {(step, 2): {"input_seconds": part * SLOW} for step in range(50)}
+    job, now = play([FAST, FAST, SLOW, FAST], 50, reported=reported)
+    job.counts[2].step_seconds, job.counts[2].input_seconds = now, part * now
+    found = status_of(job, now)
+    assert found["verdict"]["text"] == f"Worker 2 {'waits for input' if part > 0.5 else 'is slow'}."
+    assert found["verdict"]["slow"] == (2,)
     assert found["workers"][2]["input_share"] == part
 
 
@@ -60,7 +64,7 @@ def test_a_job_that_waits_for_input_says_so() -> None:
     job, now = play([FAST] * 3, 100)
     for counts in job.counts:
         counts.step_seconds, counts.input_seconds = now, 0.4 * now
-    found = summarize(view(job, now), report_of(job), [], time=0.0)["verdict"]
+    found = status_of(job, now)["verdict"]
     assert found["text"] == "All workers keep pace."
     assert found["detail"] == "Most workers wait for input 40 % of the time."
 
@@ -81,9 +85,10 @@ def test_only_the_last_minute_counts_for_input() -> None:
 
 
 def test_with_a_backup_worker_the_slow_one_is_late_and_replays() -> None:
-    found = status([FAST, FAST, SLOW, FAST], b=1)
+    found = status([FAST, FAST, SLOW, FAST], b=1, traits={Trait.CUTOFF})
     assert found["verdict"]["slow"] == (2,)
-    assert "it would take 5.2 times as long" in found["verdict"]["detail"]
+    assert "without the cutoff, take 61 % of an update" in found["verdict"]["detail"]
+    assert '`worker_shares="auto"` would' in found["verdict"]["detail"]
     slow = found["workers"][2]
     # It computes for one round in six; what it has not done yet is no failure.
     assert slow["outcomes"].startswith("lrrrrl") and set(slow["outcomes"]) == {"l", "r", "."}
@@ -101,13 +106,44 @@ def test_equal_workers_keep_pace() -> None:
 
 @pytest.mark.parametrize(("stalls", "text"), [(2, "All workers keep"), (6, "Worker 1 is slow in")])
 def test_only_recurring_stalls_get_advice(stalls: int, text: str) -> None:
-    job, now = play([FAST] * 4, 50)
-    seen = view(job, now)
-    for record in seen.records[::8][:stalls]:
-        record.times.seconds[1] = 3.0
-    found = summarize(seen, report_of(job), alternatives(seen.records), time=0.0)["verdict"]
+    stall = {"step_seconds": 3.0, "elapsed_seconds": 3.0}
+    job, now = play([FAST] * 4, 50, reported={(8 * n + 3, 1): stall for n in range(stalls)})
+    found, report = status_of(job, now)["verdict"], verdict_of(reply_with_updates(job))
     assert found["text"].startswith(text)
-    assert ("backup_workers=1" in found["detail"]) == (stalls > 2)
+    assert ("LearnedCutoff()" in found["detail"]) == (stalls > 2)
+    assert found["detail"].rstrip(".") == "; ".join(report.lines)
+
+
+def test_rare_pauses_of_all_workers_are_found():
+    pause = {"step_seconds": 11 * FAST, "elapsed_seconds": 11 * FAST}
+    job, now = play([FAST] * 4, 300, reported={(15 * n + 9, n % 4): pause for n in range(11)})
+    found = status_of(job, now)["verdict"]
+    assert found["text"] == "The straggler varies from step to step."
+    assert "LearnedCutoff()" in found["detail"]
+
+
+def test_a_worker_that_only_replays_is_slow():
+    job, now = play([FAST, FAST, float("inf")], 50, b=1)
+    for step in range(20):
+        replay = pb.StepFinished(step=step, all_reduces=1, outcome=pb.REPLAYED, elapsed_seconds=1)
+        job.worker_times.add(2, replay)
+    assert status_of(job, now)["verdict"]["text"] == "Worker 2 spends time in callbacks."
+
+
+@pytest.mark.parametrize("place", ["expected", "left"])
+def test_an_unused_slot_of_an_elastic_job_is_no_worker(place: str):
+    job, now = play([FAST, FAST, float("inf")], 50, b=1)
+    found = status_of(job, now, places=["here", "here", place], traits={Trait.ELASTIC})
+    assert found["verdict"]["text"] == "All workers keep pace."
+
+
+@pytest.mark.parametrize("is_over", [False, True])
+def test_the_page_has_the_count_of_examples(is_over: bool):
+    job, now = play([FAST] * 2, 50)
+    job.examples.counts.append(pb.ExampleCount(fit=1, total=200, absent=50))
+    found = status_of(job, now, is_over=is_over)
+    assert found["verdict"]["detail"].startswith("Training has left out 25 % of all examples")
+    assert found["examples"][0]["absent"] == 50
 
 
 @pytest.mark.parametrize("times", [[FAST], [FAST, SLOW]])

@@ -14,22 +14,20 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from tf_syncdist.aggregation.all_reduce import report_of
 from tf_syncdist.aggregation.data_checks import skewed_parts
 from tf_syncdist.cluster.roles import ClusterRole, resolve
 from tf_syncdist.cutoff import LearnedCutoff, waits_for_all
+from tf_syncdist.observability import examples
 from tf_syncdist.observability.diagnosis import MeasuredUpdates
 from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import Trait, Traits, traits_named
 from tf_syncdist.propagation import PriorityPropagation
-from tf_syncdist.status.summary import alternatives, summarize
-from tf_syncdist.strategies import straggler_advice, switched_off
-from tf_syncdist.strategies.replica_input import input_advice, missing_shares, unused_data
+from tf_syncdist.simulation import speed_verdict
+from tf_syncdist.strategies import switched_off
+from tf_syncdist.strategies.replica_input import input_advice, missing_shares
 from tf_syncdist.strategies.replica_input.share_option import ShareOption
 from tf_syncdist.strategies.replica_options import ReplicaOptions
 from tf_syncdist.worker import options
-
-from ..status.played import play, view
 
 WORKERS = 4
 TASK = {"type": "worker", "index": 1}
@@ -175,31 +173,9 @@ def measured(pauses: bool) -> MeasuredUpdates:
     return MeasuredUpdates(compute, 0 * compute, 0.0)
 
 
-@functools.cache
-def played(pauses: bool) -> tuple[Any, ...]:
-    rounds, now = play([0.05, 0.05, 0.05 if pauses else 0.25, 0.05], 50)
-    seen = view(rounds, now)
-    for number, record in enumerate(seen.records[::6] if pauses else ()):
-        record.times.seconds[number % WORKERS] = 3.0
-    return seen, report_of(rounds), alternatives(seen.records)
-
-
 def report(pauses: bool) -> Callable[[Traits], str]:
-    return lambda job: straggler_advice.describe(measured(pauses), job)[0][-1]
-
-
-def dashboard(pauses: bool) -> Callable[[Traits], str]:
-    def detail(job: Traits) -> str:
-        seen, reply, simulated = played(pauses)
-        return summarize(seen._replace(traits=job), reply, simulated, 0.0)["verdict"]["detail"]
-
-    return detail
-
-
-def about_unused_data(job: Traits) -> str:
-    """In other jobs, the examples of a late worker rotate, so there is no warning."""
-    is_fixed = job & {Trait.OWN_DATA, Trait.WHOLE_BATCHES, Trait.STATEFUL}
-    return unused_data.warning(2, "its examples are fixed", job) if is_fixed else ""
+    """The dashboard prints the same lines."""
+    return lambda job: "".join(speed_verdict.judge(measured(pauses), job).lines[-1:])
 
 
 def waits(job: ReplicaOptions) -> bool:
@@ -224,26 +200,17 @@ class Message(NamedTuple):
     is_of_aggregator: bool = False
 
 
-def has_report(job: ReplicaOptions) -> bool:
-    return waits(job) and not (job.elastic or job.partial)
-
-
 MESSAGES = {
-    "report of a slow host": Message(report(False), r"(.*) would", has_report, is_balanced),
+    "report of a slow host": Message(report(False), r"(.*) would", bool, is_balanced),
     "report of random delays": Message(
-        report(True), r"(.*) would", has_report, lambda job: not waits(job)
+        report(True), r"(.*) would", bool, lambda job: not waits(job)
     ),
-    "dashboard of a slow host": Message(
-        dashboard(False), r"(?:In fit,|With) (.*?) (?:gives|the job)", bool, is_balanced, True
+    # Its other advice, to remove the cutoff, needs a loss of examples with which none is advised.
+    "late examples": Message(
+        examples.remedy, r"slow, use (.*?)\. To", lambda job: not waits(job), is_balanced
     ),
-    "dashboard of random delays": Message(
-        dashboard(True), r"With (\S+)", waits, lambda job: not waits(job), True
-    ),
-    "unused data": Message(
-        about_unused_data,
-        r"(?:Use |(?=Remove))(.*); see",
-        lambda job: not waits(job),
-        waits,
+    "long examples": Message(
+        examples.remedy_for_bias, r"use (.*), with", lambda job: not waits(job), waits
     ),
     "missing workers": Message(
         missing_shares.remedy,
@@ -299,7 +266,7 @@ def followed(name: str, settings: Settings, script: Traits) -> Settings | None:
     text = CACHED[name](job.of_handshake if message.is_of_aggregator else job.traits | script)
     if not (found := re.search(message.pattern, text.replace("`", ""))):
         return None
-    add, _, remove = found[1].replace("Remove", " instead of ").partition(" instead of ")
+    add, _, remove = found[1].partition(" instead of ")
     # An argument has only one value.
     overwritten = {"auto", "list"} if named(add) & {"auto", "list"} else set()
     return settings - named(remove) - overwritten | named(add)
@@ -314,7 +281,7 @@ def changes(name: str, script: Traits) -> Iterator[tuple[Settings, Settings]]:
 @pytest.fixture(scope="module", autouse=True)
 def _simulate_once() -> Iterator[None]:
     """The delays are the same for all options, so the real simulation has to run only once."""
-    remedies = straggler_advice.straggler_remedies
+    remedies = speed_verdict.straggler_remedies
     gain = remedies.learned_cutoff_gain(measured(pauses=True))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(remedies, "learned_cutoff_gain", lambda updates: gain)
@@ -350,12 +317,10 @@ def test_slow_hosts_lost_hosts_and_heavy_input_lead_to_one_setting():
             assert {"auto", "whole_batches"} <= settings
 
 
-@pytest.mark.parametrize("name", ["report of a slow host", "dashboard of a slow host"])
-def test_a_slow_host_never_leads_to_backup_workers(name):
+def test_a_slow_host_never_leads_to_backup_workers():
     for settings, script in itertools.product(all_settings(), SCRIPTS):
-        job = validated(settings)
-        known = job.of_handshake if MESSAGES[name].is_of_aggregator else job.traits | script
-        assert not re.search("backup|cutoff=", CACHED[name](known).partition("instead of")[0])
+        text = CACHED["report of a slow host"](validated(settings).traits | script)
+        assert not re.search("backup|cutoff=", text.partition("instead of")[0])
 
 
 def test_another_strategy_gets_no_advice():

@@ -8,7 +8,7 @@ import pytest
 from tf_syncdist.observability.diagnosis import MeasuredUpdates
 from tf_syncdist.observability.reports import Report, WorkerReport
 from tf_syncdist.option_table import Trait
-from tf_syncdist.strategies.straggler_advice import describe
+from tf_syncdist.simulation.speed_verdict import SpeedVerdict, judge
 
 from ..multi_worker.harness import run_job
 
@@ -24,12 +24,12 @@ ONE_SLOW = EVEN * [1, 1, 3, 1]
         (ONE_SLOW, 0 * EVEN, (Trait.LISTED_SHARES,), "worker_shares=[1, 1, 1, 1]"),
         (ONE_SLOW, 0 * EVEN, (Trait.OWN_LOOP,), "`elastic=True` would"),
         (ONE_SLOW, 0 * EVEN, (Trait.OWN_LOOP, Trait.SEVERAL_DEVICES), "no option"),
-        (EVEN, ONE_SLOW, (), "worker 2 loses that time in its input pipeline or callbacks"),
+        (ONE_SLOW, 0 * EVEN, (Trait.CUTOFF,), '`worker_shares="auto"` would give slow machines'),
     ],
 )
 def test_the_remedy_suits_the_cause_and_the_job(compute, other, job, advice):
     current = (1, 1, 3, 1) if Trait.LISTED_SHARES in job else ()
-    (_, cause, remedy), _ = describe(MeasuredUpdates(compute, other, 0.0), frozenset(job), current)
+    _, cause, remedy = judge(MeasuredUpdates(compute, other, 0.0), frozenset(job), current).lines
     assert cause.startswith("one machine is slow: worker 2") and remedy.startswith(advice)
 
 
@@ -40,28 +40,46 @@ def test_the_remedy_suits_the_cause_and_the_job(compute, other, job, advice):
 def test_pauses_are_random_only_if_they_hit_several_workers(workers, expected):
     compute = EVEN.copy()
     compute[[3, 11, 20, 31], workers] = 6
-    (_, cause, _), _ = describe(MeasuredUpdates(compute, 0 * EVEN, 0.0), frozenset())
+    _, cause, _ = judge(MeasuredUpdates(compute, 0 * EVEN, 0.0), frozenset()).lines
     assert cause.startswith(expected)
 
 
-@pytest.mark.parametrize("is_allowed", [True, False])
-def test_random_pauses_lead_to_the_learned_cutoff(is_allowed):
-    compute = EVEN.copy()
+@pytest.mark.parametrize(
+    ("job", "speeds", "advice"),
+    [
+        ((), 1, r"cutoff=\S+LearnedCutoff\(\) would make steps about 1.6"),
+        ((Trait.AUTO_SHARES,), 1, r"cutoff=\S+ would"),
+        ((Trait.LISTED_SHARES,), 1, r'worker_shares="auto", cutoff=\S+ would'),
+        ((), [1, 1, 1, 1.3], r'worker_shares="auto", cutoff=\S+ would'),
+        ((Trait.AUTO_SHARES, Trait.WHOLE_BATCHES), 1, r".* without `whole_batches`, cutoff="),
+        ((Trait.OWN_DATA,), 1, "no option"),
+    ],
+)
+def test_random_pauses_lead_to_the_learned_cutoff(job, speeds, advice):
+    compute = EVEN * speeds
     compute[[3, 11, 20, 31], [0, 2, 1, 3]] = 8
-    job = frozenset([Trait.AUTO_SHARES if is_allowed else Trait.LISTED_SHARES])
-    (_, _, remedy), helps = describe(MeasuredUpdates(compute, 0 * EVEN, 0.0), job)
-    assert helps == is_allowed == ("LearnedCutoff() would make steps about 1.6" in remedy)
+    verdict = judge(MeasuredUpdates(compute, 0 * EVEN, 0.0), frozenset(job))
+    assert re.match(advice, verdict.lines[-1]) and verdict.helps == (advice != "no option")
+
+
+@pytest.mark.parametrize("period", [1, 5])
+def test_a_chief_that_saves_often_is_no_slow_machine(period):
+    callbacks = 0 * EVEN
+    callbacks[::period, 0] = 4
+    verdict = judge(MeasuredUpdates(EVEN, callbacks, 0.0, 0 * EVEN), frozenset())
+    assert verdict.headline == "Worker 0 spends time in callbacks."
+    assert not re.search("machine|host|cutoff|shares", " ".join(verdict.lines))
 
 
 def test_equal_workers_get_no_advice():
     compute = np.random.default_rng(0).normal(1, 0.05, EVEN.shape)
-    assert describe(MeasuredUpdates(compute, 0 * EVEN, 0.0), frozenset()) == ([], False)
+    assert judge(MeasuredUpdates(compute, 0 * EVEN, 0.0), frozenset()) == SpeedVerdict()
 
 
 def test_two_isolated_stalls_get_no_advice():
     compute = EVEN.copy()
     compute[[3, 20], [0, 2]] = 9
-    assert describe(MeasuredUpdates(compute, 0 * EVEN, 0.0), frozenset()) == ([], False)
+    assert judge(MeasuredUpdates(compute, 0 * EVEN, 0.0), frozenset()) == SpeedVerdict()
 
 
 def test_a_worker_that_only_replays_is_described_by_its_step_time():

@@ -43,7 +43,8 @@ def test_a_late_error_fails_the_job_although_the_chief_saves(tmp_path):
     assert "not restarting worker 1: a restart would skip its `sys.exit`" in log, log
     status = status_of(tmp_path)
     assert saved == ["final.keras"] and status.returncode == 1
-    assert "step 12, which left out about 20 % of all examples. Saved: final.keras" in status.stdout
+    assert "step 12, and left out 20 % of all examples (" in status.stdout
+    assert " absent). Saved: final.keras" in status.stdout
 
 
 def test_a_failing_exit_before_fit_ends_the_job(tmp_path):

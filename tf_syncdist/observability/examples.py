@@ -7,6 +7,8 @@ from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import Trait, Traits
 
 CAUSES = {"late": "late", "absent": "absent", "nonfinite": "not finite", "memory": "out of memory"}
+# A job warns if it leaves out more than this.
+WARNED_FRACTION = 0.2
 # Even in a healthy job, a cutoff drops a few examples.
 _MIN_LATE_FRACTION = 0.01
 _SEE = '; see "Dropped examples" in docs/cutoffs.md'

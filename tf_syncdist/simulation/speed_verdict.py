@@ -139,6 +139,8 @@ def _about_random_delays(updates: MeasuredUpdates, job: Traits) -> str:
     needs_shares = Trait.LISTED_SHARES in job or busy.max() > _UNEVEN * busy.min()
     if needs_shares and change and Trait.AUTO_SHARES in change.add:
         option = f'worker_shares="auto", {option}'
+    elif Trait.LISTED_SHARES in job:
+        return ""
     effect = f"make steps about {gain:.1f} times as fast, by dropping delayed gradients"
     if Trait.WHOLE_BATCHES in job:
         return f"if the input keeps up without `whole_batches`, {option} could {effect}"

@@ -35,4 +35,5 @@ def test_backup_workers_warn_if_a_step_reads_the_only_batch_twice(jobs):
 
 def test_a_straggler_with_its_own_data_warns(jobs):
     messages = jobs["backup"].each("own", "messages")
-    assert [text.count("may never be trained") for text in messages] == [0, 0, 1]
+    assert [text.count("may never be trained") for text in messages] == [1, 0, 0]
+    assert "worker 2 is too late for most steps" in messages[0]

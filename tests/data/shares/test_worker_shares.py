@@ -62,7 +62,8 @@ def test_a_worker_without_memory_returns_to_the_size_that_worked(jobs):
     assert job.each("full_memory", "sizes") == [[6] * 3] * 2
     messages = "".join(job.each("full_memory", "messages"))
     assert re.search(r"run out of memory with \d+ examples per device, and returns to 6", messages)
-    assert "worker_shares=[1, 1]" in messages and "has left out" in messages
+    assert "worker_shares=[1, 1]" in messages
+    assert job.results[0]["full_memory"]["cut"] > 0
 
 
 def test_a_paused_worker_continues_with_the_batch_of_the_job(jobs):

@@ -199,7 +199,8 @@ def full_memory():
     """The step has completed an all-reduce when it fails, and may have sent some gradients."""
     normalization = functools.partial(layers.BatchNormalization, synchronized=True)
     model = compiled(lambda: layers.Dense(4), Full, normalization, lambda: layers.Dense(4))
-    return fit(prepared(240), model=model)
+    result = fit(prepared(240), model=model)
+    return result | {"cut": sum(count.memory for count in STRATEGY.report().examples)}
 
 
 def resumed():
