@@ -205,7 +205,7 @@ MESSAGES = {
     "report of random delays": Message(
         report(True), r"(.*) would", bool, lambda job: not waits(job)
     ),
-    # Its other advice, to remove the cutoff, needs a loss of examples with which none is advised.
+    # It also says that removing the cutoff keeps all examples, which trades speed for data.
     "late examples": Message(
         examples.remedy, r"slow, use (.*?)\. To", lambda job: not waits(job), is_balanced
     ),

@@ -7,8 +7,6 @@ from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import Trait, Traits
 
 CAUSES = {"late": "late", "absent": "absent", "nonfinite": "not finite", "memory": "out of memory"}
-# A job warns if it leaves out more than this.
-WARNED_FRACTION = 0.2
 # Even in a healthy job, a cutoff drops a few examples.
 _MIN_LATE_FRACTION = 0.01
 _SEE = '; see "Dropped examples" in docs/cutoffs.md'
@@ -67,7 +65,8 @@ def _describe(counts: list[ExampleCount]) -> str:
     ]
     if not notable:
         return ""
-    whole = ExampleCount(0, **{n: sum(getattr(c, n) for c in counts) for n in ("total", *CAUSES)})
+    sums = [sum(getattr(count, name) for count in counts) for name in ("total", *CAUSES)]
+    whole = ExampleCount._make([0, *sums, False])
     causes = [
         f"{getattr(whole, n):.0f} {words}" for n, words in CAUSES.items() if getattr(whole, n)
     ]

@@ -5,7 +5,6 @@ from typing import NamedTuple
 
 from tf_syncdist.cutoff import BackupWorkers, LearnedCutoff
 from tf_syncdist.observability.diagnosis import MeasuredUpdates
-from tf_syncdist.observability.examples import WARNED_FRACTION
 from tf_syncdist.simulation.jobs import simulate
 
 # The smallest speed-up for which an option is recommended.
@@ -34,8 +33,7 @@ def learned_cutoff_gain(updates: MeasuredUpdates) -> float | None:
     job = simulate(seconds, LearnedCutoff(), late_workers_stay_busy=True)
     gain = float(seconds.max(axis=1).sum() / job.round_seconds.sum())
     used = job.contributions.mean() / seconds.shape[1]
-    # Otherwise the job would be advised to remove the cutoff again.
-    return gain if gain * used >= MIN_GAIN and 1 - used <= WARNED_FRACTION else None
+    return gain if gain * used >= MIN_GAIN else None
 
 
 def best_backup_workers(alternatives: Sequence[Alternative]) -> tuple[int, float] | None:

@@ -11,8 +11,8 @@ from tf_syncdist.observability import examples
 from tf_syncdist.option_table import Trait, traits_named
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
-# In fewer updates, one pause or one compilation could cause a warning.
-_MIN_UPDATES = 50
+# In fewer updates, one pause or one compilation could make up that fraction.
+_WARNED_FRACTION, _MIN_UPDATES = 0.2, 50
 # A worker whose examples cannot move must be late for most of this many consecutive rounds.
 _FIXED_ROUNDS = 16
 
@@ -62,7 +62,7 @@ class LeftOutExamples(JobPart):
             self._late_rounds.update(present.intersection(unused) - self._named)
             self._check_fixed_parts(report.input.why_fixed)
         count = examples.ExampleCount.of(latest)
-        is_much = latest.updates >= _MIN_UPDATES and count.fraction > examples.WARNED_FRACTION
+        is_much = latest.updates >= _MIN_UPDATES and count.fraction > _WARNED_FRACTION
         if is_much and not any(each.has_warned for each in ledger.counts):
             latest.has_warned = True
             cause = max(examples.CAUSES, key=lambda name: getattr(count, name))

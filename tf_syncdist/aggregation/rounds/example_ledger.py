@@ -97,8 +97,8 @@ class ExampleLedger:
     def _count_for(self, fit: int, report: pb.StepFinished) -> pb.ExampleCount:
         counts, in_batches = self.counts, not report.input.batch_size
         if not counts or (counts[-1].fit, counts[-1].in_batches) != (fit, in_batches):
-            first = {"first_step": report.step, "next_step": report.step}
-            counts.append(pb.ExampleCount(fit=fit, in_batches=in_batches, **first))
+            counts.append(pb.ExampleCount(fit=fit, in_batches=in_batches))
+            counts[-1].first_step = counts[-1].next_step = report.step
         if len(counts) > _MAX_COUNTS:
             # Of three counts, two have the same unit.
             units = [count.in_batches for count in counts[:3]]
