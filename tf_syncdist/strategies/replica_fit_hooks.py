@@ -83,7 +83,6 @@ class ReplicaFitHooks(FitHooks):
             for name in ("batch_size", "is_only_epoch"):
                 call.cleanup.callback(setattr, known, name, getattr(known, name))
             known.batch_size = call.global_batch_size or call.batch_size or 0
-            known.is_only_epoch = call.method == "fit" and call.arguments.get("epochs", 1) == 1
         if call.method == "fit" and self.worker.member is not None and not call.is_legacy:
             send = self._send_means
             means = LayerMeans(

@@ -55,7 +55,7 @@ class ExampleLedger:
             return count
         # The update includes the steps that have accumulated gradients, or that a failover hides.
         steps, count.next_step = max(report.step + 1 - count.next_step, 0), report.step + 1
-        # The parts of backup workers are additional batches, which a later epoch will train.
+        # The parts of backup workers come on top of the global batch, unless they use up the input.
         read = 1.0 if self._is_elastic else self._num_workers / self._parts
         spare = 0.0 if report.input.is_only_epoch else read - 1
         count.updates += 1
