@@ -71,6 +71,12 @@ def test_a_chief_that_saves_often_is_no_slow_machine(period):
     assert not re.search("machine|host|cutoff|shares", " ".join(verdict.lines))
 
 
+def test_no_list_is_advised_while_a_worker_is_absent():
+    updates = MeasuredUpdates(ONE_SLOW, 0 * EVEN, 0.0)
+    verdict = judge(updates, frozenset(), (1,) * 5, workers=[0, 2, 3, 4])
+    assert verdict.slow == (3,) and verdict.lines[-1].startswith('`worker_shares="auto"` would')
+
+
 def test_equal_workers_get_no_advice():
     compute = np.random.default_rng(0).normal(1, 0.05, EVEN.shape)
     assert judge(MeasuredUpdates(compute, 0 * EVEN, 0.0), frozenset()) == SpeedVerdict()

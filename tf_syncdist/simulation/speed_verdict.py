@@ -53,8 +53,8 @@ def verdict_of(reply: pb.ReportReply) -> SpeedVerdict | None:
     """Returns the verdict on a report with recent updates, or `None` if there are too few."""
     if (updates := updates_of(reply)) is None:
         return None
-    job, shares = traits_named(reply.traits), tuple(reply.worker_shares)
-    return judge(updates, job, shares, reply.sampled_workers)
+    shares = tuple(reply.worker_shares) or (1,) * len(reply.workers)
+    return judge(updates, traits_named(reply.traits), shares, reply.sampled_workers)
 
 
 def judge(
@@ -84,7 +84,7 @@ def judge(
         times = (f"worker {workers[c]} needs {1000 * busy[c]:.0f} ms" for c in found.slow[:4])
         cause = f"{subject} slow: {', '.join(times)}, and the fastest {1000 * busy.min():.0f} ms"
         current = tuple(shares[worker] for worker in workers) if shares else ()
-        remedy = _about_slow_host(updates, job, current)
+        remedy = _about_slow_host(updates, job, current, has_all=len(current) == len(shares))
     elif found.pausing is not None:
         headline = f"Worker {workers[found.pausing]} is slow in some steps."
         cause = f"worker {workers[found.pausing]} is slow in some steps, as on a throttled host"
@@ -106,7 +106,8 @@ def names(workers: Sequence[int], one: str, many: str) -> str:
     return f"Workers {', '.join(others)} and {last} {many}"
 
 
-def _about_slow_host(updates: MeasuredUpdates, job: Traits, current: Shares) -> str:
+def _about_slow_host(updates: MeasuredUpdates, job: Traits, current: Shares, has_all: bool) -> str:
+    """A list of shares can be advised only if `updates` has the times of all workers."""
     equal = (1,) * updates.compute.shape[1]
     before = np.array(current or equal) / sum(current or equal)
     compute = np.maximum(np.median(updates.compute, axis=0), 1e-6)
@@ -117,9 +118,11 @@ def _about_slow_host(updates: MeasuredUpdates, job: Traits, current: Shares) -> 
         return ""
     if job >= {Trait.AUTO_SHARES, Trait.WHOLE_BATCHES}:
         return "without `whole_batches`, the shares could follow the speeds at any step"
-    if not (change or Trait.LISTED_SHARES in job):
+    if not (change or (has_all and Trait.LISTED_SHARES in job)):
         return ""
-    if change and (Trait.ELASTIC in change.add or job & {Trait.CUTOFF, Trait.PARTIAL}):
+    if change and (
+        Trait.ELASTIC in change.add or not has_all or job & {Trait.CUTOFF, Trait.PARTIAL}
+    ):
         return f"{change} would give slow machines less of each batch, and keep their examples"
     alternative = ' or "auto"' if change and Trait.AUTO_SHARES in change.add else ""
     return (
