@@ -325,9 +325,14 @@ class Membership:
     def _record_examples(self) -> None:
         """Passes the job's count of examples to the launcher."""
         if counts := self.session.report().examples:
-            missed = {worker for count in counts for worker in count.absent_workers}
             left_out = examples.describe(map(examples.ExampleCount.of, counts))
-            departures.record_examples(left_out, sorted(missed))
+            departures.record_examples(left_out, sorted(self._missed_workers(counts)))
+
+    def _missed_workers(self, counts: Collection[pb.ExampleCount]) -> set[int]:
+        """Returns the workers whose absence has left examples out, or may have without a count."""
+        if not (counts or self.session.config.elastic):
+            return set(range(self.role.num_workers))
+        return {worker for count in counts for worker in count.absent_workers}
 
     def _addresses(self, workers: Collection[int]) -> list[str]:
         return [address for worker, address in enumerate(self.role.workers) if worker in workers]
@@ -366,9 +371,11 @@ class Membership:
 
     def _judge_job(self) -> None:
         """Fails worker 0 if the launcher would fail the job, because schedulers judge by it."""
-        needed = self.session.final_members() | {w for w, s in enumerate(self._shares()) if s}
-        faults = {} if departures.is_collected() else self.session.job_state.faults
-        if causes := job_status.failures(faults, needed):
+        faults = self.session.job_state.faults
+        if departures.is_collected() or not faults:
+            return
+        missed = self._missed_workers(self.session.report().examples)
+        if causes := job_status.failures(faults, self.session.final_members() | missed):
             say(f"the job has failed: {'; '.join(causes)}. Check that worker's log")
             self.has_failed_peer = True
             job_status.fail_at_exit()
