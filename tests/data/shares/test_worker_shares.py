@@ -66,6 +66,12 @@ def test_a_worker_without_memory_returns_to_the_size_that_worked(jobs):
     assert job.results[0]["full_memory"]["cut"] > 0
 
 
+def test_a_repeated_step_counts_once_in_the_metrics(jobs):
+    job = jobs["prioritized"]
+    assert set(job.common("full_memory", "logs")["steps"]) == {2 * 20}
+    assert "may count twice in the state of layers" in "".join(job.each("full_memory", "messages"))
+
+
 def test_a_paused_worker_continues_with_the_batch_of_the_job(jobs):
     uses = np.reshape(jobs["learned"].common("paused", "uses"), (50, 12))
     fast, slow = jobs["learned"].each("paused", "size")

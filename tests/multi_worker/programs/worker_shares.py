@@ -195,11 +195,26 @@ class Full(layers.Layer):
         return shape
 
 
+class Counted(layers.Layer):
+    """Counts the forward passes in a metric, which is complete before the backward pass fails."""
+
+    def __init__(self):
+        super().__init__()
+        self.steps = keras.metrics.Sum(name="steps")
+
+    def call(self, inputs):
+        self.steps.update_state(1.0)
+        return inputs
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
 def full_memory():
     """The step has completed an all-reduce when it fails, and may have sent some gradients."""
     normalization = functools.partial(layers.BatchNormalization, synchronized=True)
-    model = compiled(lambda: layers.Dense(4), Full, normalization, lambda: layers.Dense(4))
-    result = fit(prepared(240), model=model)
+    dense = functools.partial(layers.Dense, 4)
+    result = fit(prepared(240), model=compiled(Counted, dense, Full, normalization, dense))
     return result | {"cut": sum(count.memory for count in STRATEGY.report().examples)}
 
 

@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.data.batches import rows
@@ -11,6 +12,9 @@ from tf_syncdist.data.batches.rows import Part
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
+
+# Each device's copy of each metric variable, and its value.
+_SavedMetrics = list[tuple[tf.Variable, np.ndarray]]
 
 
 class MemoryGuard:
@@ -46,9 +50,12 @@ class MemoryGuard:
         while True:
             fitting = part if max(_sizes(part)) < self._failed_size else self._cut(part)
             size, (_, computed) = max(_sizes(fitting)), controller.runs_done
+            saved = None
             if size > max(self._worked, default=0) and fitting is part:
                 # A step that fails while it applies a deferred update could not be repeated.
                 controller.settle()
+                # Only a new size is likely to fail, and a copy in each step would cost time.
+                saved = [(copy, copy.numpy()) for copy in self._metric_copies()]
             if fitting is not part:
                 kept = sum(_sizes(fitting)) / sum(_sizes(part))
                 controller.reports.next_input.cut_fraction = 1 - kept
@@ -62,9 +69,26 @@ class MemoryGuard:
                 if not controller.prepare_retry(number):
                     say(self._cannot_repeat(size))
                     raise
+                say(self._repeating(size, self._restore_metrics(saved)))
         if controller.runs_done[1] > computed and fitting is part and extent == self.batch_size:
             self._worked[size] = fraction
         return logs
+
+    def _metric_copies(self) -> list[tf.Variable]:
+        metrics = filter(adapter.is_sync_on_read, self._worker.registry.alive())
+        return [copy for metric in metrics for copy in adapter.components(metric)]
+
+    def _restore_metrics(self, saved: _SavedMetrics | None) -> bool:
+        """Removes a failed attempt from the metrics; returns whether all of them had been saved.
+
+        Other state is not restored, because the attempt may have loaded the job's values into it.
+        """
+        if saved is None:
+            return False
+        for copy, value in saved:
+            copy.assign(value)
+        # Tracing the attempt may have created a metric.
+        return {id(copy) for copy, _ in saved}.issuperset(map(id, self._metric_copies()))
 
     def _shrink(self, size: int, devices: int) -> bool:
         """Records a failure; returns whether the size is larger than without automatic shares."""
@@ -75,11 +99,6 @@ class MemoryGuard:
         smaller = [(each, fraction) for each, fraction in self._worked.items() if each < size]
         self._failed_size = size
         self._safe_size, self.max_fraction = max([(equal, 1 / count), *smaller])
-        say(
-            f"worker {self._worker.role.task_index} has run out of memory with {size} examples per "
-            f"device, and returns to {self._safe_size}. It leaves out the rest of its part until "
-            "other workers can take it. To avoid that, use a smaller batch size or more workers"
-        )
         return True
 
     def _cut(self, part: Part) -> Part:
@@ -91,11 +110,21 @@ class MemoryGuard:
         pieces = [first_rows(adapter.select_replica(n, part.batch)) for n in range(devices)]
         return part._replace(batch=adapter.per_replica(pieces))
 
+    def _repeating(self, size: int, has_restored_metrics: bool) -> str:
+        metrics = "" if has_restored_metrics else "this epoch's loss and training metrics, and in "
+        return (
+            f"worker {self._worker.role.task_index} has run out of memory with {size} examples per "
+            f"device, and returns to {self._safe_size}. It repeats the step, which may count twice "
+            f"in {metrics}the state of layers, such as moving averages and random seeds. It leaves "
+            "out the rest of its part until other workers can take it. To avoid that, use a "
+            "smaller batch size or more workers"
+        )
+
     def _cannot_repeat(self, size: int) -> str:
         return (
-            f"worker {self._worker.role.task_index} cannot repeat its step with fewer than {size} "
-            "examples per device, because it has begun to update its weights. Use a smaller batch "
-            'size, or pass a list instead of worker_shares="auto"'
+            f"worker {self._worker.role.task_index} has run out of memory with {size} examples per "
+            "device, and cannot repeat its step with fewer, because it has begun to update its "
+            'weights. Use a smaller batch size, or pass a list instead of worker_shares="auto"'
         )
 
 
