@@ -1,5 +1,7 @@
 """Determines at which points of a `fit` a divided source can be dealt by other shares."""
 
+import math
+
 import tensorflow as tf
 
 from tf_syncdist.data.call_input import CallInput
@@ -18,7 +20,12 @@ from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.tf_internals.grain_datasets import is_grain
 
 _UNREPEATABLE = "`steps_per_epoch` continues an input that cannot be read a second time"
-_ENDLESS = "`steps_per_epoch` continues a pass over the input from epoch to epoch"
+_ENDLESS = "the input is endless, so its workers never complete a pass together"
+# Keras ends each later pass at its count of the first one, and other parts may need more steps.
+_UNKNOWN_PASSES = (
+    "the input's length is unknown, so with `steps_per_epoch` all its passes must keep the parts "
+    "of the first one"
+)
 _WITHIN_PASS = "the current pass over the input is not complete"
 
 
@@ -33,7 +40,6 @@ class ChangeLimits:
 
     def __init__(self, call: CallInput, plan: InputPlan, source: SourcePlan | None) -> None:
         self._call, self._plan, self._source = call, plan, source
-        self.batches = plan.batches
         self._has_own_source = plan.division is Division.OWN_SOURCE
 
     @property
@@ -51,18 +57,37 @@ class ChangeLimits:
             return ChangeLimit(_WITHIN_PASS, follows_members=False, is_temporary=True)
         if not self._can_restart():
             return ChangeLimit(_UNREPEATABLE, follows_members=False)
+        why = _UNKNOWN_PASSES if length == UNKNOWN_LENGTH else _ENDLESS
+        if length == UNKNOWN_LENGTH and not self._is_in_first_pass():
+            # The number of epochs gives the position only until the input has ended once.
+            return ChangeLimit(why, follows_members=False)
         # The new parts would be dealt from a pass that the workers have partly read.
-        return ChangeLimit(_ENDLESS, mixes_pass=True)
+        return ChangeLimit(why, mixes_pass=True)
+
+    def steps_until_change(self, epochs: int, steps: int) -> float:
+        """Returns how many steps remain until the shares can follow the speeds; 0 if unknown.
+
+        Args:
+            epochs: How many epochs are complete.
+            steps: How many steps of the next epoch are.
+        """
+        epoch_steps = self._call.fit_input().steps_per_epoch or self._plan.batches
+        last = self._call.arguments.get("epochs", 1) - self._call.first_epoch
+        for following in range(epochs + 1, last):
+            limit = self.at(InputStart(following))
+            if not limit.why:
+                return max((following - epochs) * epoch_steps - steps, 0)
+            if not limit.is_temporary:
+                break
+        return math.inf
+
+    def _is_in_first_pass(self) -> bool:
+        iterator = self._call.epoch_iterator
+        return iterator is not None and not epoch_iterators.dataset_of(iterator).passes.number
 
     def _can_restart(self) -> bool:
         """Returns whether a new iterator can reach the position, as a restarted worker's does."""
-        data, iterator = self._call.data, self._call.epoch_iterator
-        if self._plan.batches == UNKNOWN_LENGTH:
-            # The number of epochs gives the position only until the input has ended once.
-            if iterator is None:
-                return False
-            if epoch_iterators.dataset_of(iterator).passes.number:
-                return False
+        data = self._call.data
         return can_be_restarted(data) if isinstance(data, tf.data.Dataset) else is_grain(data)
 
     def allows_head(self, num_workers: int) -> bool:

@@ -1,7 +1,6 @@
 """Divides the input of a `fit` again while it trains, if the workers' parts have to change."""
 
 import dataclasses
-import math
 from collections.abc import Callable
 
 from tf_syncdist.data import input_warnings
@@ -104,11 +103,9 @@ class FitDivision:
     def end_batch(self, batch: int) -> None:
         if self.auto is None or self.parts.section.is_head or not self._advice.is_due():
             return
-        following = self._epoch + 1
-        why = self.limits.at(InputStart(following - self.call.first_epoch)).why
-        is_last = following >= self.call.arguments.get("epochs", 1)
-        steps = self.call.arguments.get("steps_per_epoch") or self.limits.batches
-        remaining = math.inf if why or is_last else max(steps - batch, 0)
+        completed = self._epoch - self.call.first_epoch
+        why = self.limits.at(InputStart(completed + 1)).why
+        remaining = self.limits.steps_until_change(completed, batch)
         self._advice.check(why, remaining, self.auto.min_fraction)
 
     def _continue_after_head(self) -> None:
