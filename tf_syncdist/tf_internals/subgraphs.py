@@ -24,6 +24,9 @@ def called_by(operation: tf.Operation) -> list[tf.Graph]:
 def _graph_of(name: str, caller: tf.Graph) -> tf.Graph:
     # A graph has no public way to look up a function by its name.
     function = caller._get_function(name)
+    if function is None:
+        # A graph that was made from a definition leaves its functions in the graph around it.
+        return _graph_of(name, caller.outer_graph)
     if hasattr(function, "graph"):
         return function.graph
     # A function in the style of TensorFlow 1, as in `tf.nn.ctc_loss`, keeps only its definition.
