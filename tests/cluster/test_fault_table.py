@@ -16,6 +16,8 @@ from typing import NamedTuple
 
 import pytest
 
+from tf_syncdist.worker.job_status import JOB_FAILED_STATUS
+
 from .ssh_hosts import ROOT, SshHosts
 
 pytestmark = pytest.mark.timeout(280)
@@ -314,6 +316,9 @@ def test_with_plain_tf_config(
     expected = dict.fromkeys(survivors(fault, restarts), 0)
     if fault.kind == "fail-late":
         expected[fault.victim] = 1
+    elif fault.kind == "raise" and not restarts:
+        # A scheduler judges the job by worker 0.
+        expected[0] = JOB_FAILED_STATUS
     statuses = {index: job.processes[index].wait(_SECONDS) for index in expected}
     assert statuses == expected, job.log.read_text()
     if fault.kind == "unplug":

@@ -106,6 +106,7 @@ def main(directory: str, options: str) -> None:
     specs = [TensorSpec("float32", (elements,))] * _SLICES
     cut = cutter(FifoPropagation(), 4 * elements, session.spread, workers)
     controller = RunController(session, program, cut, lambda: None, print)
+    controller.reports.counts_examples = True
     membership.attach(controller)
     session.wait_started()
     deadline = time.monotonic() + _DEADLINE_SECONDS
