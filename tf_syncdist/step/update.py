@@ -29,6 +29,7 @@ import tensorflow as tf
 from tf_syncdist.step import (
     clipping,
     fused_updates,
+    repeatable_steps,
     sparse_updates,
     table_rows,
     weight_decay,
@@ -172,6 +173,9 @@ class UpdateSequence:
         if scale is not None and progress.is_weighed:
             factor = scale.share * scale.replicas
             gradients = [None if g is None else scale.parts(g, factor) for g in gradients]
+        is_computed = traced_step is not None and not traced_step.replaying
+        if is_computed and self._host.capabilities.repeats_steps:
+            gradients = repeatable_steps.order_writes_after(optimizer, gradients)
         if not _accumulates_on_devices(optimizer):
             return gradients
         # The accumulators are mirrored variables, so all devices must add the same.

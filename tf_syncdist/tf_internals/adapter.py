@@ -613,6 +613,11 @@ def trained_by(optimizer: object) -> list:
     return list(_private(_inner(optimizer), "_trainable_variables"))
 
 
+def step_counter_of(optimizer: object) -> keras.Variable:
+    """Returns the variable behind `iterations`, which is only a tensor with accumulation."""
+    return _private(_inner(optimizer), "_iterations")
+
+
 def averages_of(optimizer: object) -> list:
     """Returns the Keras variables in which an optimizer averages what it trains over time."""
     inner = _inner(optimizer)

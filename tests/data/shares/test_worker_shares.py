@@ -63,6 +63,7 @@ def test_a_worker_without_memory_returns_to_the_size_that_worked(jobs):
     messages = "".join(job.each("full_memory", "messages"))
     assert re.search(r"run out of memory with \d+ examples per device, and returns to 6", messages)
     assert "worker_shares=[1, 1]" in messages
+    assert job.common("full_memory", "updates") == 2 * 20 and "diverged" not in messages
     assert job.results[0]["full_memory"]["cut"] > 0
 
 

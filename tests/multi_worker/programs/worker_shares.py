@@ -182,6 +182,8 @@ class Full(layers.Layer):
     def call(self, inputs):
         def allocate(gradient):
             if len(gradient) > 6:
+                # Meanwhile, TensorFlow executes all that does not depend on this gradient.
+                time.sleep(0.3)
                 raise MemoryError
             return gradient
 
@@ -214,7 +216,8 @@ def full_memory():
     """The step has completed an all-reduce when it fails, and may have sent some gradients."""
     normalization = functools.partial(layers.BatchNormalization, synchronized=True)
     dense = functools.partial(layers.Dense, 4)
-    result = fit(prepared(240), model=compiled(Counted, dense, Full, normalization, dense))
+    model = compiled(Counted, dense, Full, normalization, dense)
+    result = fit(prepared(240), model=model) | {"updates": int(model.optimizer.iterations.numpy())}
     return result | {"cut": sum(count.memory for count in STRATEGY.report().examples)}
 
 
