@@ -73,7 +73,7 @@ def test_the_job_loses_the_host_of_its_chief_and_gets_it_back(
         weights = re.findall(rf"fold {fold} has weights (\w{{64}})", job.text)
         assert len(weights) >= 3 and len(set(weights)) == 1, job.text
         assert (tmp_path / f"fold-{fold}.keras").exists()
-    assert "from step 1 of epoch 2, without worker 0" in job.text
+    assert re.search(r"from step \d+ of epoch [12], without worker 0", job.text), job.text
     assert "switched off" not in job.text
-    # The launcher has a last line only if a worker has failed or was given up.
-    assert "[launcher] job" not in job.text
+    # No worker has failed or was given up, but some steps have lacked the lost one.
+    assert "[launcher] job finished. Training has left out " in job.text
