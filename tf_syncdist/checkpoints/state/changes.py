@@ -265,7 +265,7 @@ def _outline(value: Any) -> tuple:
         part, room = pending.popleft(), max(_MAX_OUTLINED - len(found) - len(pending), 0)
         if isinstance(part, _CONTAINERS):
             found.append(len(part))
-            pending += itertools.islice(part.values() if isinstance(part, dict) else part, room)
+            pending += itertools.islice(fields.values_in(part), room)
         else:
             found.append(_outline_of_item(part))
     return tuple(found)

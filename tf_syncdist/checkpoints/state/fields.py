@@ -55,8 +55,9 @@ class Fields(NamedTuple):
     def of(self, value: Any) -> dict[Any, Any] | None:
         """Returns the fields of a value; `None` if it can only be stored as a whole."""
         if isinstance(value, dict):
-            is_short = len(value) <= _MAX_FIELDS and {*map(type, value)} <= PLAIN
-            return dict(value) if is_short else None
+            entries = entries_of(value)
+            is_short = len(entries) <= _MAX_FIELDS and all(type(k) in PLAIN for k, _ in entries)
+            return dict(entries) if is_short else None
         if isinstance(value, list | tuple):
             has_fields = _holds_object(value) or _is_tuple_of_containers(value)
             return dict(enumerate(value)) if has_fields else None
@@ -90,6 +91,18 @@ class Fields(NamedTuple):
                 if id(field) not in seen and not self.is_restored_elsewhere(field):
                     seen[id(field)] = field
                     pending.append(field)
+
+
+def entries_of(mapping: dict) -> Collection[tuple[Any, Any]]:
+    """Returns a dict's items without calling the methods of a subclass, which may refuse that."""
+    # TensorFlow's wrapper of a dict only claims to be an instance.
+    return dict.items(mapping) if issubclass(type(mapping), dict) else mapping.items()
+
+
+def values_in(container: Iterable[Any]) -> Iterable[Any]:
+    if isinstance(container, dict):
+        return (value for _, value in entries_of(container))
+    return container
 
 
 def accepts_values(owner: Any) -> bool:
@@ -146,8 +159,8 @@ def _holds_object(value: Any, depth: int = 0) -> bool:
     if type(value) in PLAIN:
         return False
     if isinstance(value, list | tuple | dict):
-        items = value.values() if isinstance(value, dict) else value
-        is_followed = depth < _MAX_NESTING and len(items) <= _MAX_FIELDS
+        is_followed = depth < _MAX_NESTING and len(value) <= _MAX_FIELDS
+        items = values_in(value)
         return is_followed and any(_holds_object(item, depth + 1) for item in items)
     return callable(value) or isinstance(value, _HOLDS_VARIABLES) or _is_namespace(value)
 
