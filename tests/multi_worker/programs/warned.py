@@ -1,5 +1,7 @@
 """Programs that must train as in one process, or else print why they do not."""
 
+import contextvars
+
 import beside_plain
 import keras
 import numpy as np
@@ -110,14 +112,16 @@ def counting():
 
 
 def unsaved_optimizer():
+    """A checkpoint finds an optimizer in a closure, but not one in a context variable."""
+    hidden = contextvars.ContextVar("optimizer")
     with scope():
-        optimizer = keras.optimizers.Adam()
+        hidden.set(keras.optimizers.Adam())
 
     class Model(keras.Sequential):
         def train_step(self, data):
             with tf.GradientTape() as tape:
                 loss = tf.reduce_mean(self(data[0]) ** 2)
-            optimizer.apply(tape.gradient(loss, self.trainable_weights), self.trainable_weights)
+            hidden.get().apply(tape.gradient(loss, self.trainable_weights), self.trainable_weights)
             return {"loss": loss}
 
     backup = tf_syncdist.callbacks.BackupAndRestore("backups")
