@@ -62,6 +62,8 @@ def train(name, wakes_in_epoch, is_chief_only=False):
     try:
         history = model.fit(X, 99 * X, 4, 7, **options).history
     except ResultUnavailableError as error:
+        # As on the other worker. Until it is collected, the job compares this model too.
+        model.set_weights([np.full((1, 1), -1.0)])
         strategy.barrier()
         return {"error": str(error)}
     result = {"restored": layer.get_weights()[0].item(), "history": history["val_loss"]}
