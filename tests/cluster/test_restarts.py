@@ -134,7 +134,8 @@ def test_a_refused_worker_is_not_restarted(launch: Launch) -> None:
     departures.record(step=5, is_chief=True)
     """
     job = launch(script, "--num_workers=2", "--max_restarts=9", "script.py")
-    assert job.wait() == 0
+    # The job lacks that worker's examples.
+    assert job.wait() == 1
     assert "[launcher] not restarting worker 1: script.py was edited" in job.lines
     assert "restarting it" not in job.text
 
