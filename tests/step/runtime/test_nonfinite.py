@@ -50,8 +50,10 @@ def test_the_service_counts_alike_and_the_report_says_so(jobs: Jobs) -> None:
         assert [w["nonfinite"] for w in report["workers"]] == totals
     assert job.each("local", "nonfinite") == totals
     for text in job.each("report_text"):
-        for worker, line in enumerate(text.splitlines()[1:]):
-            assert f"withheld gradients with NaN or Inf in {totals[worker]}" in line
+        _, *of_workers, examples = text.splitlines()
+        for total, line in zip(totals, of_workers, strict=True):
+            assert f"withheld gradients with NaN or Inf in {total}" in line
+        assert examples.startswith("training has left out ") and " not finite" in examples
 
 
 def test_an_error_names_the_variable_and_the_others_go_on(jobs: Jobs) -> None:
