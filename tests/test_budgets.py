@@ -9,7 +9,7 @@ import pytest
 
 from . import durations, tiers
 
-# The record is from a 2.6 GHz Xeon. With these, `.ci/run` should take at most 55 minutes on two
+# The record is from an AMD EPYC. With these, `.ci/run` should take at most 55 minutes on two
 # cores of a 2 GHz Xeon, which needs about a third more CPU time.
 MAX_GATE_CPU_SECONDS, MAX_PART_CPU_SECONDS = 850, 1750
 # Do not raise this: make room for a new job by making other tests cheaper.
