@@ -23,7 +23,7 @@ from tf_syncdist.step.stages.update_marker import (
     NotDivisibleError,
     without_update,
 )
-from tf_syncdist.tf_internals import adapter, replicas, subgraphs
+from tf_syncdist.tf_internals import adapter, replicas
 from tf_syncdist.tf_internals.datasets import composite_inputs
 from tf_syncdist.tf_internals.devices import are_gpus, local_devices
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
@@ -201,13 +201,11 @@ def why_not(model: Any, spec: Any, strategy: tf.distribute.Strategy) -> str:
             return
         updates: list[MarkedUpdate] = []
         # XLA may support an operation, but not its gradient.
-        with adapter.recording_gradients():
+        # Its own collectives would have no place in the order of those that sum the gradients.
+        with adapter.recording_gradients(), strategy.extended.without_xla_collectives():
             traced = try_compiling(
                 lambda data: _backward(model, step, updates, data), spec, devices[-1]
             )
-        # XLA's own collectives have no place in the order of those that sum the gradients.
-        if any(op.type.startswith("Collective") for op in subgraphs.operations_in(traced.graph)):
-            raise NotDivisibleError(_COMBINES_DEVICES)
         if _has_learners_on_other_devices(strategy):
             _check_learners_have_copies(traced, updates[-1], strategy)
 

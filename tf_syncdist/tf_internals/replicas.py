@@ -359,6 +359,10 @@ class WorkerExtended(adapter.MirroredExtended):
         # which XLA does not mind, and the strategy is told of updates there.
         return len(self.worker_devices) == 1 or super()._use_merge_call()
 
+    def without_xla_collectives(self) -> AbstractContextManager:
+        """Returns a context in which a compiled function that combines the devices raises."""
+        return adapter.changed(self, {"_use_merge_call": lambda: True})
+
     def _call_for_each_replica(self, fn: Callable, args: tuple, kwargs: dict) -> Any:
         optimizer: Any = getattr(fn, "__self__", None)
         name = getattr(fn, "__name__", "")
