@@ -1,4 +1,4 @@
-"""Decides from which step on the workers divide each batch by which shares.
+"""Chooses the shares by which workers divide each batch, and the first step that uses them.
 
 The coordinator applies this rule once in each round, and publishes a change a few steps ahead. A
 worker that is absent gets a share of zero at once. A change for speed has to pay for the
@@ -34,7 +34,7 @@ _PATIENT_STEPS = 3
 
 
 class ShareChange(NamedTuple):
-    """The shares from a step on, until the next change."""
+    """The shares that apply to `step` and to all later steps, until the next change."""
 
     step: int
     shares: Shares
