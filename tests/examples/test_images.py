@@ -1,4 +1,4 @@
-"""The example for a folder of images, and the two pipelines at the top of docs/input.md."""
+"""The example for a folder of images, and the pipelines of docs/input.md."""
 
 import re
 from pathlib import Path
@@ -7,6 +7,8 @@ import keras
 import numpy as np
 import pytest
 import tensorflow as tf
+
+import tf_syncdist
 
 from ..multi_worker.harness import run_job
 
@@ -50,6 +52,8 @@ def test_the_pipelines_of_the_manual_train(photos, monkeypatch):
     layers = [keras.layers.GlobalAveragePooling2D(), keras.layers.Dense(1)]
     model = keras.Sequential([keras.Input((None, None, 3)), *layers])
     model.compile("adam", "mae")
+    names = {"keras": keras, "tf": tf, "model": model, "decode": decode}
+    names["strategy"] = tf_syncdist.SyncReplicasStrategy()
     for block in re.findall(r"```python\n(.*?)```", (ROOT / "docs/input.md").read_text(), re.S):
-        exec(block, {"keras": keras, "tf": tf, "model": model, "decode": decode})
+        exec(block, dict(names))
     assert int(model.optimizer.iterations) == 2 * 10

@@ -3,6 +3,9 @@
 A worker's heartbeat threads need the GIL, which a single call into C code can hold for minutes.
 The process still uses CPU time then, if only because its other threads keep asking for the GIL. A
 process that is suspended, frozen or dead uses none, so nothing delays its detection.
+
+The aggregator must run as the worker's user and in its PID namespace. Without such an aggregator,
+or if it is replaced during the call, the worker counts as suspended.
 """
 
 import dataclasses

@@ -2,6 +2,7 @@
 
 The pipeline prepares the rows that the worker had in the previous step, and passes on the raw
 examples of the whole batch. The step prepares any other rows that the worker is assigned.
+A `map` before `batch` is divided only if the raw examples have one fixed shape.
 """
 
 import dataclasses

@@ -44,6 +44,7 @@ _KEEPS_SHUFFLE = (
 _MIN_EXPANDED_ELEMENTS = 8
 # By how much a worker's record files may exceed the mean. Unequal parts add steps to a finite pass.
 # With `repeat`, the examples of smaller parts are used more often, so that limit is lower.
+# About ten equal files per worker meet the first limit, and twenty the second.
 _FILE_TOLERANCE, _REPEATED_FILE_TOLERANCE = 0.15, 0.05
 
 
