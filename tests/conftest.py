@@ -6,6 +6,7 @@ import math
 import os
 import signal
 import subprocess
+import sys
 from typing import Any
 
 import hypothesis
@@ -97,13 +98,17 @@ def pytest_collection():
 
 
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """Deletes what a file has left before the tests of another one begin.
+    """Removes what a file has left before the tests of another one begin.
 
     TensorFlow may wait up to a minute where an input pipeline is deleted, and nothing else runs in
     the process meanwhile: a service would miss all its workers.
     """
-    trains = not {"tf", "keras"}.isdisjoint(vars(item.module))
-    if trains and (nextitem is None or nextitem.path != item.path):
+    if nextitem is not None and nextitem.path == item.path:
+        return
+    if tensorflow := sys.modules.get("tensorflow"):
+        # A global seed changes how later shuffles are seeded, and the order of the files varies.
+        tensorflow.random.set_seed(None)
+    if not {"tf", "keras"}.isdisjoint(vars(item.module)):
         gc.collect()
 
 
