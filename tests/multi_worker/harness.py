@@ -217,10 +217,11 @@ class Processes:
         for process in running.values():
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(5)
+        # The stacks of stuck processes come last, so that they survive in a truncated log.
         tails = [
-            f"---- {name} (status {process.poll()}) ----\n"
+            f"---- {name} (status {self.started[name].poll()}) ----\n"
             + "\n".join(self.text(name).splitlines()[-_TAIL_LINES:])
-            for name, process in self.started.items()
+            for name in sorted(self.started, key=running.__contains__)
         ]
         still = ", ".join(running) or "none"
         raise AssertionError("\n".join([f"{why}; still running: {still}", *tails]))
