@@ -1,7 +1,7 @@
 """The table of the options that conflict or limit each other, and why. No I/O or TensorFlow.
 
 The constructors' refusals, the capabilities of a step, the advice and the `switched off:` line all
-read it, and a test checks the matrix in docs/options.md against it. Each rule is one row.
+read it, and a test checks the table in docs/options.md against it. Each rule is one row.
 """
 
 import enum

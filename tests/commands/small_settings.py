@@ -1,5 +1,7 @@
 """How the commands of the documentation are run so that each takes seconds."""
 
+import re
+
 from ..hosts import why_not
 
 # What is added to a line that begins like this; the longest beginning counts. A command that no
@@ -106,7 +108,7 @@ AFTERWARDS = {
 
 def small(command: str) -> str | None:
     """Returns lines as they are run, or `None` if one of them has no entry."""
-    lines = command.replace("\\\n", " ").splitlines()
+    lines = re.sub(r" *\\\n *", " ", command).splitlines()
     added = [_added(line) for line in lines]
     if None in added:
         return None

@@ -1,6 +1,6 @@
-"""docs/options.md has the matrix that the table and the code give, and the constructor's arguments.
+"""docs/options.md has the table of options that the code gives, and the constructor's arguments.
 
-After a change of the options, `python -m tests.strategies.test_options_page` prints the new matrix.
+After a change of the options, `python -m tests.strategies.test_options_page` prints the new table.
 """
 
 import functools
@@ -21,34 +21,39 @@ from .test_option_advice import validated
 
 _PAGE = Path(__file__).parents[2] / "docs" / "options.md"
 
-# The row and the column of each key of `test_option_advice.SETTINGS`.
+# The title of the row for each key of `test_option_advice.SETTINGS`, and its name in other rows.
 _OPTIONS = {
-    "auto": ('`worker_shares="auto"`', "shares"),
-    "elastic": ("`elastic=True`", "elastic"),
-    "cutoff": ("`cutoff=LearnedCutoff()`", "cutoff"),
-    "backup_workers": ("`backup_workers=1`", "backup"),
-    "partial": ("`partial=True`", "partial"),
-    "whole_batches": ("`whole_batches=True`", "whole"),
-    "devices": ("several GPUs per worker", "GPUs"),
-    "low_rank": ('`compression="low_rank"`', "low-rank"),
-    "propagation": ("`propagation=PriorityPropagation()`", "priority"),
-    "synchronize_batch_norm": ("`synchronize_batch_norm=True`", "norm"),
-    "nonfinite": ('`nonfinite="drop"`', "nonfinite"),
-    "deterministic": ("`deterministic=True`", "deterministic"),
+    "auto": ('`worker_shares="auto"`', "`worker_shares`"),
+    "elastic": ("`elastic=True`", "`elastic`"),
+    "cutoff": ("`cutoff=LearnedCutoff()`", "`cutoff`"),
+    "backup_workers": ("`backup_workers=1`", "`backup_workers`"),
+    "partial": ("`partial=True`", "`partial`"),
+    "whole_batches": ("`whole_batches=True`", "`whole_batches`"),
+    "devices": ("several GPUs per worker", "several GPUs"),
+    "low_rank": ('`compression="low_rank"`', "`low_rank`"),
+    "propagation": ("`PriorityPropagation()`", "`PriorityPropagation`"),
+    "synchronize_batch_norm": ("`synchronize_batch_norm`", "`synchronize_batch_norm`"),
+    "nonfinite": ('`nonfinite="drop"`', "`nonfinite`"),
+    "deterministic": ("`deterministic=True`", "`deterministic`"),
 }
-# The number of the page's note on each of the job's messages.
-_NOTES = {
-    "has no effect with `elastic=True`": 1,
-    "no worker gets files of its own": 2,
-    "checks all gradients before it sends any": 3,
-    "timing decides which microbatches": 4,
+_NOTHING_OVERLAPS = "nothing overlaps"
+# How the page words each of the job's messages about a pair of options.
+_LIMITS = {
+    "has no effect with `elastic=True`": "the source is not divided",
+    "no worker gets files of its own": "every worker reads all record files",
+    "checks all gradients before it sends any": _NOTHING_OVERLAPS,
+    "timing decides which microbatches": "runs still differ",
 }
+_NO_OVERLAP, _NO_FORWARD_OVERLAP = "No overlap.", "No overlap with the forward pass."
+# No rule refuses to defer this option's update, but a step applies the whole deferred update before
+# its first all-reduce, which is in the forward pass.
+_WAITS_FOR_UPDATE = {"synchronize_batch_norm"}
 
 
 class _Outcome(NamedTuple):
-    """How much a job overlaps, and its messages about what it has requested but does not get."""
+    """The overlap that a job lacks, and its messages about requests that it cannot meet."""
 
-    overlap: str
+    lost_overlap: str
     messages: list[str]
 
 
@@ -75,49 +80,58 @@ def _outcome(settings: frozenset[str]) -> _Outcome | None:
         with mock.patch("tf_syncdist.strategies.switched_off.describe_repeated", " ".join):
             about_files = strategy._switched_off._why_undivided(["record files"])
         messages.append(about_files.removeprefix("record files"))
-    overlap = "none" if backward else "backward" if forward else "full"
-    return _Outcome(overlap, [message for message in messages if message])
+    waits = forward or settings & _WAITS_FOR_UPDATE
+    lost_overlap = _NO_OVERLAP if backward else _NO_FORWARD_OVERLAP if waits else ""
+    return _Outcome(lost_overlap, [message for message in messages if message])
 
 
-def _note(message: str) -> int:
-    numbers = [number for words, number in _NOTES.items() if words in message]
-    assert numbers, f"Add a note to docs/options.md and to _NOTES for: {message}"
-    return numbers[0]
+def _limit(message: str) -> str:
+    limits = [limit for words, limit in _LIMITS.items() if words in message]
+    assert limits, f"Add an entry to _LIMITS for: {message}"
+    return limits[0]
 
 
-def _cell(first: str, second: str) -> str:
-    if first == second:
-        return " "
-    if (outcome := _outcome(frozenset([first, second]))) is None:
-        return "**no**"
-    return "".join(f"({note})" for note in sorted({*map(_note, outcome.messages)})) or "yes"
+def _limits_of_pair(first: str, second: str) -> set[str] | None:
+    """Returns `None` if the constructor refuses the pair."""
+    outcome = _outcome(frozenset([first, second]))
+    return None if outcome is None else {*map(_limit, outcome.messages)}
 
 
-def matrix() -> str:
-    """Returns the table of all pairs of options, in Markdown."""
-    rows = [["option", "overlap", *(column for _, column in _OPTIONS.values())]]
-    rows.append(["---"] * len(rows[0]))
-    for name, (title, _) in _OPTIONS.items():
-        alone = _outcome(frozenset([name]))
-        assert alone is not None and not alone.messages
-        rows.append([title, alone.overlap, *(_cell(name, other) for other in _OPTIONS)])
-    return "\n".join(f"|{'|'.join(row)}|" for row in rows)
+def _row(option: str) -> str:
+    alone = _outcome(frozenset([option]))
+    assert alone is not None and not alone.messages
+    excluded: list[str] = []
+    names_by_limit: dict[str, list[str]] = {}
+    for other, (_, name) in _OPTIONS.items():
+        if (limits := _limits_of_pair(option, other)) is None:
+            excluded.append(name)
+        for limit in sorted(limits or ()):
+            names_by_limit.setdefault(limit, []).append(name)
+    if alone.lost_overlap == _NO_OVERLAP:
+        names_by_limit.pop(_NOTHING_OVERLAPS, None)
+    of_pairs = [f"With {' or '.join(names)}, {limit}." for limit, names in names_by_limit.items()]
+    sentences = " ".join([alone.lost_overlap, *of_pairs]).strip()
+    return f"| {_OPTIONS[option][0]} | {', '.join(excluded)} | {sentences} |"
+
+
+def table() -> str:
+    """Returns one row per option, with what it excludes and what it limits, in Markdown."""
+    header = ["| option | cannot be combined with | limits |", "|---|---|---|"]
+    return "\n".join([*header, *map(_row, _OPTIONS)])
 
 
 def _section(title: str) -> str:
     return _PAGE.read_text(encoding="utf-8").split(f"\n## {title}\n")[1].split("\n## ")[0]
 
 
-def test_the_page_has_the_generated_matrix_and_its_notes() -> None:
-    section = _section("Which options work together")
-    table = "\n".join(line for line in section.splitlines() if line.startswith("|"))
-    assert table == matrix()
-    notes = {*re.findall(r"^(\d)\. ", section, re.MULTILINE)}
-    assert notes == {*re.findall(r"\((\d)\)", table)} == {*map(str, _NOTES.values())}
+def test_the_page_has_the_generated_table() -> None:
+    lines = _section("Which options work together").splitlines()
+    assert "\n".join(line for line in lines if line.startswith("|")) == table()
+    assert all(limit in table() for limit in _LIMITS.values())
 
 
-def _cell_of_table(first: str, second: str) -> str:
-    """Derives a cell from the rows of the table alone."""
+def _limits_by_rules(first: str, second: str) -> set[str] | None:
+    """Like `_limits_of_pair`, but reads only the rules of the package's table."""
     pair = [validated(frozenset([name])).traits for name in (first, second)]
     rules = []
     for own, others in itertools.permutations(pair):
@@ -126,16 +140,15 @@ def _cell_of_table(first: str, second: str) -> str:
         rows = [TABLE.get(subject, {}) for subject in (*own, *requested)]
         rules += [row[other] for row in rows for other in others if other in row]
     if any(rule.effect in (Effect.REFUSED, Effect.REFUSED_IN_EFFECT) for rule in rules):
-        return "**no**"
-    notes = {_note(rule.why) for rule in rules if rule.effect is not Effect.NOT_ADVISED}
-    return "".join(f"({note})" for note in sorted(notes)) or "yes"
+        return None
+    return {_limit(rule.why) for rule in rules if rule.effect is not Effect.NOT_ADVISED}
 
 
-def test_the_matrix_has_exactly_the_rules_of_the_table() -> None:
+def test_the_job_follows_exactly_the_rules_of_the_table() -> None:
     for pair in itertools.combinations(_OPTIONS, 2):
         # These two are spellings of one option, so the table has no row for them.
         if set(pair) != {"cutoff", "backup_workers"}:
-            assert _cell(*pair) == _cell_of_table(*pair), pair
+            assert _limits_of_pair(*pair) == _limits_by_rules(*pair), pair
 
 
 def test_the_page_has_every_argument_with_its_default() -> None:
@@ -150,4 +163,4 @@ def test_the_page_has_every_argument_with_its_default() -> None:
 
 
 if __name__ == "__main__":
-    print(matrix())
+    print(table())
