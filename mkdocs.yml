@@ -4,7 +4,10 @@ site_description: Fault-tolerant data-parallel training for Keras 3 on TensorFlo
 theme:
   name: material
   font: false  # No requests to Google Fonts.
-  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+  # Without a second sidebar (toc.integrate), code of 100 columns fits at 1,200 pixels.
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight, toc.integrate]
+
+extra_css: [site.css]
 
 # --strict turns these warnings into errors.
 validation:
@@ -42,6 +45,7 @@ nav:
   - "Get started":
       - Installation and upgrades: versions.md
       - Concepts: concepts.md
+      - Limitations: limitations.md
       - Migration: migration.md
   - "Tutorials":
       - From one process to three hosts: tutorial.md

@@ -68,6 +68,7 @@ def test_launch_passes_on_arguments_and_the_exit_status(run: Run, tmp_path: Path
         (("train-cutoff", "--help"), "--trace"),
         (("docs",), "  troubleshooting\n"),
         (("docs", "keras"), "## Losses"),
+        (("docs", "limitations"), "# Limitations"),
         (("docs", "docs/troubleshooting.md#debugging"), "## Debugging"),
     ],
 )
