@@ -472,9 +472,9 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         round *replays* it: it applies the stored result without computing gradients. The printed
         report counts `late` and `replayed` rounds as too late, and `missed` rounds as absent.
 
-        The printed report also flags workers that spent at least 5 % of their step time waiting for
-        input. In `fit`, this is the time until a batch is available. In custom loops and with
-        `steps_per_execution`, it is the time between two steps, if that exceeds 1 ms.
+        The printed report also flags workers that spent at least 20 % of their step time, and 1 s
+        in all, waiting for input. In `fit`, this is the time until a batch is available. In custom
+        loops and with `steps_per_execution`, it is the time between two steps, if above 1 ms.
 
         Returns:
             A `Report`, with the number of `rounds` and a `WorkerReport` for each of the `workers`.
