@@ -11,7 +11,7 @@ from benchmarks.papers.claims import Paper, Verdict, near, paired, shown
 from tf_syncdist.cutoff import BackupWorkers
 from tf_syncdist.cutoff.policies.replay import static_throughputs
 from tf_syncdist.mixing.center_policies import AsyncCenter
-from tf_syncdist.simulation import asynchronous, laws
+from tf_syncdist.simulation import laws
 from tf_syncdist.simulation.jobs import simulate
 
 PAPER = Paper("chen", "Chen et al.: Revisiting Distributed Synchronous SGD, arXiv 1604.00981")
@@ -21,6 +21,31 @@ PAPER = Paper("chen", "Chen et al.: Revisiting Distributed Synchronous SGD, arXi
 def _seconds() -> np.ndarray:
     """Returns step times of 100 workers."""
     return laws.law("chen2016").sample(40_000, 100, np.random.default_rng(0))
+
+
+def _mean_staleness(seconds: np.ndarray, layers: int = 1) -> np.ndarray:
+    """Returns each layer's mean staleness: the updates between a worker's read and its write.
+
+    The forward pass reads the first layer first, and the backward pass changes it last. All layers
+    take equally long.
+
+    Args:
+        seconds: float64, [steps, workers]. How long each worker computes for each step.
+    """
+    ends = seconds.cumsum(axis=0)
+    begins = ends - seconds
+    found = np.empty(layers)
+    for layer in range(layers):
+        read = begins + seconds * layer / (3 * layers)
+        written = ends - seconds * 2 * layer / (3 * layers)
+        everybody = np.sort(written, axis=None)
+        between = np.searchsorted(everybody, written) - np.searchsorted(
+            everybody, read, side="right"
+        )
+        # Skip the first and last steps, during which not all workers are running.
+        part = slice(len(seconds) // 4, 3 * len(seconds) // 4)
+        found[layer] = between[part].mean()
+    return found
 
 
 @PAPER.check(
@@ -113,7 +138,7 @@ def _loss_with_delay(delay: int, rate: float, curvature: float = 1.0, steps: int
 )
 def _staleness() -> tuple[str, bool]:
     seconds = laws.law("chen2016").sample(300, 40, np.random.default_rng(5))
-    mean = float(asynchronous.staleness(seconds)[0])
+    mean = float(_mean_staleness(seconds)[0])
     delays = (0, 1, 10, 20, 50)
     largest = [2 * np.sin(np.pi / (2 * (2 * s + 1))) for s in delays]
     holds = all(
@@ -133,7 +158,7 @@ def _staleness() -> tuple[str, bool]:
 )
 def _staleness_by_layer() -> tuple[str, bool]:
     seconds = laws.law("chen2016").sample(300, 40, np.random.default_rng(5))
-    layers = asynchronous.staleness(seconds, layers=18)
+    layers = _mean_staleness(seconds, layers=18)
     figure = "staleness " + paired("{:.0f} in layer {}", layers[[0, 9, 17]], (1, 10, 18))
     return figure, layers[0] > 38 and (np.diff(layers) < 0).all()
 

@@ -87,7 +87,7 @@ def test_the_others_train_on_and_warn_if_one_worker_is_preempted(tmp_path):
     }
     job = run(tmp_path / "job", 3, [2], **arguments)
     assert job.common("callbacks", "iterations") == 15
-    assert job.logs["worker 0"].count("each epoch leaves out 33 % of the examples") == 1
+    assert job.logs["worker 0"].count("this epoch has left out some examples") == 1
     assert positions(tmp_path / "job" / "callbacks")[0] in [(0, 3), (0, 4)]
 
 

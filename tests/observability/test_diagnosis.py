@@ -8,7 +8,7 @@ import pytest
 
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_workers
 from tf_syncdist.observability.reports import Report, WorkerReport, notable_input_share
-from tf_syncdist.simulation.straggler_remedies import best_backup_workers, with_backup_workers
+from tf_syncdist.simulation.straggler_remedies import learned_cutoff_gain
 from tf_syncdist.step.runtime.input_passes import InputTimes
 
 
@@ -20,10 +20,10 @@ def stalled(stalls, speeds=1.0, seconds=5.0):
 
 
 @pytest.mark.parametrize(("stalls", "recur"), [(1, False), (2, False), (6, True)])
-def test_only_recurring_stalls_call_for_backup_workers(stalls, recur):
+def test_only_recurring_stalls_call_for_a_cutoff(stalls, recur):
     updates = stalled(stalls, seconds=5.0 if recur else 15.0)
-    best = best_backup_workers([with_backup_workers(updates, count) for count in (0, 1)])
-    assert bool(diagnose_workers(updates, 40).waiting_seconds) == bool(best) == recur
+    gain = learned_cutoff_gain(updates)
+    assert bool(diagnose_workers(updates, 40).waiting_seconds) == bool(gain) == recur
 
 
 def test_stalls_do_not_hide_a_slow_worker():

@@ -78,7 +78,6 @@ def view(job: RecordedRounds, now: float, places: Sequence[str] = (), **changes:
         num_shards=1,
         strategy="SyncReplicasStrategy",
         cutoff=str(job.cutoff.policy),
-        replicas_to_aggregate=job.replicas_to_aggregate,
         has_rounds=True,
         is_over=False,
         epoch=0,

@@ -77,6 +77,12 @@ def test_no_list_is_advised_while_a_worker_is_absent():
     assert verdict.slow == (3,) and verdict.lines[-1].startswith('`worker_shares="auto"` would')
 
 
+def test_a_divided_source_that_keeps_its_shares_gets_a_list():
+    job = frozenset({Trait.AUTO_SHARES, Trait.WHOLE_BATCHES})
+    verdict = judge(MeasuredUpdates(ONE_SLOW, 0 * EVEN, 0.0), job, (1, 1, 1, 1))
+    assert verdict.helps and "pass worker_shares=[3, 3, 1, 3] if no host" in verdict.lines[-1]
+
+
 def test_equal_workers_get_no_advice():
     compute = np.random.default_rng(0).normal(1, 0.05, EVEN.shape)
     assert judge(MeasuredUpdates(compute, 0 * EVEN, 0.0), frozenset()) == SpeedVerdict()
@@ -100,7 +106,7 @@ def test_a_worker_that_only_replays_is_described_by_its_step_time():
     ("cause", "text", "option"),
     [
         ("slow", "one machine is slow: worker 1", "worker_shares"),
-        ("random", "the delays are random", "(?:cutoff|backup_workers)"),
+        ("random", "the delays are random", "cutoff"),
     ],
 )
 def test_following_the_advice_gives_the_predicted_gain(cause, text, option, tmp_path):

@@ -128,7 +128,7 @@ def test_a_job_with_a_refused_worker_0_warns_and_saves_on_sigterm(tmp_path, proj
         job.wait_for("job", "epoch ended", count=4)
         script.write_text(SCRIPT + "# Edited.\n")
         os.kill(int(re.search(r"worker 0\] process (\d+)", job.text("job"))[1]), signal.SIGKILL)
-        job.wait_for("job", "leaves out 50 % of the examples")
+        job.wait_for("job", "this epoch has left out some examples")
         # Within ten seconds of a checkpoint of all workers, the job would keep that one.
         # These epochs sleep for longer.
         job.wait_for("job", "epoch ended", count=job.text("job").count("epoch ended") + 40)

@@ -45,7 +45,6 @@ class JobView(NamedTuple):
     num_shards: int
     strategy: str
     cutoff: str
-    replicas_to_aggregate: int
     has_rounds: bool
     is_over: bool
     epoch: int
@@ -80,7 +79,6 @@ def view_of(job: Job) -> JobView:
             hello.num_shards,
             hello.strategy,
             str(rounds.cutoff.policy),
-            rounds.replicas_to_aggregate,
             not (hello.center or hello.serves),
             job.done.is_set() or job.ends.is_over,
             shard.quorum.state.epoch.epoch,

@@ -1,7 +1,5 @@
 """Determines at which points of a `fit` a divided source can be dealt by other shares."""
 
-import math
-
 import tensorflow as tf
 
 from tf_syncdist.data.call_input import CallInput
@@ -63,23 +61,6 @@ class ChangeLimits:
             return ChangeLimit(why, follows_members=False)
         # The new parts would be dealt from a pass that the workers have partly read.
         return ChangeLimit(why, mixes_pass=True)
-
-    def steps_until_change(self, epochs: int, steps: int) -> float:
-        """Returns how many steps remain until the shares can follow the speeds; 0 if unknown.
-
-        Args:
-            epochs: How many epochs are complete.
-            steps: How many steps of the next epoch are.
-        """
-        epoch_steps = self._call.fit_input().steps_per_epoch or self._plan.batches
-        last = self._call.arguments.get("epochs", 1) - self._call.first_epoch
-        for following in range(epochs + 1, last):
-            limit = self.at(InputStart(following))
-            if not limit.why:
-                return max((following - epochs) * epoch_steps - steps, 0)
-            if not limit.is_temporary:
-                break
-        return math.inf
 
     def _is_in_first_pass(self) -> bool:
         iterator = self._call.epoch_iterator

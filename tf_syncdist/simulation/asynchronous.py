@@ -138,28 +138,3 @@ def step_seconds(strategy: Strategy, seconds: np.ndarray, exchange_seconds: floa
             arrivals, (free_at + float(seconds[(step + 1) % num_steps, worker]), worker, step + 1)
         )
     return free_at / num_steps
-
-
-def staleness(seconds: np.ndarray, layers: int = 1) -> np.ndarray:
-    """Returns each layer's mean staleness: the updates between a worker's read and its write.
-
-    The forward pass reads the first layer first, and the backward pass changes it last. All layers
-    take equally long.
-
-    Args:
-        seconds: float64, [steps, workers]. How long each worker computes for each step.
-    """
-    ends = seconds.cumsum(axis=0)
-    begins = ends - seconds
-    found = np.empty(layers)
-    for layer in range(layers):
-        read = begins + seconds * layer / (3 * layers)
-        written = ends - seconds * 2 * layer / (3 * layers)
-        everybody = np.sort(written, axis=None)
-        between = np.searchsorted(everybody, written) - np.searchsorted(
-            everybody, read, side="right"
-        )
-        # Skip the first and last steps, during which not all workers are running.
-        part = slice(len(seconds) // 4, 3 * len(seconds) // 4)
-        found[layer] = between[part].mean()
-    return found

@@ -17,6 +17,7 @@ _MAX_NAMED = 3
 # A cutoff alone would drop a worker that always needs this many times as long as the fastest.
 _UNEVEN = 1.25
 _CUTOFF = "cutoff=tf_syncdist.cutoff.LearnedCutoff()"
+_FIXED_SHARES = "the shares of a divided source follow the speeds between passes, or never"
 _NO_REMEDY = "no option is expected to gain 10 % in this job; see docs/cutoffs.md"
 
 
@@ -117,7 +118,8 @@ def _about_slow_host(updates: MeasuredUpdates, job: Traits, current: Shares, has
     if gain < straggler_remedies.MIN_GAIN:
         return ""
     if job >= {Trait.AUTO_SHARES, Trait.WHOLE_BATCHES}:
-        return "without `whole_batches`, the shares could follow the speeds at any step"
+        listed = f"pass worker_shares={list(best)} if no host will be lost, or " if has_all else ""
+        return f"{_FIXED_SHARES}: {listed}remove `whole_batches`, so that they change at any step"
     if not (change or (has_all and Trait.LISTED_SHARES in job)):
         return ""
     if change and (
@@ -136,7 +138,7 @@ def _about_random_delays(updates: MeasuredUpdates, job: Traits) -> str:
     if not advise(Problem.RANDOM_DELAYS, job - in_the_way):
         return ""
     if not (gain := straggler_remedies.learned_cutoff_gain(updates)):
-        return "" if in_the_way or Trait.AUTO_SHARES in job else _about_backups(updates)
+        return ""
     option, busy = _CUTOFF, updates.busy_seconds
     change = advise(Problem.SLOW_HOST, job - in_the_way)
     needs_shares = Trait.LISTED_SHARES in job or busy.max() > _UNEVEN * busy.min()
@@ -148,20 +150,3 @@ def _about_random_delays(updates: MeasuredUpdates, job: Traits) -> str:
     if Trait.WHOLE_BATCHES in job:
         return f"if the input keeps up without `whole_batches`, {option} could {effect}"
     return f"{option} would {effect}; see docs/cutoffs.md"
-
-
-def _about_backups(updates: MeasuredUpdates) -> str:
-    workers = updates.compute.shape[1]
-    # The global batch stays the same, so each worker's part of it grows.
-    alternatives = [
-        straggler_remedies.with_backup_workers(updates, count, workers / (workers - count))
-        for count in sorted({0, 1, 2, workers // 16, workers // 8})
-        if count <= workers // 2
-    ]
-    if (best := straggler_remedies.best_backup_workers(alternatives)) is None:
-        return ""
-    count, gain = best
-    return (
-        f"backup_workers={count} would make steps about {gain:.1f} times as fast, by dropping the "
-        "gradients of the slowest; see docs/cutoffs.md"
-    )

@@ -1,6 +1,5 @@
 """Simulates a job's measured updates with a cutoff. No I/O or clocks."""
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from tf_syncdist.cutoff import BackupWorkers, LearnedCutoff
@@ -21,10 +20,9 @@ class Alternative(NamedTuple):
     gradients_per_second: float
 
 
-def with_backup_workers(updates: MeasuredUpdates, count: int, factor: float = 1.0) -> Alternative:
-    """Simulates `count` backup workers, with each worker's batch multiplied by `factor`."""
-    job = simulate(updates.seconds(factor), BackupWorkers(count), late_workers_stay_busy=True)
-    return Alternative(count, 1 / float(job.round_seconds.mean()), factor * job.throughput)
+def with_backup_workers(updates: MeasuredUpdates, count: int) -> Alternative:
+    job = simulate(updates.seconds(), BackupWorkers(count), late_workers_stay_busy=True)
+    return Alternative(count, 1 / float(job.round_seconds.mean()), job.throughput)
 
 
 def learned_cutoff_gain(updates: MeasuredUpdates) -> float | None:
@@ -34,12 +32,3 @@ def learned_cutoff_gain(updates: MeasuredUpdates) -> float | None:
     gain = float(seconds.max(axis=1).sum() / job.round_seconds.sum())
     used = job.contributions.mean() / seconds.shape[1]
     return gain if gain * used >= MIN_GAIN else None
-
-
-def best_backup_workers(alternatives: Sequence[Alternative]) -> tuple[int, float] | None:
-    """Returns the best number and its speed-up over the first alternative, unless that is small."""
-    if not alternatives:
-        return None
-    best = max(alternatives, key=lambda alternative: alternative.gradients_per_second)
-    gain = best.gradients_per_second / alternatives[0].gradients_per_second
-    return (best.backup_workers, gain) if gain >= MIN_GAIN else None

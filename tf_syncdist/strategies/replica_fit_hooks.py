@@ -196,8 +196,6 @@ class ReplicaFitHooks(FitHooks):
             known.example_size = rows.mean_example_size(rows.batch_of(batch))
 
     def end_batch(self, batch: int) -> None:
-        if self.division is not None:
-            self.division.end_batch(batch)
         if self.input_advice is not None:
             self.input_advice.end_batch()
         if self._layer_means is not None:

@@ -24,8 +24,8 @@ class StragglerAdvice:
 
     def __init__(self, worker: Worker, options: ReplicaOptions) -> None:
         self._worker = worker
-        # Automatic shares apply the remedy themselves.
-        self._checks_early = not options.worker_shares.is_auto
+        # Automatic shares apply the remedy themselves, unless a divided source delays it.
+        self._checks_early = not options.worker_shares.is_auto or options.divides_source
         self._interval = _FIRST_CHECK_SECONDS
         self._checked_at: float | None = None
         self.aggregator_delays = DelayHistory()

@@ -58,8 +58,8 @@ def test_the_update_without_a_worker_is_that_of_plain_keras(job):
 
 
 def test_the_job_says_if_the_shares_cannot_follow_the_speeds(job):
-    messages = job.results[0]["endless"]["messages"]
-    assert re.search(r"faster, but .* in this `fit`, .* endless.*remove `whole_b", messages)
+    verdict = r"slow: worker 0 .*\n.* between passes, or never: remove `whole_batches`"
+    assert re.search(verdict, job.logs["worker 0"])
 
 
 def test_a_worker_decodes_what_it_computes(job):

@@ -1,6 +1,5 @@
 """A divided source says when its shares can change, and gives the true reason if they cannot."""
 
-import math
 from types import SimpleNamespace
 
 import pytest
@@ -20,7 +19,6 @@ UNKNOWN = KNOWN.filter(lambda n: True)
 
 
 def limits_of(data, steps_per_epoch, completed_passes=0):
-    """Returns the limits of a `fit` of five epochs."""
     fit = FitInput(steps_per_epoch=steps_per_epoch)
     facts = DatasetFacts(int(data.cardinality()), is_cut=True)
     plan = plan_input(facts, fit, ReplicaLayout(2, ("cpu",)))
@@ -28,8 +26,6 @@ def limits_of(data, steps_per_epoch, completed_passes=0):
     call = SimpleNamespace(
         data=data,
         fit_input=lambda: fit,
-        arguments={"epochs": 5},
-        first_epoch=0,
         epoch_iterator=SimpleNamespace(_distributed_dataset=dataset),
     )
     return ChangeLimits(call, plan, None)
@@ -38,13 +34,11 @@ def limits_of(data, steps_per_epoch, completed_passes=0):
 def test_a_known_length_allows_a_change_between_passes():
     limits = limits_of(KNOWN, 30)
     assert [not limits.at(InputStart(n)).why for n in range(5)] == [True, False, True, False, True]
-    remaining = [limits.steps_until_change(n, 10) for n in range(5)]
-    assert remaining == [50, 20, 50, 20, math.inf]
 
 
 def test_an_unknown_length_allows_a_change_without_steps_per_epoch():
     limits = limits_of(UNKNOWN, None)
-    assert not limits.at(InputStart(1)).why and limits.steps_until_change(0, 10) == 0
+    assert not limits.at(InputStart(1)).why
 
 
 @pytest.mark.parametrize(
@@ -59,4 +53,3 @@ def test_other_input_names_what_prevents_a_change(data, passes, reason, follows_
     limits = limits_of(data, 30, passes)
     limit = limits.at(InputStart(2))
     assert reason in limit.why and limit.follows_members == follows_members
-    assert limits.steps_until_change(0, 10) == math.inf

@@ -95,7 +95,7 @@ def test_input_and_loops_that_need_equal_parts_are_refused(jobs):
 def test_the_gradient_keeps_its_scale_without_the_largest_share(jobs, plain):
     comparison.assert_same_state(jobs["lost"], "lost_worker", plain["lost_worker"])
     messages = jobs["lost"].common("lost_worker", "messages")
-    assert "leaves out 75 % of the examples" in messages
+    assert "which the report counts. Each epoch may lack the same examples" in messages
     assert '`worker_shares="auto"` instead of a list of `worker_shares`' in messages
 
 

@@ -59,7 +59,7 @@ class AutoShares:
         refill: RefillCost | None,
     ) -> None:
         self._worker, self._call, self._fit = worker, call, worker.fit
-        self.min_fraction, self._memory, self._refill = min_fraction, memory, refill
+        self._min_fraction, self._memory, self._refill = min_fraction, memory, refill
         # The length of the last epoch, or else what is known of it in advance.
         self._epoch_steps = call.arguments.get("steps_per_epoch") or math.inf
         self._choice = ShareChoice()
@@ -84,7 +84,7 @@ class AutoShares:
         """Returns the shares for an epoch, which a resumed job may begin at a later `step`."""
         controller, refill = self._worker.controller, self._refill or RefillCost()
         occasion = Occasion(
-            self.min_fraction,
+            self._min_fraction,
             # At the start of a `fit`, the times are those of the previous call.
             ends_epoch=self._has_begun,
             remaining_steps=self._remaining_steps(epoch),
@@ -102,7 +102,7 @@ class AutoShares:
         """Returns the shares after the first steps."""
         epoch, self.head_steps = self._call.first_epoch, step
         remaining = self._remaining_steps(epoch) - step
-        occasion = Occasion(self.min_fraction, is_early=True, remaining_steps=remaining)
+        occasion = Occasion(self._min_fraction, is_early=True, remaining_steps=remaining)
         self._agree(epoch, current, occasion, refill_seconds=0.0)
         self._report(epoch, step, ChangeLimit())
         return self._choice.shares
@@ -123,7 +123,7 @@ class AutoShares:
         self, epoch: int, current: Shares, occasion: Occasion, refill_seconds: float
     ) -> None:
         worker, controller = self._worker, self._worker.controller
-        last = self._choice._replace(shares=current, wanted=current, present=())
+        last = self._choice._replace(shares=current, present=())
 
         def choose(statuses: dict[int, WorkerStatus]) -> ShareChoice:
             return share_choice.choose(last, statuses, worker.role.num_workers, occasion)

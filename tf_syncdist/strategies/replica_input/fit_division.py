@@ -11,7 +11,6 @@ from tf_syncdist.data.training_input import ChangeLimits
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.strategies.replica_input.auto_shares import AutoShares
 from tf_syncdist.strategies.replica_input.missing_shares import MissingShares
-from tf_syncdist.strategies.replica_input.share_advice import ShareAdvice
 from tf_syncdist.tf_internals import epoch_iterators
 from tf_syncdist.worker.worker import Worker
 
@@ -45,7 +44,6 @@ class FitDivision:
 
     def __post_init__(self) -> None:
         self._epoch = self._shift = 0
-        self._advice = ShareAdvice(self.worker)
 
     @property
     def _dataset(self) -> WorkerDataset:
@@ -65,7 +63,6 @@ class FitDivision:
         if not is_first:
             # A job that only moves its rows must keep its order, however long the seeking takes.
             start.is_recovery = call.has_own_batches
-        self._advice.begin_epoch()
         if parts.head_steps:
             start = dataclasses.replace(start, steps=start.steps - parts.head_steps)
         self._use(parts, self.missing.shift(epoch), start, is_in_epoch=False)
@@ -99,14 +96,6 @@ class FitDivision:
     def _is_behind(self) -> bool:
         controller = self.worker.controller
         return bool(controller.is_ahead or controller.replays(controller.run))
-
-    def end_batch(self, batch: int) -> None:
-        if self.auto is None or self.parts.section.is_head or not self._advice.is_due():
-            return
-        completed = self._epoch - self.call.first_epoch
-        why = self.limits.at(InputStart(completed + 1)).why
-        remaining = self.limits.steps_until_change(completed, batch)
-        self._advice.check(why, remaining, self.auto.min_fraction)
 
     def _continue_after_head(self) -> None:
         """Lets the epoch continue with the rest of the first pass, and with new shares."""

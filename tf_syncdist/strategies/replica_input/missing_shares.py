@@ -55,28 +55,24 @@ class MissingShares:
         before, self._reported = self._reported, self._absent if reports else []
         if not self._reported or self._reported == before:
             return
-        fraction = sum(shares[absent] for absent in self._absent) / sum(shares)
-        missing = (
+        text = (
             f"{len(self._absent)} of {count} workers are missing or catching up (worker "
-            f"{', '.join(map(str, self._absent))}), so "
+            f"{', '.join(map(str, self._absent))}), so this epoch has left out some examples, "
+            "which the report counts"
         )
         limit, is_auto = find_limit(), Trait.AUTO_SHARES in worker.traits
         if is_auto and limit.follows_members:
-            say(f"{missing}this epoch has left out some examples, which the report counts")
+            say(text)
             return
+        if is_auto:
+            text += f". The shares cannot change, because {limit.why}"
         # A share of more than half covers the middle of the batch in every rotation.
-        rotates = self._can_rotate and (fraction <= 0.5 or not worker.session.worker_shares)
-        say(
-            f"{missing}each epoch leaves out {100 * fraction:.0f} % of the examples until they "
-            "return. "
-            + (f"The shares cannot change, because {limit.why}. " if is_auto else "")
-            + (
-                "Different examples are left out in each epoch"
-                if self._varies or rotates
-                else "They may always be the same examples"
-            )
-            + remedy(worker.traits | {Trait.FIXED_INPUT} if limit.is_permanent else worker.traits)
-        )
+        is_large = 2 * sum(shares[absent] for absent in self._absent) > sum(shares)
+        rotates = self._can_rotate and not (is_large and worker.session.worker_shares)
+        if not (self._varies or rotates):
+            text += ". Each epoch may lack the same examples until those workers return"
+        traits = worker.traits | {Trait.FIXED_INPUT} if limit.is_permanent else worker.traits
+        say(text + remedy(traits))
 
     def _speaks_for_absent_chief(self, present: Sequence[int]) -> bool:
         """A chief that is being restarted may keep its role, and could not report its absence."""

@@ -57,9 +57,6 @@ class ScheduledShares:
         done = start.steps if epoch - self._call.first_epoch == start.epochs else 0
         self._epoch, self._first_step = epoch, self._worker.controller.run - done
 
-    def end_batch(self, batch: int) -> None:
-        """Does nothing, because one call of the train function may take several steps."""
-
     def end_epoch(self) -> None:
         """Does nothing, because the shares do not depend on epochs."""
 

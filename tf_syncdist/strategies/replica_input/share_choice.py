@@ -59,7 +59,6 @@ class ShareChoice(NamedTuple):
 
     Attributes:
         shares: The shares from now on.
-        wanted: The shares that the input would get if it allowed any change.
         present: The workers that can compute a share.
         paces: By worker, the fields of its last known `Pace`; empty before the first choice.
         has_epoch: Whether those come from an epoch of the present workers.
@@ -68,7 +67,6 @@ class ShareChoice(NamedTuple):
     """
 
     shares: Shares = ()
-    wanted: Shares = ()
     present: tuple[int, ...] = ()
     paces: tuple[tuple[float, ...], ...] = ()
     has_epoch: bool = False
@@ -116,7 +114,6 @@ def choose(
             wanted = last.shares
     return ShareChoice(
         wanted if is_allowed else last.shares,
-        wanted,
         present,
         tuple(map(tuple, paces)),
         is_complete and occasion.ends_epoch,
