@@ -46,11 +46,34 @@ def test_a_worker_without_a_share_is_not_missed():
     assert not ledger.counts[0].absent_workers
 
 
-@pytest.mark.parametrize(("is_only_epoch", "total", "late"), [(True, 128, 32), (False, 96, 0)])
-def test_a_spare_part_counts_only_if_no_later_epoch_trains_it(is_only_epoch, total, late):
+def test_backup_workers_leave_out_their_extra_parts_of_a_single_pass():
     ledger = ExampleLedger(4, 3)
-    ledger.add_round(1, report(0, is_only_epoch=is_only_epoch), {2: LACKS}, present=range(4))
-    assert counted(ledger)[0][1:3] == pytest.approx((total, late))
+    ledger.add_round(1, report(0), {2: LACKS}, present=range(4))
+    assert counted(ledger)[0][1:3] == pytest.approx((128, 32))
+
+
+@pytest.mark.parametrize(("workers", "parts", "late"), [(4, 3, 1), (4, 3, 2), (2, 1, 1), (5, 2, 3)])
+def test_an_epoch_that_reads_on_is_counted_by_its_distinct_examples(workers, parts, late):
+    random, size, steps = np.random.default_rng(0), 12, 5000
+    stream = np.concatenate([random.permutation(size * steps) for _ in range(workers)])
+    by_worker = stream[: steps * workers * size // parts].reshape(steps, workers, -1)
+    expected = 1 - len(np.unique(by_worker[:, late:])) / (size * steps)
+    ledger, unused = ExampleLedger(workers, parts), dict.fromkeys(range(late), LACKS)
+    ledger.add_round(1, report(0, size, reads_next_pass=True), unused, range(workers))
+    assert counted(ledger)[0].fraction == pytest.approx(expected, abs=0.01)
+
+
+@pytest.mark.parametrize(("seconds", "is_said"), [(0.11, False), (0.3, True)])
+def test_backup_workers_mention_their_drops_only_if_a_worker_is_slow(seconds, is_said):
+    shard, told = shard_of(4, BackupWorkers(1)), []
+    check = LeftOutExamples(shard, told.append)
+    for step in range(60):
+        for worker, elapsed in ((0, 0.1), (2, seconds)):
+            shard.rounds.worker_times.add(worker, pb.StepFinished(elapsed_seconds=elapsed))
+        check.record(0, report(step), Progress(unused={2: LACKS}))
+    counts = counted(shard.rounds.examples)
+    assert counts[0].fraction == pytest.approx(0.25)
+    assert bool(told) == bool(describe(counts)) == is_said
 
 
 def test_an_elastic_job_leaves_nothing_out():
@@ -100,12 +123,16 @@ def test_only_notable_counts_get_a_line():
     )
 
 
-def warnings(workers, unused, policy, steps=200, **known):
+def shard_of(workers, policy):
     hello = pb.Hello(protocol=PROTOCOL, num_workers=workers, num_shards=1, standbys=1)
     hello.cutoff, hello.history_rounds, hello.min_workers = serialize(policy), 4, 1
     hello.detection_seconds = 3.0
     hello.traits.extend(["CUTOFF"] if isinstance(policy, LearnedCutoff) else [])
-    shard, told = Shard(hello), []
+    return Shard(hello)
+
+
+def warnings(workers, unused, policy, steps=200, **known):
+    shard, told = shard_of(workers, policy), []
     check = LeftOutExamples(shard, told.append)
     for step in range(steps):
         shard.rounds.rounds += 1

@@ -19,7 +19,6 @@ def _count_examples(monkeypatch: pytest.MonkeyPatch) -> None:
         controller = RunController(*args)
         controller.reports.counts_examples = True
         controller.reports.next_input.batch_size = BATCH
-        controller.reports.next_input.is_only_epoch = True
         return controller
 
     monkeypatch.setattr(Program, "make_controller", staticmethod(counting))

@@ -23,6 +23,8 @@ class ExampleCount(NamedTuple):
         nonfinite: Those whose gradients were withheld because of NaN or Inf.
         memory: Those that did not fit into a worker's memory.
         in_batches: Whether the numbers are global batches, whose size is unknown in a custom loop.
+        is_routine: Whether the job has backup workers, and none of the late ones was slow. Messages
+            then omit the late examples, because a healthy job drops as many.
     """
 
     fit: int
@@ -32,6 +34,7 @@ class ExampleCount(NamedTuple):
     nonfinite: float = 0.0
     memory: float = 0.0
     in_batches: bool = False
+    is_routine: bool = False
 
     @classmethod
     def of(cls, message: Any) -> "ExampleCount":
@@ -61,12 +64,12 @@ def _describe(counts: list[ExampleCount]) -> str:
         count
         for count in counts
         if count.absent + count.nonfinite + count.memory
-        or count.late > _MIN_LATE_FRACTION * count.total
+        or (count.late > _MIN_LATE_FRACTION * count.total and not count.is_routine)
     ]
     if not notable:
         return ""
     sums = [sum(getattr(count, name) for count in counts) for name in ("total", *CAUSES)]
-    whole = ExampleCount._make([0, *sums, False])
+    whole = ExampleCount(0, *sums)
     causes = [
         f"{getattr(whole, n):.0f} {words}" for n, words in CAUSES.items() if getattr(whole, n)
     ]

@@ -402,7 +402,7 @@ class JobState(_message.Message):
     def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[StepDecision, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., pinned_results: _Optional[_Iterable[_Union[PinnedResult, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ..., fit_labels: _Optional[_Iterable[_Union[FitLabel, _Mapping]]] = ..., schedule: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ..., tallies: _Optional[_Iterable[_Union[WorkerTally, _Mapping]]] = ..., inputs: _Optional[_Iterable[_Union[InputRecord, _Mapping]]] = ..., share_changes: _Optional[_Iterable[_Union[ShareChange, _Mapping]]] = ..., examples: _Optional[_Iterable[_Union[ExampleCount, _Mapping]]] = ...) -> None: ...
 
 class ExampleCount(_message.Message):
-    __slots__ = ("fit", "total", "late", "absent", "nonfinite", "memory", "in_batches", "first_step", "next_step", "updates", "absent_workers", "has_warned")
+    __slots__ = ("fit", "total", "late", "absent", "nonfinite", "memory", "in_batches", "first_step", "next_step", "updates", "absent_workers", "has_warned", "is_routine")
     FIT_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -415,6 +415,7 @@ class ExampleCount(_message.Message):
     UPDATES_FIELD_NUMBER: _ClassVar[int]
     ABSENT_WORKERS_FIELD_NUMBER: _ClassVar[int]
     HAS_WARNED_FIELD_NUMBER: _ClassVar[int]
+    IS_ROUTINE_FIELD_NUMBER: _ClassVar[int]
     fit: int
     total: float
     late: float
@@ -427,12 +428,13 @@ class ExampleCount(_message.Message):
     updates: int
     absent_workers: _containers.RepeatedScalarFieldContainer[int]
     has_warned: bool
-    def __init__(self, fit: _Optional[int] = ..., total: _Optional[float] = ..., late: _Optional[float] = ..., absent: _Optional[float] = ..., nonfinite: _Optional[float] = ..., memory: _Optional[float] = ..., in_batches: bool = ..., first_step: _Optional[int] = ..., next_step: _Optional[int] = ..., updates: _Optional[int] = ..., absent_workers: _Optional[_Iterable[int]] = ..., has_warned: bool = ...) -> None: ...
+    is_routine: bool
+    def __init__(self, fit: _Optional[int] = ..., total: _Optional[float] = ..., late: _Optional[float] = ..., absent: _Optional[float] = ..., nonfinite: _Optional[float] = ..., memory: _Optional[float] = ..., in_batches: bool = ..., first_step: _Optional[int] = ..., next_step: _Optional[int] = ..., updates: _Optional[int] = ..., absent_workers: _Optional[_Iterable[int]] = ..., has_warned: bool = ..., is_routine: bool = ...) -> None: ...
 
 class StepInput(_message.Message):
-    __slots__ = ("batch_size", "is_only_epoch", "is_skipped", "cut_fraction", "example_size", "seconds", "traits", "why_fixed")
+    __slots__ = ("batch_size", "reads_next_pass", "is_skipped", "cut_fraction", "example_size", "seconds", "traits", "why_fixed")
     BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
-    IS_ONLY_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    READS_NEXT_PASS_FIELD_NUMBER: _ClassVar[int]
     IS_SKIPPED_FIELD_NUMBER: _ClassVar[int]
     CUT_FRACTION_FIELD_NUMBER: _ClassVar[int]
     EXAMPLE_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -440,14 +442,14 @@ class StepInput(_message.Message):
     TRAITS_FIELD_NUMBER: _ClassVar[int]
     WHY_FIXED_FIELD_NUMBER: _ClassVar[int]
     batch_size: int
-    is_only_epoch: bool
+    reads_next_pass: bool
     is_skipped: bool
     cut_fraction: float
     example_size: float
     seconds: float
     traits: _containers.RepeatedScalarFieldContainer[str]
     why_fixed: str
-    def __init__(self, batch_size: _Optional[int] = ..., is_only_epoch: bool = ..., is_skipped: bool = ..., cut_fraction: _Optional[float] = ..., example_size: _Optional[float] = ..., seconds: _Optional[float] = ..., traits: _Optional[_Iterable[str]] = ..., why_fixed: _Optional[str] = ...) -> None: ...
+    def __init__(self, batch_size: _Optional[int] = ..., reads_next_pass: bool = ..., is_skipped: bool = ..., cut_fraction: _Optional[float] = ..., example_size: _Optional[float] = ..., seconds: _Optional[float] = ..., traits: _Optional[_Iterable[str]] = ..., why_fixed: _Optional[str] = ...) -> None: ...
 
 class ShareChange(_message.Message):
     __slots__ = ("step", "shares")

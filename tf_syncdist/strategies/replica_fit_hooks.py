@@ -80,7 +80,7 @@ class ReplicaFitHooks(FitHooks):
         if call.trains and self.worker.member is not None:
             self._prepare_shares(call)
             known = self.worker.controller.reports.next_input
-            for name in ("batch_size", "is_only_epoch"):
+            for name in ("batch_size", "reads_next_pass"):
                 call.cleanup.callback(setattr, known, name, getattr(known, name))
             known.batch_size = call.global_batch_size or call.batch_size or 0
         if call.method == "fit" and self.worker.member is not None and not call.is_legacy:

@@ -96,7 +96,7 @@ def test_a_cache_is_filled_again_if_that_pays_or_saves_examples(statuses, steps,
 
 def test_an_input_may_allow_a_change_for_a_lost_worker_only():
     occasion = Occasion(follows_speeds=False)
-    assert choose(ShareChoice(), {0: FAST, 1: SLOW}, 2, occasion)[:2] == ((), (3, 1))
+    assert choose(ShareChoice(), {0: FAST, 1: SLOW}, 2, occasion).shares == ()
     assert choose(ShareChoice(), {1: SLOW}, 2, occasion).shares == (0, 1)
 
 

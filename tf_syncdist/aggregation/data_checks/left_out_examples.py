@@ -15,6 +15,9 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 _WARNED_FRACTION, _MIN_UPDATES = 0.2, 50
 # A worker whose examples cannot move must be late for most of this many consecutive rounds.
 _FIXED_ROUNDS = 16
+# A late worker is slow if its typical step is longer by this factor and this time. That median
+# needs this many updates, because it may begin with the steps of an earlier `fit`.
+_SLOW, _MIN_LAG_SECONDS, _TIMED_UPDATES = 1.25, 0.01, 20
 
 
 class LeftOutExamples(JobPart):
@@ -41,7 +44,7 @@ class LeftOutExamples(JobPart):
         if given.is_skipped or 0 < given.cut_fraction <= 1:
             self._ledger.add_omitted(worker, report)
         if progress.unused is not None:
-            self._record_round(report, progress.unused)
+            self._record_round(worker, report, progress.unused)
         is_typical = not (report.is_first or report.has_compiled or report.nonfinite)
         if self._bias and is_typical and report.all_reduces and report.outcome != pb.REPLAYED:
             is_late = not was_on_time(report)
@@ -50,7 +53,7 @@ class LeftOutExamples(JobPart):
                 self._tell(f"{found}. {examples.remedy_for_bias(self.shard.traits)}")
 
     def _record_round(
-        self, report: pb.StepFinished, unused: Mapping[int, tuple[float, bool]]
+        self, first: int, report: pb.StepFinished, unused: Mapping[int, tuple[float, bool]]
     ) -> None:
         shard, ledger = self.shard, self._ledger
         shard.traits = job = traits_named([*self._hello.traits, *report.input.traits])
@@ -61,12 +64,16 @@ class LeftOutExamples(JobPart):
         if report.input.why_fixed and report.all_reduces:
             self._late_rounds.update(present.intersection(unused) - self._named)
             self._check_fixed_parts(report.input.why_fixed)
+        if latest.is_routine and latest.updates >= _TIMED_UPDATES:
+            busy = self._rounds.worker_times.busy_seconds
+            limit = max(_SLOW * busy(first), busy(first) + _MIN_LAG_SECONDS)
+            latest.is_routine = all(busy(worker) <= limit for worker in unused)
         count = examples.ExampleCount.of(latest)
         is_much = latest.updates >= _MIN_UPDATES and count.fraction > _WARNED_FRACTION
-        if is_much and not any(each.has_warned for each in ledger.counts):
+        may_warn = is_much and not any(each.has_warned for each in ledger.counts)
+        if may_warn and (found := examples.describe([count])):
             latest.has_warned = True
             cause = max(examples.CAUSES, key=lambda name: getattr(count, name))
-            found = examples.describe([count])
             self._tell(f"training has so far {found}. {examples.remedy(job, cause)}")
 
     def _check_fixed_parts(self, why: str) -> None:

@@ -55,24 +55,24 @@ class ExampleLedger:
             return count
         # The update includes the steps that have accumulated gradients, or that a failover hides.
         steps, count.next_step = max(report.step + 1 - count.next_step, 0), report.step + 1
-        # The parts of backup workers come on top of the global batch, unless they use up the input.
+        # With backup workers, a step reads more than one batch.
         read = 1.0 if self._is_elastic else self._num_workers / self._parts
-        spare = 0.0 if report.input.is_only_epoch else read - 1
         count.updates += 1
-        count.total += steps * (size or 1) * (read - spare)
+        count.total += steps * (size or 1) * (1.0 if report.input.reads_next_pass else read)
         self.absent = {w for w, (_, withheld) in unused.items() if not (withheld or w in present)}
         if self._is_elastic:
             return count
         missing = {w: fraction * self._part(w, size) for w, (fraction, _) in unused.items()}
-        total = sum(missing.values())
-        beyond_spare = max(0.0, total - spare * (size or 1) - 1e-9) if spare else total
+        dropped = sum(missing.values()) / (size or 1) / read
         for worker in filter(missing.get, missing):
             cause = "nonfinite" if unused[worker][1] else "late"
             if worker in self.absent:
                 cause = "absent"
                 if worker not in count.absent_workers:
                     count.absent_workers.append(worker)
-            examples = steps * missing[worker] * beyond_spare / total
+            examples = steps * missing[worker]
+            if report.input.reads_next_pass:
+                examples *= _dropped_in_other_passes(dropped, read) / read
             setattr(count, cause, getattr(count, cause) + examples)
         return count
 
@@ -99,6 +99,7 @@ class ExampleLedger:
         if not counts or (counts[-1].fit, counts[-1].in_batches) != (fit, in_batches):
             counts.append(pb.ExampleCount(fit=fit, in_batches=in_batches))
             counts[-1].first_step = counts[-1].next_step = report.step
+            counts[-1].is_routine = self._parts < self._num_workers
         if len(counts) > _MAX_COUNTS:
             # Of three counts, two have the same unit.
             units = [count.in_batches for count in counts[:3]]
@@ -108,4 +109,14 @@ class ExampleLedger:
                 setattr(kept, name, getattr(kept, name) + getattr(merged, name))
             kept.absent_workers[:] = {*kept.absent_workers, *merged.absent_workers}
             kept.has_warned |= merged.has_warned
+            kept.is_routine &= merged.is_routine
         return counts[-1]
+
+
+def _dropped_in_other_passes(dropped: float, passes: float) -> float:
+    """Returns the chance that an epoch of `passes` reshuffled passes misses a dropped example.
+
+    The last pass is incomplete, and each pass drops the fraction `dropped` of what it reads.
+    """
+    whole, rest = divmod(passes, 1)
+    return float(dropped ** (whole - 1)) * (1 - rest * (1 - dropped))

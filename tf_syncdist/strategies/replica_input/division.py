@@ -127,9 +127,8 @@ class InputDivision:
         worker, plan = self._worker, divided.plan
         if self._layout.is_elastic:
             return None
-        # An epoch of known length keeps its steps, so backup workers read on into the next pass.
         has_length = plan.batches >= 0 or call.arguments.get("steps_per_epoch")
-        self._step_input.is_only_epoch = not has_length and call.arguments.get("epochs", 1) == 1
+        self._step_input.reads_next_pass = bool(has_length)
         min_fraction = functools.partial(self._min_fraction, min_rows)
         if memory is not None and divided.scheduled is not None:
             shares = ScheduledShares(worker, call, min_fraction, memory, plan.batches)
