@@ -8,7 +8,7 @@ import pytest
 
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_workers
 from tf_syncdist.observability.reports import Report, WorkerReport, notable_input_share
-from tf_syncdist.simulation.straggler_remedies import learned_cutoff_gain
+from tf_syncdist.simulation.speed_verdict import learned_cutoff_gain
 from tf_syncdist.step.runtime.input_passes import InputTimes
 
 

@@ -24,7 +24,7 @@ from tf_syncdist.option_table import Trait, Traits, traits_named
 from tf_syncdist.propagation import PriorityPropagation
 from tf_syncdist.simulation import speed_verdict
 from tf_syncdist.strategies import switched_off
-from tf_syncdist.strategies.replica_input import input_advice, missing_shares
+from tf_syncdist.strategies.replica_input import input_advice
 from tf_syncdist.strategies.replica_input.share_option import ShareOption
 from tf_syncdist.strategies.replica_options import ReplicaOptions
 from tf_syncdist.worker import options
@@ -213,8 +213,8 @@ MESSAGES = {
         examples.remedy_for_bias, r"use (.*), with", lambda job: not waits(job), waits
     ),
     "missing workers": Message(
-        missing_shares.remedy,
-        r"With (.+),",
+        functools.partial(examples.remedy, cause="absent"),
+        r"them, use (.+)",
         lambda job: not job.elastic,
         lambda job: job.worker_shares.is_auto or job.elastic,
     ),
@@ -281,10 +281,9 @@ def changes(name: str, script: Traits) -> Iterator[tuple[Settings, Settings]]:
 @pytest.fixture(scope="module", autouse=True)
 def _simulate_once() -> Iterator[None]:
     """The delays are the same for all options, so the real simulation has to run only once."""
-    remedies = speed_verdict.straggler_remedies
-    gain = remedies.learned_cutoff_gain(measured(pauses=True))
+    gain = speed_verdict.learned_cutoff_gain(measured(pauses=True))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(remedies, "learned_cutoff_gain", lambda updates: gain)
+        patch.setattr(speed_verdict, "learned_cutoff_gain", lambda updates: gain)
         yield
 
 

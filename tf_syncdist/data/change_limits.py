@@ -52,13 +52,13 @@ class ChangeLimits:
         if not (self._has_own_source and (batches or start.steps)):
             return ChangeLimit()
         if start.steps or length >= 0 or fit.python_batches is not None:
-            return ChangeLimit(_WITHIN_PASS, follows_members=False, is_temporary=True)
+            return ChangeLimit(_WITHIN_PASS, follows_members=False)
         if not self._can_restart():
-            return ChangeLimit(_UNREPEATABLE, follows_members=False)
+            return ChangeLimit(_UNREPEATABLE, follows_members=False, is_permanent=True)
         why = _UNKNOWN_PASSES if length == UNKNOWN_LENGTH else _ENDLESS
         if length == UNKNOWN_LENGTH and not self._is_in_first_pass():
             # The number of epochs gives the position only until the input has ended once.
-            return ChangeLimit(why, follows_members=False)
+            return ChangeLimit(why, follows_members=False, is_permanent=True)
         # The new parts would be dealt from a pass that the workers have partly read.
         return ChangeLimit(why, mixes_pass=True)
 

@@ -379,15 +379,11 @@ class ChangeLimit(NamedTuple):
     Attributes:
         why: The reason, as a clause that can follow "because".
         follows_members: Whether they can change all the same if a worker has left or returned.
-        is_temporary: Whether they can change at the end of the current pass.
+        is_permanent: Whether they cannot change even at the end of the current pass.
         mixes_pass: Whether a change may repeat or leave out examples of the current pass.
     """
 
     why: str = ""
     follows_members: bool = True
-    is_temporary: bool = False
+    is_permanent: bool = False
     mixes_pass: bool = False
-
-    @property
-    def is_permanent(self) -> bool:
-        return not (self.follows_members or self.is_temporary)

@@ -214,55 +214,42 @@ class Report(NamedTuple):
 
     def _worker_line(self, w: WorkerReport, median: float, usual_seconds: float) -> str:
         """Describes a worker, given the medians of all workers' delays and step times."""
-        usual = 1000 * usual_seconds
         behind = (w.mean_delay_seconds - median) * 1000
-        late = _late_rounds(w)
-        count = "all" if w.contributed == self.rounds else f"{w.contributed} of"
-        line = f"worker {w.worker} took part in {count} {self.rounds} steps"
-        if self.used_work:
-            line += f" with {100 * self.used_work[w.worker]:.0f} % of its microbatches"
-        if late:
-            event = _ONLY_APPLIED if self.waits_for_all else "was too late for"
-            line += f", {event} {late}"
-        absent = self.rounds - w.contributed - late
-        if absent > 0:
-            line += f", was absent from {absent}"
-            if unknown := min(absent, w.uncounted):
-                line += f" ({unknown} may only be uncounted, because the aggregator changed)"
-        if w.nonfinite:
-            line += f", withheld gradients with NaN or Inf in {w.nonfinite}"
         than = "slower than" if behind > 0 else "faster than"
         delay = "as fast as" if abs(behind) < 0.5 else f"{abs(behind):.0f} ms {than}"
-        if late > w.contributed and w.busy_seconds:
+        speed = f"{delay} the median"
+        if _late_rounds(w) > w.contributed and w.busy_seconds:
             # Its delay covers only the few rounds in which it has computed gradients.
-            line += f", needs {1000 * w.busy_seconds:.0f} ms per step (median: {usual:.0f} ms)"
-        else:
-            line += f", {delay} the median"
-        if notable_input_share(w.input_seconds, w.step_seconds):
-            line += f", waited for input {100 * w.input_share:.0f} % of the time"
-        return line
+            usual = 1000 * usual_seconds
+            speed = f"needs {1000 * w.busy_seconds:.0f} ms per step (median: {usual:.0f} ms)"
+        return f"worker {w.worker} {self._figures([w], speed)}"
 
     def _summary(self, workers: Sequence[WorkerReport], median: float) -> str:
-        """Describes several workers by the ranges of the figures in `_worker_line`."""
-        counts = [w.contributed for w in workers]
-        count = "all" if min(counts) == self.rounds else f"{outliers.span(counts)} of"
+        behind = 1000 * max(w.mean_delay_seconds - median for w in workers)
+        delay = "no" if behind <= 0.5 else f"at most {behind:.0f} ms"
+        return self._figures(workers, f"{delay} slower than the median")
+
+    def _figures(self, workers: Sequence[WorkerReport], speed: str) -> str:
+        """Describes one worker by its figures, or several by the ranges of those."""
+        its, was = ("its", "was") if len(workers) == 1 else ("their", "were")
+        counts, late = [w.contributed for w in workers], [_late_rounds(w) for w in workers]
+        count = "all" if {*counts} == {self.rounds} else f"{outliers.span(counts)} of"
         line = f"took part in {count} {self.rounds} steps"
         if self.used_work:
             used = outliers.span(100 * self.used_work[w.worker] for w in workers)
-            line += f" with {used} % of their microbatches"
+            line += f" with {used} % of {its} microbatches"
+        if any(late):
+            event = _ONLY_APPLIED if self.waits_for_all else f"{was} too late for"
+            line += f", {event} {outliers.span(late)}"
         absent = [max(0, self.rounds - w.contributed - _late_rounds(w)) for w in workers]
-        has_gaps = any(w.uncounted for w in workers)
-        late = [_late_rounds(w) for w in workers]
-        for event, rounds in (
-            (_ONLY_APPLIED if self.waits_for_all else "were too late for", late),
-            ("were absent or uncounted in" if has_gaps else "were absent from", absent),
-            ("withheld gradients with NaN or Inf in", [w.nonfinite for w in workers]),
-        ):
-            if any(rounds):
-                line += f", {event} {outliers.span(rounds)}"
-        behind = 1000 * max(w.mean_delay_seconds - median for w in workers)
-        delay = "no" if behind <= 0.5 else f"at most {behind:.0f} ms"
-        line += f", {delay} slower than the median"
+        if any(absent):
+            line += f", {was} absent from {outliers.span(absent)}"
+        if any(unknown := [min(n, w.uncounted) for n, w in zip(absent, workers, strict=True)]):
+            some = outliers.span(unknown)
+            line += f" ({some} may only be uncounted, because the aggregator changed)"
+        if any(nonfinite := [w.nonfinite for w in workers]):
+            line += f", withheld gradients with NaN or Inf in {outliers.span(nonfinite)}"
+        line += f", {speed}"
         if any(notable_input_share(w.input_seconds, w.step_seconds) for w in workers):
             shares = outliers.span(100 * w.input_share for w in workers)
             line += f", waited for input {shares} % of the time"

@@ -6,12 +6,17 @@ from typing import NamedTuple
 import numpy as np
 
 from tf_syncdist.balancing.proportions import Shares, by_speed
+from tf_syncdist.cutoff import LearnedCutoff
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_workers
 from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import Trait, Traits, traits_named
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.simulation import straggler_remedies
+from tf_syncdist.simulation.jobs import simulate
 
+# The smallest speed-up for which an option is recommended.
+_MIN_GAIN = 1.1
+# Planning an update takes about a millisecond, for which the final report waits.
+_MAX_PLANNED_UPDATES = 300
 _MIN_UPDATES = 10
 _MAX_NAMED = 3
 # A cutoff alone would drop a worker that always needs this many times as long as the fastest.
@@ -115,7 +120,7 @@ def _about_slow_host(updates: MeasuredUpdates, job: Traits, current: Shares, has
     best = by_speed((compute / before).tolist()) or equal
     gain = updates.update_seconds() / updates.update_seconds(np.array(best) / sum(best) / before)
     change = advise(Problem.SLOW_HOST, job)
-    if gain < straggler_remedies.MIN_GAIN:
+    if gain < _MIN_GAIN:
         return ""
     if job >= {Trait.AUTO_SHARES, Trait.WHOLE_BATCHES}:
         listed = f"pass worker_shares={list(best)} if no host will be lost, or " if has_all else ""
@@ -133,11 +138,20 @@ def _about_slow_host(updates: MeasuredUpdates, job: Traits, current: Shares, has
     )
 
 
+def learned_cutoff_gain(updates: MeasuredUpdates) -> float | None:
+    """Returns how much faster `LearnedCutoff` makes steps, unless its throughput gains little."""
+    seconds = updates.seconds()[-_MAX_PLANNED_UPDATES:]
+    job = simulate(seconds, LearnedCutoff(), late_workers_stay_busy=True)
+    gain = float(seconds.max(axis=1).sum() / job.round_seconds.sum())
+    used = job.contributions.mean() / seconds.shape[1]
+    return gain if gain * used >= _MIN_GAIN else None
+
+
 def _about_random_delays(updates: MeasuredUpdates, job: Traits) -> str:
     in_the_way = job & {Trait.WHOLE_BATCHES, Trait.LISTED_SHARES}
     if not advise(Problem.RANDOM_DELAYS, job - in_the_way):
         return ""
-    if not (gain := straggler_remedies.learned_cutoff_gain(updates)):
+    if not (gain := learned_cutoff_gain(updates)):
         return ""
     option, busy = _CUTOFF, updates.busy_seconds
     change = advise(Problem.SLOW_HOST, job - in_the_way)

@@ -16,10 +16,9 @@ from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.aggregation.watched_job import JobView, view_of
 from tf_syncdist.cluster.ports import HOST
 from tf_syncdist.simulation.speed_verdict import SpeedVerdict, verdict_of
-from tf_syncdist.simulation.straggler_remedies import Alternative
 from tf_syncdist.status import summary
 from tf_syncdist.status.server import Answer, Page, StatusServer
-from tf_syncdist.status.summary import alternatives
+from tf_syncdist.status.summary import Alternative, alternatives
 from tf_syncdist.transport.wire.call_guard import Refusals
 from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials
 

@@ -13,16 +13,25 @@ from tf_syncdist.aggregation.rounds.recorded_rounds import (
 )
 from tf_syncdist.aggregation.rounds.round_events import Outcome
 from tf_syncdist.aggregation.watched_job import JobView, WorkerView
+from tf_syncdist.cutoff import BackupWorkers
 from tf_syncdist.observability import examples
 from tf_syncdist.observability.reports import notable_input_share
 from tf_syncdist.option_table import Trait
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.simulation.jobs import simulate
 from tf_syncdist.simulation.speed_verdict import SpeedVerdict, names, updates_of
-from tf_syncdist.simulation.straggler_remedies import Alternative, with_backup_workers
 
 _BACKUP_WORKERS = (0, 1, 2)
 # Bounds a simulation: each contribution takes about 30 us and can delay the aggregator's threads.
 _MOST_CONTRIBUTIONS = 2000
+
+
+class Alternative(NamedTuple):
+    """The simulated throughput with backup workers. A gradient has the measured batch size."""
+
+    backup_workers: int
+    rounds_per_second: float
+    gradients_per_second: float
 
 
 def alternatives(reply: pb.ReportReply, records: Sequence[Record]) -> list[Alternative]:
@@ -33,7 +42,11 @@ def alternatives(reply: pb.ReportReply, records: Sequence[Record]) -> list[Alter
         return []
     contributors = int(statistics.median(record.contributors for record in records))
     counts = sorted({*_BACKUP_WORKERS, max(0, workers - contributors)})
-    return [with_backup_workers(updates, count) for count in counts if count < workers]
+    found = []
+    for count in (count for count in counts if count < workers):
+        job = simulate(updates.seconds(), BackupWorkers(count), late_workers_stay_busy=True)
+        found.append(Alternative(count, 1 / float(job.round_seconds.mean()), job.throughput))
+    return found
 
 
 class Headline(NamedTuple):

@@ -1,7 +1,7 @@
 """The report that the chief of a `SyncReplicasStrategy` job prints when the script ends."""
 
 from tf_syncdist.cluster.ports import machine_of
-from tf_syncdist.observability import advice
+from tf_syncdist.observability import advice, examples
 from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import Trait
 from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
@@ -30,10 +30,8 @@ class FinalReport:
         lines = [*self._stragglers.verdict().lines]
         lines += advice.about_communication(report, setup, delays)
         if self._worker.has_nonfinite_loss:
-            lines.append(
-                "The loss of the last epoch is nan or inf. Check the input for missing values, "
-                "and try a lower learning rate."
-            )
+            remedy = examples.remedy(self._worker.traits, "nonfinite")
+            lines.append(f"The loss of the last epoch is nan or inf. {remedy}.")
         return "\n".join([str(report), *lines])
 
     def _job_setup(self) -> advice.JobSetup:

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from tf_syncdist.balancing.proportions import holders
 from tf_syncdist.data.input_plan import ChangeLimit
 from tf_syncdist.data.order.input_order import pinned_indices
-from tf_syncdist.observability.option_advice import Problem, advise
-from tf_syncdist.option_table import Trait, Traits
+from tf_syncdist.observability import examples
+from tf_syncdist.option_table import Trait
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.worker.membership import say
@@ -72,7 +72,7 @@ class MissingShares:
         if not (self._varies or rotates):
             text += ". Each epoch may lack the same examples until those workers return"
         traits = worker.traits | {Trait.FIXED_INPUT} if limit.is_permanent else worker.traits
-        say(text + remedy(traits))
+        say(f"{text}. {examples.remedy(traits, 'absent')}")
 
     def _speaks_for_absent_chief(self, present: Sequence[int]) -> bool:
         """A chief that is being restarted may keep its role, and could not report its absence."""
@@ -91,9 +91,3 @@ class MissingShares:
             list, pinned_indices(self._worker.session, _ROTATED, self._fit)
         )
         return epoch % self._worker.role.num_workers if rotates else 0
-
-
-def remedy(job: Traits) -> str:
-    """Returns the end of the warning: the option that reassigns the examples, if there is one."""
-    change = advise(Problem.LOST_HOST, job)
-    return f". With {change}, the remaining workers take over those examples" if change else ""
