@@ -13,8 +13,6 @@ from tf_syncdist.observability.examples import ExampleCount
 _SLOW_INPUT_SHARE, _SLOW_INPUT_SECONDS = 0.2, 1.0
 # Smaller differences from the median worker, as a part of the steps or in time, make no outlier.
 _TOLERATED_FRACTION, _TOLERATED_SECONDS = 0.02, 0.002
-# Without a cutoff, "too late" would send the reader looking for a straggler.
-_ONLY_APPLIED = "only applied the result of"
 
 
 def notable_input_share(input_seconds: float, step_seconds: float) -> float:
@@ -239,7 +237,8 @@ class Report(NamedTuple):
             used = outliers.span(100 * self.used_work[w.worker] for w in workers)
             line += f" with {used} % of {its} microbatches"
         if any(late):
-            event = _ONLY_APPLIED if self.waits_for_all else f"{was} too late for"
+            # Without a cutoff, "too late" would send the reader looking for a straggler.
+            event = "only applied the result of" if self.waits_for_all else f"{was} too late for"
             line += f", {event} {outliers.span(late)}"
         absent = [max(0, self.rounds - w.contributed - _late_rounds(w)) for w in workers]
         if any(absent):

@@ -260,10 +260,8 @@ def _verdict(
             detail = f"{names(view.awaited, 'is', 'are')} blocking the round."
         slow = view.awaited or view.blocking
         return Headline("slow", f"No round has ended for {idle:.0f} s.", detail, slow)
-    if not training:
-        return Headline("slow", f"{names(behind, 'is', 'are')} catching up.")
     waits = (_recent_input(reply.workers[row["worker"]], view) for row in training)
-    input_share = statistics.median_low(notable_input_share(*times) for times in waits)
+    input_share = statistics.median_low([notable_input_share(*times) for times in waits] or [0.0])
     return _of_training(speed, gone, behind, input_share)
 
 
