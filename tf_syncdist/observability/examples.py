@@ -69,7 +69,7 @@ def _describe(counts: list[ExampleCount]) -> str:
     if not notable:
         return ""
     sums = [sum(getattr(count, name) for count in counts) for name in ("total", *CAUSES)]
-    whole = ExampleCount(0, *sums)
+    whole = ExampleCount._make([0, *sums, False, False])
     causes = [
         f"{getattr(whole, n):.0f} {words}" for n, words in CAUSES.items() if getattr(whole, n)
     ]

@@ -21,7 +21,6 @@ _MIN_UPDATES = 10
 _MAX_NAMED = 3
 # A cutoff alone would drop a worker that always needs this many times as long as the fastest.
 _UNEVEN = 1.25
-_CUTOFF = "cutoff=tf_syncdist.cutoff.LearnedCutoff()"
 _FIXED_SHARES = "the shares of a divided source follow the speeds between passes, or never"
 _NO_REMEDY = "no option is expected to gain 10 % in this job; see docs/cutoffs.md"
 
@@ -153,7 +152,7 @@ def _about_random_delays(updates: MeasuredUpdates, job: Traits) -> str:
         return ""
     if not (gain := learned_cutoff_gain(updates)):
         return ""
-    option, busy = _CUTOFF, updates.busy_seconds
+    option, busy = "cutoff=tf_syncdist.cutoff.LearnedCutoff()", updates.busy_seconds
     change = advise(Problem.SLOW_HOST, job - in_the_way)
     needs_shares = Trait.LISTED_SHARES in job or busy.max() > _UNEVEN * busy.min()
     if needs_shares and change and Trait.AUTO_SHARES in change.add:

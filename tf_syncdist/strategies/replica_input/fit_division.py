@@ -42,8 +42,7 @@ class FitDivision:
     auto: AutoShares | None
     has_fixed_parts: bool
 
-    def __post_init__(self) -> None:
-        self._epoch = self._shift = 0
+    _epoch = _shift = 0
 
     @property
     def _dataset(self) -> WorkerDataset:
