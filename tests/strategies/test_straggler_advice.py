@@ -83,6 +83,14 @@ def test_a_divided_source_that_keeps_its_shares_gets_a_list():
     assert verdict.helps and "pass worker_shares=[3, 3, 1, 3] if no host" in verdict.lines[-1]
 
 
+def test_backup_workers_are_advised_where_the_learned_cutoff_gains_too_little():
+    compute = np.full((18, 3), 0.35)
+    for step in range(0, 18, 3):
+        compute[step, step // 3 % 3] += 1.4
+    verdict = judge(MeasuredUpdates(compute, 0 * compute, 0.0), frozenset())
+    assert verdict.lines[-1].startswith("backup_workers=1 would make steps about")
+
+
 def test_equal_workers_get_no_advice():
     compute = np.random.default_rng(0).normal(1, 0.05, EVEN.shape)
     assert judge(MeasuredUpdates(compute, 0 * EVEN, 0.0), frozenset()) == SpeedVerdict()
@@ -106,7 +114,7 @@ def test_a_worker_that_only_replays_is_described_by_its_step_time():
     ("cause", "text", "option"),
     [
         ("slow", "one machine is slow: worker 1", "worker_shares"),
-        ("random", "the delays are random", "cutoff"),
+        ("random", "the delays are random", "(?:cutoff|backup_workers)"),
     ],
 )
 def test_following_the_advice_gives_the_predicted_gain(cause, text, option, tmp_path):

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import numpy as np
 
 from tf_syncdist.balancing.proportions import Shares, by_speed
-from tf_syncdist.cutoff import LearnedCutoff
+from tf_syncdist.cutoff import BackupWorkers, LearnedCutoff
 from tf_syncdist.observability.diagnosis import MeasuredUpdates, diagnose_workers
 from tf_syncdist.observability.option_advice import Problem, advise
 from tf_syncdist.option_table import Trait, Traits, traits_named
@@ -151,7 +151,7 @@ def _about_random_delays(updates: MeasuredUpdates, job: Traits) -> str:
     if not advise(Problem.RANDOM_DELAYS, job - in_the_way):
         return ""
     if not (gain := learned_cutoff_gain(updates)):
-        return ""
+        return "" if in_the_way or Trait.AUTO_SHARES in job else _about_backups(updates)
     option, busy = "cutoff=tf_syncdist.cutoff.LearnedCutoff()", updates.busy_seconds
     change = advise(Problem.SLOW_HOST, job - in_the_way)
     needs_shares = Trait.LISTED_SHARES in job or busy.max() > _UNEVEN * busy.min()
@@ -163,3 +163,19 @@ def _about_random_delays(updates: MeasuredUpdates, job: Traits) -> str:
     if Trait.WHOLE_BATCHES in job:
         return f"if the input keeps up without `whole_batches`, {option} could {effect}"
     return f"{option} would {effect}; see docs/cutoffs.md"
+
+
+def _about_backups(updates: MeasuredUpdates) -> str:
+    workers, gains = updates.compute.shape[1], {0: 1.0}
+    for count in {1, 2, workers // 16, workers // 8} & {*range(1, workers // 2 + 1)}:
+        # The global batch stays the same, so each worker's part of it grows.
+        seconds = updates.seconds(workers / (workers - count))
+        job = simulate(seconds, BackupWorkers(count), late_workers_stay_busy=True)
+        gains[count] = updates.update_seconds() / job.round_seconds.mean()
+    best = max(gains, key=gains.__getitem__)
+    if gains[best] < _MIN_GAIN:
+        return ""
+    return (
+        f"backup_workers={best} would make steps about {gains[best]:.1f} times as fast, by "
+        "dropping the gradients of the slowest; see docs/cutoffs.md"
+    )
