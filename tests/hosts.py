@@ -11,6 +11,6 @@ for name in ("benchmarks", "examples"):
         spec = importlib.machinery.PathFinder.find_spec(name, [str(Path(__file__).parents[1])])
         sys.modules[name] = importlib.util.module_from_spec(spec)
 
-from benchmarks.hosts.namespaces import Hosts, why_not  # noqa: E402
+from benchmarks.hosts.namespaces import DEVICE, Hosts, why_not  # noqa: E402
 
-__all__ = ["Hosts", "why_not"]
+__all__ = ["DEVICE", "Hosts", "why_not"]

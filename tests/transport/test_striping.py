@@ -5,7 +5,6 @@ import contextlib
 import itertools
 import re
 import select
-import shutil
 import socket
 import ssl
 import struct
@@ -36,7 +35,7 @@ from tf_syncdist.transport.wire.striped_receiver import StripedReceiver
 from tf_syncdist.transport.wire.striped_sender import StripedSender
 from tf_syncdist.transport.wire.striped_socket import FILLER, HEADER
 
-from ..hosts import Hosts, why_not
+from ..hosts import DEVICE, Hosts, why_not
 from .conftest import Service, Worker
 from .steps import train
 from .test_lost_hosts import Job
@@ -445,7 +444,7 @@ def test_a_long_link_is_found_without_the_kernels_help(
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("counter", ["bytes_acked", "bytes_received"])
 def test_a_connection_that_drops_everything_is_replaced(tmp_path: Path, counter: str) -> None:
-    if reason := why_not() or (not shutil.which("nft") and "needs nftables"):
+    if reason := why_not():
         pytest.skip(reason)
     with Hosts(2, apart=False) as hosts:
 
@@ -460,8 +459,11 @@ def test_a_connection_that_drops_everything_is_replaced(tmp_path: Path, counter:
         text = run("ss", "-tinHO", "dst", hosts.addresses[0])
         found = re.findall(rf"^ESTAB[^:]*:(\d+) .*{counter}:(\d+)", text, re.MULTILINE)
         _, port = max((int(nbytes), port) for port, nbytes in found if port not in listening)
-        chain = f"chain in {{ type filter hook input priority 0; tcp dport {port} drop; }}"
-        run("nft", f"table inet lossy {{ {chain}; }}")
+        # What arrives for that port is sent to a device that is down.
+        run("ip", "link", "add", "sink", "type", "veth", "peer", "name", "sink_peer")
+        run("tc", "qdisc", "add", "dev", DEVICE, "ingress")
+        match = f"parent ffff: protocol ip u32 match ip dport {port} 0xffff"
+        run(*f"tc filter add dev {DEVICE} {match} action mirred egress redirect dev sink".split())
         began = time.monotonic()
         running.allow(10)
         running.wait(10)
