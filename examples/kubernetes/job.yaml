@@ -18,14 +18,23 @@ spec:
   parallelism: 3
   successPolicy:
     rules: [{succeededIndexes: "0"}]
-  # How many restarts all workers together may have: about 30 for each.
-  backoffLimit: 100
+  # Each worker has its own restarts, so one that keeps failing does not end the others.
+  backoffLimitPerIndex: 30
+  podFailurePolicy:
+    rules:
+      # Worker 0 reports that the job has failed, which no restart would change.
+      - action: FailJob
+        onExitCodes: {containerName: worker, operator: In, values: [70]}
+      # An eviction costs no restart.
+      - action: Ignore
+        onPodConditions: [{type: DisruptionTarget, status: "True"}]
   template:
     metadata:
       labels: {app: digits}
     spec:
       subdomain: digits
-      restartPolicy: OnFailure
+      # The Job replaces a failed pod.
+      restartPolicy: Never
       # Time to save a checkpoint after SIGTERM; more than `grace_seconds` of BackupAndRestore.
       terminationGracePeriodSeconds: 40
       containers:

@@ -18,6 +18,7 @@ import pytest
 
 import tf_syncdist
 from tf_syncdist.cluster.departures import RESTARTS_LEFT_VARIABLE
+from tf_syncdist.worker.job_status import JOB_FAILED_STATUS
 
 from . import machines, pods, progress
 
@@ -156,6 +157,18 @@ def test_pods_that_are_restarted_tell_the_package() -> None:
     for template in (*templates, TFJOB["spec"]["tfReplicaSpecs"]["Worker"]["template"]):
         (container,) = template["spec"]["containers"]
         assert {"name": RESTARTS_LEFT_VARIABLE, "value": "1"} in container["env"]
+
+
+@pytest.mark.parametrize("job", [JOB, ELASTIC[1]], ids=["job", "elastic"])
+def test_only_the_verdict_of_worker_0_ends_the_healthy_pods(job: dict) -> None:
+    spec, pod = job["spec"], job["spec"]["template"]["spec"]
+    # The API server demands this for both fields, which the schemas do not express.
+    assert pod["restartPolicy"] == "Never" and spec["backoffLimitPerIndex"] > 0
+    assert not {"backoffLimit", "maxFailedIndexes"} & spec.keys()
+    (rule,) = (rule for rule in spec["podFailurePolicy"]["rules"] if rule["action"] == "FailJob")
+    (container,) = pod["containers"]
+    codes = {"containerName": container["name"], "operator": "In", "values": [JOB_FAILED_STATUS]}
+    assert rule["onExitCodes"] == codes
 
 
 def test_a_job_goes_on_while_pods_come_and_go(tmp_path: Path) -> None:
