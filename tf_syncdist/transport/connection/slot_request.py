@@ -1,14 +1,13 @@
 """Requests a worker slot in a running elastic job, for a worker outside the cluster spec."""
 
 import random
-import socket
 import time
 from collections.abc import Iterator, Sequence
 from concurrent import futures
 
 import grpc
 
-from tf_syncdist.cluster.ports import host_of
+from tf_syncdist.cluster.ports import addresses_of, host_of
 from tf_syncdist.errors import AggregatorUnreachableError, CredentialsError, ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.heartbeat import beat
@@ -104,12 +103,7 @@ def _ask_all(
 
 def _machines(address: str) -> list[str]:
     """Resolves "host:port" to a list of "ip:port" addresses; empty if resolution fails."""
-    host, _, port = address.rpartition(":")
-    try:
-        infos = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # UnicodeError: a name with an empty label, as in "a..b".
-        return []
-    hosts = dict.fromkeys(str(info[4][0]) for info in infos)
+    hosts, port = dict.fromkeys(addresses_of(host_of(address))), address.rpartition(":")[2]
     return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in hosts]
 
 
