@@ -152,6 +152,7 @@ def goodbye(fault: pb.Fault, step: int = 5, exited_fit: int = 0) -> pb.Goodbye:
 
 
 ERROR, EXIT, SUCCESS = map(goodbye, (pb.SCRIPT_ERROR, pb.FAILING_EXIT, pb.NO_FAULT))
+KNOWN_ERROR = pb.Goodbye(reason=pb.FINISHED, step=5, exited_fit=3, fault=pb.SCRIPT_ERROR)
 # Worker 1's goodbyes in the job's second `fit`; whether they fail it, and an elastic job.
 GOODBYES = {
     "success": ([SUCCESS], False, False),
@@ -161,6 +162,8 @@ GOODBYES = {
     "exit after the last fit": ([goodbye(pb.UNKNOWN_STATUS, exited_fit=3)], False, False),
     "exit between fits": ([goodbye(pb.UNKNOWN_STATUS, exited_fit=2), SUCCESS], True, True),
     "clean exit in fit": ([goodbye(pb.NO_FAULT, exited_fit=2)], False, False),
+    "known error after the last fit": ([KNOWN_ERROR], True, False),
+    "known error after the last fit, replaced": ([KNOWN_ERROR, SUCCESS], False, False),
     "exit before training": ([goodbye(pb.UNKNOWN_STATUS, step=0)], True, False),
 }
 
@@ -173,6 +176,22 @@ def test_the_goodbyes_decide_the_status_of_worker_0(
     job.ends._on_epoch_begun(0, pb.EpochBegun(fit=2))
     for one in goodbyes:
         job.ends.left(1, one)
-    faults = job.rounds.quorum.state.faults
-    assert bool(job_status.failures(faults, needed={0, 1})) == fails
-    assert bool(job_status.failures(faults, needed=())) == fails_elastic
+    state = job.rounds.quorum.state
+    assert bool(job_status.failures(state, needed={0, 1}, is_cut_short=False)) == fails
+    assert bool(job_status.failures(state, needed=(), is_cut_short=False)) == fails_elastic
+
+
+@pytest.mark.parametrize("fault", [pb.NO_FAULT, pb.UNKNOWN_STATUS, pb.SCRIPT_ERROR])
+@pytest.mark.parametrize("is_cut_short", [False, True])
+def test_an_exit_fails_the_custom_loop_that_it_ends(fault: pb.Fault, is_cut_short: bool) -> None:
+    job = Job(2, needed=2)
+    job.ends.finished(1, 5, fault)
+    causes = job_status.failures(job.rounds.quorum.state, (), is_cut_short)
+    assert bool(causes) == (is_cut_short and fault != pb.NO_FAULT)
+
+
+def test_only_a_late_worker_that_a_scheduler_would_restart_idles() -> None:
+    assert job_status.must_idle(is_restarted=True, has_launcher=False, is_late=True)
+    assert not job_status.must_idle(is_restarted=False, has_launcher=False, is_late=True)
+    assert not job_status.must_idle(is_restarted=True, has_launcher=True, is_late=True)
+    assert not job_status.must_idle(is_restarted=True, has_launcher=False, is_late=False)

@@ -5,7 +5,7 @@ import pytest
 from tf_syncdist.errors import RemoteError, ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.collectives.description import Collective, Yields
-from tf_syncdist.worker import fatal_errors
+from tf_syncdist.worker import fatal_errors, job_status
 from tf_syncdist.worker.fatal_errors import FIRST_STEPS, WorkerFailure
 
 from .fits import STEPS, CallbackError, FitHost, FitJob
@@ -32,11 +32,12 @@ class ExitingHost(FitHost):
             self.outcome = program.fit(job.compute, lambda step: job.on_batch_end(self, 1, step))
             session.goodbye(pb.FINISHED, program.controller.run)
             session.wait_all_gone(60, program.controller.answer_state_requests)
+            self.verdict = job_status.failures(session.job_state, range(4), is_cut_short=False)
         except (CallbackError, RemoteError, ServiceError) as error:
             self.outcome = error
             cause = fatal_errors.cause_of(error)
             fatal_errors.report_if_fatal(session, cause, program.controller.run)
-            session.goodbye(pb.FAILED, program.controller.run)
+            session.goodbye(pb.FAILED, program.controller.run, fault=cause.fault)
         self.runs_done = program.controller.run
         session.close()
         self.worker.end()
@@ -52,8 +53,8 @@ class ExitingJob(FitJob):
         self.world.stop()
 
 
-def outcomes_of_others(seed, settings, step, act):
-    """Lets worker 2 `act` after a step; returns the steps or the error of each other worker."""
+def run_with(seed, settings, step, act):
+    """Lets worker 2 `act` after a step; returns the other workers' hosts."""
 
     def on_batch_end(host, fit, done):
         if (host.index, done) == (2, step):
@@ -62,7 +63,12 @@ def outcomes_of_others(seed, settings, step, act):
     job = ExitingJob(seed, settings, on_batch_end)
     result = job.run()
     assert not result.wrong, (seed, result.wrong)
-    return [host.outcome for host in job.hosts if host.index != 2]
+    return [host for host in job.hosts if host.index != 2]
+
+
+def outcomes_of_others(seed, settings, step, act):
+    """Returns the steps or the error of each other worker."""
+    return [host.outcome for host in run_with(seed, settings, step, act)]
 
 
 def fail(host):
@@ -83,6 +89,21 @@ def test_an_error_in_the_first_steps_ends_all_workers(seed, settings):
 @SETTINGS
 def test_the_others_continue_after_a_later_error(settings):
     assert outcomes_of_others(0, settings, FIRST_STEPS, fail) == [STEPS] * 3
+
+
+def idle_as_refused(host):
+    host.session.resign()
+    assert host.session.wait_all_gone(100, lambda: None)
+    raise CallbackError("refused")
+
+
+@SETTINGS
+@pytest.mark.parametrize("act", [fail, idle_as_refused, lambda host: None])
+def test_worker_0_learns_of_an_error_or_a_refusal_that_the_job_outlives(settings, act):
+    first, *_ = run_with(0, settings, FIRST_STEPS, act)
+    assert first.outcome == STEPS
+    expected = ["worker 2"] if act in (fail, idle_as_refused) else []
+    assert [cause.partition(" has ")[0] for cause in first.verdict] == expected
 
 
 @SETTINGS

@@ -103,6 +103,26 @@ def test_a_refused_worker_idles_under_a_scheduler_and_fails_the_job(tmp_path, pr
         job.wait(200, {"worker 0": JOB_FAILED_STATUS, "worker 1": -9, "refused": 1})
 
 
+def test_a_refused_worker_0_fails_the_scheduled_job_after_its_report(tmp_path, project):
+    script = project / "train.py"
+    with worker_slots.reserved(2), free_cluster(2) as cluster, Processes(tmp_path) as job:
+
+        def start(name, task):
+            variables = tf_config(cluster, task) | {"TF_SYNCDIST_RESTARTS_LEFT": "1"}
+            return job.start(name, [str(script), "SyncReplicasStrategy"], variables)
+
+        victim, _ = start("worker 0", "worker 0"), start("worker 1", "worker 1")
+        job.wait_for("worker 1", "epoch ended")
+        victim.kill()
+        script.write_text(SCRIPT + "# Edited.\n")
+        start("refused", "worker 0")
+        job.wait_for("refused", "only keeps its aggregator running")
+        job.wait_for("worker 1", "epoch ended", count=job.text("worker 1").count("epoch ended") + 8)
+        (tmp_path / "stop").touch()
+        job.wait(200, {"worker 0": -9, "refused": JOB_FAILED_STATUS})
+    assert re.search(r"\d+ steps with 2 workers", job.text("worker 1")), job.text("worker 1")
+
+
 def test_a_refused_worker_0_keeps_the_only_aggregator_running(tmp_path, project):
     script = project / "train.py"
     launch = ["-m", "tf_syncdist.launch", "--num_workers=3", "--max_restarts=2"]

@@ -70,15 +70,17 @@ def test_a_clean_exit_ends_the_job_but_a_model_with_nan_is_no_success(tmp_path):
     ("place", "statement", "cause"),
     [
         ("after fit", "sys.exit('no data')", "has ended training with `sys.exit`"),
+        ("loop step 2", "sys.exit('no data')", "has ended training with `sys.exit`"),
         (12, "raise OSError('bad record')", "has failed"),
     ],
 )
 def test_without_the_launcher_worker_0_has_the_jobs_status(tmp_path, place, statement, cause):
     arguments = {"at": [1, place], "statement": statement, "fits_twice": place == "after fit"}
+    arguments["loop_steps"] = 4 if place == "loop step 2" else 0
     with worker_slots.reserved(2), free_cluster(2) as cluster, Processes(tmp_path) as job:
         for name in ("worker 0", "worker 1"):
             variables = tf_config(cluster, name)
             job.start(name, [str(PROGRAMS / "exits.py"), json.dumps(arguments)], variables)
         job.wait(240, {"worker 0": JOB_FAILED_STATUS, "worker 1": 1})
     assert f"the job has failed: worker 1 {cause}" in job.text("worker 0")
-    assert (tmp_path / "final.keras").exists() == (place == 12)
+    assert (tmp_path / "final.keras").exists() == (place != "after fit")

@@ -8,6 +8,7 @@ import pytest
 
 from tf_syncdist.cluster.departures import Ending
 from tf_syncdist.errors import BackupError, NonFiniteGradientError, ServiceError
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.worker.fatal_errors import cause_of
 from tf_syncdist.worker.script_ending import classify
 
@@ -16,26 +17,29 @@ import atexit, sys
 from tf_syncdist.worker.script_ending import last_line
 (lambda: last_line.watch())()
 assert not last_line.is_reached
-atexit.register(lambda: print(last_line.is_reached))
+atexit.register(lambda: print(last_line.is_reached, last_line.fault))
 """
 
 
 @pytest.mark.parametrize(
-    ("command", "ending", "has_run_out"),
+    ("command", "ending", "has_run_out", "fault"),
     [
-        (["train.py"], "pass", True),
-        (["train.py"], "try: sys.exit(1)\nexcept SystemExit: pass", True),
-        (["train.py"], "try: 1 / 0\nexcept Exception: sys.exit(1)", False),
-        (["train.py"], "try: raise SystemExit(1)\nfinally: pass", False),
-        (["-m", "train"], "sys.exit(1)", False),
-        (["-c", START + "sys.exit(1)"], "", False),
+        (["train.py"], "pass", True, pb.NO_FAULT),
+        (["train.py"], "try: sys.exit(1)\nexcept SystemExit: pass", True, pb.NO_FAULT),
+        (["train.py"], "try: 1 / 0\nexcept Exception: sys.exit(1)", False, pb.SCRIPT_ERROR),
+        (["train.py"], "try: raise SystemExit(1)\nfinally: pass", False, pb.SCRIPT_ERROR),
+        (["train.py"], "(lambda: sys.exit(0))()", False, pb.NO_FAULT),
+        (["-m", "train"], "sys.exit('error')", False, pb.SCRIPT_ERROR),
+        (["-c", START + "sys.exit(1)"], "", False, pb.SCRIPT_ERROR),
     ],
 )
-def test_only_the_last_line_counts(command, ending, has_run_out, tmp_path):
+def test_only_the_last_line_counts(command, ending, has_run_out, fault, tmp_path):
+    if not has_run_out and sys.version_info < (3, 12):
+        fault = pb.UNKNOWN_STATUS
     (tmp_path / "train.py").write_text(START + ending)
     options = {"capture_output": True, "text": True, "timeout": 100, "cwd": tmp_path}
     ended = subprocess.run([sys.executable, *command], check=False, **options)
-    assert ended.stdout == f"{has_run_out}\n", ended.stderr
+    assert ended.stdout == f"{has_run_out} {fault}\n", ended.stderr
 
 
 @pytest.mark.parametrize(

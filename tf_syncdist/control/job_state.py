@@ -123,11 +123,9 @@ class JobState:
 
     @property
     def faults(self) -> dict[int, pb.Fault]:
-        """The workers' unresolved faults, including exits that have ended worker 0's `fit`."""
-        found = [one for one in self.message.decided if one.fault]
-        exits = (one for one in found if one.kind == pb.SCRIPT_EXITS and one.worker)
-        faults = {one.worker: one.fault for one in found if one.kind == pb.WORKER_FAILS}
-        return faults | {e.worker: pb.FAILING_EXIT for e in exits if e.about <= self.epoch.fit}
+        """The workers' faults that no restart has resolved."""
+        entries = (one for one in self.message.decided if one.kind == pb.WORKER_FAILS)
+        return {one.worker: one.fault for one in entries if one.fault}
 
     def failure_of(self, fit: int) -> pb.StepDecision | None:
         """Returns the decision that a `fit` has failed for all workers, if there is one."""

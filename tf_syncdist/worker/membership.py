@@ -30,6 +30,7 @@ from tf_syncdist.transport.connection.scout import Scout
 from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.worker import job_status, refusal
 from tf_syncdist.worker.fatal_errors import ExitCause, cause_of
+from tf_syncdist.worker.script_ending import last_line
 
 # How long a worker that is done stays for those that are behind it. Worker 0 stays longer where
 # the service is its child, since the others cannot do without it.
@@ -303,8 +304,8 @@ class Membership:
             has_succeeded = end.is_chief and end.ending is departures.Ending.RETURNED
             if end.ending is departures.Ending.RETURNED:
                 fault = pb.NO_FAULT
-            elif end.ending is departures.Ending.EXITED and self.is_exiting and not fault:
-                fault = pb.UNKNOWN_STATUS
+            elif reason == pb.FINISHED and self.is_exiting and self.failure is None:
+                fault = last_line.fault
             elif fault == pb.FAILING_EXIT:
                 why = "a restart would skip its `sys.exit` in `fit`" * departures.will_restart()
                 departures.record(exit_of=self.role.task_index, refusal=why)
@@ -346,7 +347,9 @@ class Membership:
 
         def restarting() -> set[int]:
             is_recent = time.monotonic() - began_at < _STAY_SECONDS
-            awaited = {0, *(final_members if is_recent else ())} - {self.role.task_index}
+            # A refused worker 0 will not return, and its aggregator exits with it.
+            chief = set() if session.has_resignation else {0}
+            awaited = chief.union(final_members if is_recent else ()) - {self.role.task_index}
             return {
                 worker
                 for worker, address in enumerate(self.role.workers if serves_restarts else ())
@@ -371,11 +374,15 @@ class Membership:
 
     def _judge_job(self) -> None:
         """Fails worker 0 if the launcher would fail the job, because schedulers judge by it."""
-        faults = self.session.job_state.faults
-        if departures.is_collected() or not faults:
-            return
-        missed = self._missed_workers(self.session.report().examples)
-        if causes := job_status.failures(faults, self.session.final_members() | missed):
+        job, counts = self.session.job_state, ()
+        # The job must fail even if the aggregator has exited.
+        with contextlib.suppress(ServiceError):
+            counts = self.session.report().examples if job.faults else ()
+        needed = self.session.final_members() | self._missed_workers(counts)
+        is_cut_short = getattr(self._controller, "is_cut_short", False)
+        causes = job_status.failures(job, needed, is_cut_short)
+        # A status that the script has chosen tells more.
+        if causes and last_line.fault != pb.SCRIPT_ERROR:
             say(f"the job has failed: {'; '.join(causes)}. Check that worker's log")
             self.has_failed_peer = True
             job_status.fail_at_exit()
@@ -455,10 +462,11 @@ class Membership:
                 exited_fit = self.script_end().exited_fit
                 if 0 < exited_fit <= self.session.job_state.epoch.fit and departures.will_restart():
                     departures.record(refusal="its exit has ended the other workers' scripts")
-                if self.role.task_index == 0 and (run or self.session.job_state.epoch.fit):
+                if departures.is_collected():
+                    if is_chief and run:
+                        self._record_examples()
+                elif self.role.task_index == 0 and (run or self.session.job_state.epoch.fit):
                     self._judge_job()
-                if is_chief and run and departures.is_collected():
-                    self._record_examples()
                 if self._print_report and is_chief and run:
                     print(self._final_report(), flush=True)
         except Exception as e:  # noqa: BLE001 - the program is over; this must not hide its result

@@ -8,6 +8,7 @@ from tf_syncdist.cluster import departures
 from tf_syncdist.cluster.deferred_termination import DeferredTermination
 from tf_syncdist.errors import ModelMismatchError
 from tf_syncdist.transport.session.session import Session
+from tf_syncdist.worker import job_status
 
 # An upper bound; the wait ends as soon as the other workers have left.
 _LAST_CHECKPOINT_SECONDS = 600.0
@@ -32,14 +33,18 @@ def leave_refused(session: Session, error: ModelMismatchError, summary: str) -> 
 
 def avoid_restarts(session: Session) -> None:
     """Delays a refused worker's exit, because a scheduler may end a job after many restarts."""
-    is_scheduled = departures.will_restart() and not departures.is_collected()
-    if is_scheduled and (session.joined_at or session.came_again) and not session.is_leaving:
+    is_late = bool(session.joined_at or session.came_again)
+    if not job_status.must_idle(departures.will_restart(), departures.is_collected(), is_late):
+        return
+    if not session.is_leaving:
         session.on_warning(
             f"worker {session.config.worker} is refused, and idles until the job ends, because a "
             "restart would be refused too. After you have fixed the cause, end it with SIGTERM"
         )
         session.resign()
-        session.wait_all_gone(math.inf, lambda: None)
+    session.wait_all_gone(math.inf, lambda: None)
+    if session.config.worker == 0 and session.job_state.job_over is not None:
+        job_status.fail_at_exit()
 
 
 def check_input(session: Session) -> None:

@@ -1,21 +1,24 @@
 """Tells at exit how the script has ended, as far as Python reveals it."""
 
+import functools
 import signal
 import sys
 import traceback
 
 from tf_syncdist.cluster.departures import Ending, is_error_status
 from tf_syncdist.errors import CollectiveError, NonFiniteGradientError, SyncDistError
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # The IDs of `sys.monitoring` that are not reserved for debuggers, profilers and the like.
 _TOOL_IDS = (4, 3)
 
 
 class LastLine:
-    """Tells whether the script has run to its end, because exit handlers see no `SystemExit`."""
+    """Tells how the script's code has ended, because exit handlers see no `SystemExit`."""
 
     def __init__(self) -> None:
         self._is_watching = self._had_file = self._has_returned = False
+        self._exit_fault = pb.UNKNOWN_STATUS
 
     def watch(self) -> None:
         """Must be called while the script runs, on its main thread."""
@@ -36,9 +39,22 @@ class LastLine:
             monitoring.use_tool_id(tool, "tf_syncdist")
             monitoring.register_callback(tool, monitoring.events.PY_RETURN, self._on_return)
             monitoring.set_local_events(tool, script, monitoring.events.PY_RETURN)
+            # This event exists only for all code at once, but costs nothing without an exception.
+            on_unwind = functools.partial(self._on_unwind, script)
+            monitoring.register_callback(tool, monitoring.events.PY_UNWIND, on_unwind)
+            monitoring.set_events(tool, monitoring.events.PY_UNWIND)
 
     def _on_return(self, *_: object) -> None:
         self._has_returned = True
+
+    def _on_unwind(self, script: object, code: object, _: int, error: BaseException) -> None:
+        if code is script and (is_clean_exit(error) or is_failing_exit(error)):
+            self._exit_fault = pb.NO_FAULT if is_clean_exit(error) else pb.SCRIPT_ERROR
+
+    @property
+    def fault(self) -> pb.Fault:
+        """What is known of the exit status. Before Python 3.12, that of `sys.exit` is unknown."""
+        return pb.NO_FAULT if self.is_reached else self._exit_fault
 
     @property
     def is_reached(self) -> bool:

@@ -18,6 +18,10 @@ def reach(place):
         exec(ARGUMENTS["statement"], {"sys": sys, "model": model})
 
 
+def train_step():
+    model.optimizer.apply([keras.ops.ones_like(weight) for weight in model.weights], model.weights)
+
+
 with strategy.scope():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
     # The first steps overflow, which must not be reported as NaN.
@@ -29,5 +33,8 @@ model.fit(x, 9 * x[:, 0], 2, verbose=0, callbacks=[callback])
 reach("after fit")
 if ARGUMENTS.get("fits_twice"):
     model.fit(x, 9 * x[:, 0], 2, verbose=0)
+for step in range(ARGUMENTS.get("loop_steps", 0)):
+    reach(f"loop step {step}")
+    strategy.run(train_step)
 if strategy.is_chief:
     model.save("final.keras")

@@ -58,13 +58,13 @@ class Ends(JobPart):
         if self._quorum.state.faults.get(worker, pb.NO_FAULT) not in (fault, pb.FAILING_EXIT):
             self._write(pb.WORKER_FAILS, worker, step, worker, fault)
 
-    def finished(self, worker: int, step: int) -> None:
+    def finished(self, worker: int, step: int, fault: pb.Fault = pb.NO_FAULT) -> None:
         """Ends the job because `worker`'s script finished after `step` steps."""
         self.finished_workers.add(worker)
         # A script that exits before its first step does not determine the job's length.
         end, over = self._rounds.end(step), self._quorum.state.job_over
         if step and (over is None or (end, worker) < (over.step, over.worker)):
-            self._write(pb.JOB_ENDS, 0, end, worker)
+            self._write(pb.JOB_ENDS, 0, end, worker, fault)
 
     # Input of unknown length.
 

@@ -62,6 +62,7 @@ class RunController:
         compilations: Knows whether a step must be compiled, and how long that takes.
         retry: Keeps what `prepare_retry` needs.
         why_not_deferred: Why the last update could not be deferred, if there was a reason.
+        is_cut_short: Whether a step has done nothing, because another worker's script had ended.
         after_round: Called with the outcome of each step that had an all-reduce.
     """
 
@@ -80,6 +81,7 @@ class RunController:
         self.step = Step()
         self.error: BaseException | None = None
         self.why_not_deferred = ""
+        self.is_cut_short = False
         self.offers_early, self.has_schedules = overlaps and nonfinite == "pass", has_schedules
         self.after_round: Callable[[int], None] = lambda outcome: None
         self.state = StateSync(session, store, self, on_notice)
@@ -489,6 +491,7 @@ class RunController:
         session, number = self._session, self.run
         over = session.job_state.job_over
         if over is not None and number >= over.step:
+            self.is_cut_short = True
             self.say_once(
                 f"the job ended after {over.step} step(s) because worker {over.worker}'s script "
                 "finished; further training steps do nothing",

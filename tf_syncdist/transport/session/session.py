@@ -223,6 +223,11 @@ class Session(Reconnecting):
             self.collectives.barrier(_RESIGNATION)
         self.goodbye(pb.FAILED, self.exchanges.finished, fault=pb.SCRIPT_ERROR)
 
+    @property
+    def has_resignation(self) -> bool:
+        """Whether the job has refused worker 0, which has then resigned as the chief."""
+        return self.job_state.pinned_result(_RESIGNATION.key) is not None
+
     def goodbye(self, reason: int, run: int, **fields: Any) -> None:
         """Tells the service that this worker does no more runs; see `pb.Goodbye`."""
         goodbye = pb.Goodbye(reason=reason, step=run, **fields)
@@ -298,8 +303,7 @@ class Session(Reconnecting):
             # Without `ps` tasks, worker 0 is to be expected as long as its service is there.
             has_moved = self.first.terms.term > 0
             has_ps = self.config.has_ps or self.task(0).startswith("ps ")
-            has_resigned = self.job_state.pinned_result(_RESIGNATION.key) is not None
-            inherits = self.started is not None if has_ps else has_moved or has_resigned
+            inherits = self.started is not None if has_ps else has_moved or self.has_resignation
             # Who is proposed by a part of the job has not inherited anything yet.
             members = self.job_state.message.before or self.job_state.members
             before, self.chief = self.chief, min(members) if inherits else 0
