@@ -19,6 +19,8 @@ from tf_syncdist.cluster.launcher.restart_budget import Failure, RestartBudget, 
 from tf_syncdist.cluster.launcher.task import RESTARTS_VARIABLE, Task
 from tf_syncdist.cluster.ports import reserve_ports
 
+from .waiting import wait_until
+
 pytestmark = pytest.mark.timeout(60)
 
 Launch = Callable[..., Any]
@@ -137,6 +139,24 @@ def test_a_refused_worker_is_not_restarted(launch: Launch) -> None:
     # The job lacks that worker's examples.
     assert job.wait() == 1
     assert "[launcher] not restarting worker 1: script.py was edited" in job.lines
+    assert "restarting it" not in job.text
+
+
+def test_no_restart_is_announced_after_training_has_finished(launch: Launch) -> None:
+    script = f"""{WHO}
+    from tf_syncdist.cluster import departures
+    departures.record(step=5, is_chief=index == 0)
+    print("pid", index, os.getpid(), flush=True)
+    if index == 1:
+        time.sleep(50)
+    """
+    job = launch(script, "--num_workers=2", "--max_restarts=1", "script.py")
+    pids = dict(job.wait_for(r"pid (\d) (\d+)\n", 2))
+    # The process disappears when the launcher has collected its status.
+    wait_until(lambda: not Path("/proc", pids["0"]).exists(), 30)
+    os.kill(int(pids["1"]), signal.SIGKILL)
+    job.wait()
+    assert "[launcher] not restarting worker 1, because training has finished" in job.lines
     assert "restarting it" not in job.text
 
 

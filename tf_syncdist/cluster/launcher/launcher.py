@@ -231,7 +231,8 @@ class LaunchedJob:
                 return
             limits = (self.options.max_restarts, login_seconds, self.options.restart_window_seconds)
             plan = task.plan_restart(self.clock(), *limits) if goes_on else ""
-            self._say_workers("; ".join(filter(None, (task.describe_end(), plan))))
+            announced = "" if task in verdict.late_restarts(self._workers) else plan
+            self._say_workers("; ".join(filter(None, (task.describe_end(), announced))))
             if plan:
                 return
             if goes_on and task.is_unreachable:
