@@ -101,6 +101,8 @@ def test_a_newcomer_was_not_late_and_empty_places_have_one_line() -> None:
         "as the median",
         "workers 2, 3, 4 took part in no step",
     ]
+    first, *lines = str(Report(200, workers, is_elastic=True)).splitlines()
+    assert first == "200 steps with 2 workers" and len(lines) == 2
 
 
 def test_what_a_cutoff_policy_has_chosen_is_a_line() -> None:

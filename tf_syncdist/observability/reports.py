@@ -144,6 +144,7 @@ class Report(NamedTuple):
         waits_for_all: Whether the job has no cutoff. Its workers then have `late` and `replayed`
             rounds for other reasons than their speed, such as catching up after a restart.
         examples: For each `fit`, how many examples have reached an update, and why others have not.
+        is_elastic: Whether `workers` are slots, of which some may never have been used.
     """
 
     rounds: int
@@ -158,16 +159,17 @@ class Report(NamedTuple):
     late_aggregators: Mapping[str, float] = types.MappingProxyType({})
     waits_for_all: bool = False
     examples: tuple[ExampleCount, ...] = ()
+    is_elastic: bool = False
 
     def __str__(self) -> str:
         if not self.workers:
             return f"{self.rounds} steps by a single worker"
-        # Some worker slots of an elastic job may never have been used.
         there = [w for w in self.workers if _has_taken_part(w) or not self.rounds]
-        some = f"{len(there)} of " * (len(there) < len(self.workers))
-        lines = [f"{self.rounds} steps with {some}{len(self.workers)} workers"]
+        others = [] if self.is_elastic else [w.worker for w in self.workers if w not in there]
+        count = f"{len(there)} of {len(self.workers)}" if others else str(len(there))
+        lines = [f"{self.rounds} steps with {count} worker{'s' * (count != '1')}"]
         lines += self._worker_lines(there)
-        if others := [w.worker for w in self.workers if w not in there]:
+        if others:
             indices = outliers.index_ranges(others)
             lines.append(f"worker{'s' * (len(others) > 1)} {indices} took part in no step")
         if left_out := examples.describe(self.examples):

@@ -408,6 +408,7 @@ class Membership:
             self.session.late_hosts,
             self.session.config.waits_for_all,
             tuple(map(examples.ExampleCount.of, reply.examples)),
+            self.session.config.elastic,
         )
 
     @classmethod
