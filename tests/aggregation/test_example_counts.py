@@ -121,6 +121,8 @@ def test_only_notable_counts_get_a_line():
     assert text(ExampleCount(1, 100), ExampleCount(2, 100, late=30, absent=10)).endswith(
         "left out 20 % of all examples (160 of 200 trained, 30 late, 10 absent; 40 % in fit 2)"
     )
+    assert "(7 of 15 trained, 8 late)" in text(ExampleCount(1, 15, late=7.5))
+    assert "(0 of 15 trained, 8 late, 7 absent)" in text(ExampleCount(1, 15, 7.5, 7.5))
 
 
 def shard_of(workers, policy):

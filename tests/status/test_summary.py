@@ -135,6 +135,9 @@ def test_an_unused_slot_of_an_elastic_job_is_no_worker(place: str):
     job, now = play([FAST, FAST, float("inf")], 50, b=1)
     found = status_of(job, now, places=["here", "here", place], traits={Trait.ELASTIC})
     assert found["verdict"]["text"] == "All workers keep pace."
+    job, now = play([FAST] * 3, 0)
+    found = status_of(job, now, places=["here", "here", place], traits={Trait.ELASTIC})["verdict"]
+    assert (found["level"], found["text"]) == ("waiting", "No round has completed yet.")
 
 
 @pytest.mark.parametrize("is_over", [False, True])
@@ -148,7 +151,38 @@ def test_the_page_has_the_count_of_examples(is_over: bool):
 
 @pytest.mark.parametrize("times", [[FAST], [FAST, SLOW]])
 def test_one_round_proves_nothing(times: list[float]) -> None:
-    assert status(times, rounds=1)["verdict"]["level"] == "good"
+    assert status(times, rounds=1)["verdict"]["level"] == "waiting"
+
+
+@pytest.mark.parametrize(
+    ("rounds", "level", "text"),
+    [(50, "waiting", "Measuring step times."), (110, "slow", "Worker 1 is slow.")],
+)
+def test_unequal_workers_are_never_said_to_keep_pace(rounds: int, level: str, text: str) -> None:
+    found = status([0.02, 0.06], rounds)["verdict"]
+    assert (found["level"], found["text"]) == (level, text)
+
+
+@pytest.mark.parametrize("is_over", [False, True])
+@pytest.mark.parametrize(
+    ("late", "is_routine", "level"), [(10, False, "good"), (50, False, "slow"), (50, True, "good")]
+)
+def test_a_job_that_leaves_much_out_is_not_green(late, is_routine, level, is_over):
+    job, now = play([FAST] * 2, 50)
+    job.examples.counts.append(pb.ExampleCount(fit=1, total=100, late=late, is_routine=is_routine))
+    found = status_of(job, now, is_over=is_over)["verdict"]
+    assert found["level"] == level
+    assert found["text"].endswith("Much data was left out.") == (level == "slow")
+
+
+@pytest.mark.parametrize(("traced", "samples"), [(99, 99), (85, 99), (60, 39)])
+def test_a_late_trace_does_not_erase_the_verdict(traced: int, samples: int) -> None:
+    job, _ = play([FAST, SLOW], 100, reported={(traced, w): {"is_first": True} for w in (0, 1)})
+    reply = reply_with_updates(job)
+    assert len(reply.recent_updates) == samples
+    assert verdict_of(reply).headline == "Worker 1 is slow."
+    job.worker_times.start_period(99)
+    assert verdict_of(reply_with_updates(job)) is None
 
 
 def test_who_is_lost_or_has_not_come_is_said_first() -> None:

@@ -77,12 +77,14 @@ class WorkerDiagnosis(NamedTuple):
         slow: The workers that are slow in most steps, the slowest first.
         pausing: A worker that causes nearly all waiting, although its typical step is fast.
         between_steps: That worker, or the slowest, if it loses the time in input or callbacks.
+        is_premature: Whether the wait is long, but was seen too briefly to be told from noise.
     """
 
     waiting_seconds: float
     slow: list[int]
     pausing: int | None
     between_steps: int | None
+    is_premature: bool = False
 
 
 def diagnose_workers(updates: MeasuredUpdates, rounds: int) -> WorkerDiagnosis:
@@ -92,15 +94,15 @@ def diagnose_workers(updates: MeasuredUpdates, rounds: int) -> WorkerDiagnosis:
     waiting = float(waits.mean())
     is_small = waiting < _MIN_WAITING_FRACTION * updates.update_seconds()
     if is_small or waiting * rounds < _MIN_WAITING_SECONDS:
-        waiting = 0.0
+        return WorkerDiagnosis(0.0, [], None, None, is_premature=not is_small)
 
     lags = busy - busy.min()
-    lags_explain_waiting = 0 < waiting <= 2 * (lags.max() - lags.mean())
+    lags_explain_waiting = waiting <= 2 * (lags.max() - lags.mean())
     is_slow = lags_explain_waiting & (lags > max(_SLOW * busy.min(), _LIKE_SLOWEST * lags.max()))
     slow = [int(worker) for worker in np.argsort(-busy, kind="stable") if is_slow[worker]]
 
     caused = np.bincount(seconds.argmax(axis=1), waits)
-    pauses = waiting and not slow and caused.max() > _MAIN_CAUSE * caused.sum()
+    pauses = not slow and caused.max() > _MAIN_CAUSE * caused.sum()
     pausing = int(caused.argmax()) if pauses else None
     if (worker := slow[0] if slow else pausing) is not None:
         # A single long step, such as an evaluation in a callback, must not decide this.

@@ -1,5 +1,6 @@
 """The count of a job's examples, and the words in which all messages state it. No I/O."""
 
+import itertools
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
@@ -9,6 +10,7 @@ from tf_syncdist.option_table import Trait, Traits
 CAUSES = {"late": "late", "absent": "absent", "nonfinite": "not finite", "memory": "out of memory"}
 # Even in a healthy job, a cutoff drops a few examples.
 _MIN_LATE_FRACTION = 0.01
+WARNED_FRACTION = 0.2
 _SEE = '; see "Dropped examples" in docs/cutoffs.md'
 
 
@@ -71,15 +73,22 @@ def _describe(counts: list[ExampleCount]) -> str:
     sums = [sum(getattr(count, name) for count in counts) for name in ("total", *CAUSES)]
     whole = ExampleCount._make([0, *sums, False, False])
     causes = [
-        f"{getattr(whole, n):.0f} {words}" for n, words in CAUSES.items() if getattr(whole, n)
+        f"{part} {CAUSES[name]}" for name, part in _rounded(whole).items() if getattr(whole, name)
     ]
+    trained = round(whole.total) - sum(_rounded(whole).values())
     worst = max(notable, key=lambda count: count.fraction)
     unit = "batches" if worst.in_batches else "examples"
     where = f"; {_percent(worst.fraction)} in fit {worst.fit}" if len(counts) > 1 else ""
     return (
-        f"left out {_percent(whole.fraction)} of all {unit} ({whole.trained:.0f} of "
+        f"left out {_percent(whole.fraction)} of all {unit} ({trained} of "
         f"{whole.total:.0f} trained, {', '.join(causes)}{where})"
     )
+
+
+def _rounded(count: ExampleCount) -> dict[str, int]:
+    """Rounds the running sums of the causes, so that their rounding errors do not add up."""
+    ends = map(round, itertools.accumulate((getattr(count, name) for name in CAUSES), initial=0))
+    return {name: b - a for name, (a, b) in zip(CAUSES, itertools.pairwise(ends), strict=True)}
 
 
 def _percent(fraction: float) -> str:

@@ -64,14 +64,14 @@ def verdict_of(reply: pb.ReportReply) -> SpeedVerdict | None:
 
 def judge(
     updates: MeasuredUpdates, job: Traits, shares: Shares = (), workers: Sequence[int] = ()
-) -> SpeedVerdict:
-    """Names the cause of waiting, and its remedy. `workers` are those of the columns."""
+) -> SpeedVerdict | None:
+    """Names the cause of waiting and its remedy, if known yet. `workers` label the columns."""
     workers, busy = workers or range(updates.compute.shape[1]), updates.busy_seconds
     found = diagnose_workers(updates, len(updates.compute))
     waiting, total = found.waiting_seconds, updates.update_seconds()
     # An elastic job balances its workers as finely as its pieces allow.
     if not waiting or (Trait.ELASTIC in job and found.slow and found.between_steps is None):
-        return SpeedVerdict()
+        return None if found.is_premature else SpeedVerdict()
     takes = "would, without the cutoff, take" if Trait.CUTOFF in job else "takes"
     loss = (
         f"waiting for the slowest worker {takes} {100 * waiting / total:.0f} % of an update: "

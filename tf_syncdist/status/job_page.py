@@ -134,7 +134,9 @@ class JobPage:
         if job is None:
             nobody = {
                 "level": "waiting",
-                "text": "No worker has connected yet. A job with one worker uses no aggregator.",
+                "text": "No worker has connected to this aggregator yet.",
+                "detail": "If it was restarted, the job may be running on another aggregator. "
+                "A job with one worker uses none.",
             }
             status: dict[str, Any] = {"time": time.time(), "verdict": nobody, "workers": []}
         else:

@@ -69,8 +69,11 @@ def _of_training(
     details = [f"{'; '.join(found.lines)}."] if found.lines else []
     if input_share:
         details.append(f"Most workers wait for input {100 * input_share:.0f} % of the time.")
-    text = " ".join(findings) or ("All workers keep pace." if speed else "Measuring step times.")
-    return Headline("slow" if findings else "good", text, " ".join(details), found.slow)
+    if findings:
+        return Headline("slow", " ".join(findings), " ".join(details), found.slow)
+    if speed is None:
+        return Headline("waiting", "Measuring step times.", " ".join(details))
+    return Headline("good", "All workers keep pace.", " ".join(details))
 
 
 # Throughput is measured over this time window, extended to at least this number of rounds.
@@ -112,6 +115,9 @@ def summarize(
     counts = [examples.ExampleCount.of(count) for count in reply.examples]
     if left_out := examples.describe(counts):
         verdict = verdict._replace(detail=f"Training has {left_out}. {verdict.detail}".rstrip())
+    is_much = any(c.fraction > examples.WARNED_FRACTION and examples.describe([c]) for c in counts)
+    if is_much and verdict.level == "good":
+        verdict = verdict._replace(level="slow", text=f"{verdict.text} Much data was left out.")
     spans = _without_gaps(view.spans)
     for worker, row in enumerate(rows):
         # One digit per half minute: the worker's on-time rate, scaled to 0-9.
@@ -225,7 +231,7 @@ def _verdict(
         at = view.moved_to[:1]
         where = f"the machine of worker {at[0]}, {rows[at[0]]['address']}" if at else "its machine"
         return Headline("waiting", "The job failed over to another aggregator.", f"See {where}.")
-    if Trait.ELASTIC in view.traits and view.records:
+    if Trait.ELASTIC in view.traits:
         # A slot that no worker has ever used is not missed.
         rows = [row for row in rows if row["place"] in _THERE or any(map(row.get, _COUNTS))]
     expected = [row["worker"] for row in rows if row["place"] == "expected"]

@@ -12,7 +12,7 @@ from tf_syncdist.option_table import Trait, traits_named
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # In fewer updates, one pause or one compilation could make up that fraction.
-_WARNED_FRACTION, _MIN_UPDATES = 0.2, 50
+_WARNED_FRACTION, _MIN_UPDATES = examples.WARNED_FRACTION, 50
 # A worker whose examples cannot move must be late for most of this many consecutive rounds.
 _FIXED_ROUNDS = 16
 # A late worker is slow if its typical step is longer by this factor and this time. That median

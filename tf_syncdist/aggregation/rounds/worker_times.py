@@ -53,15 +53,17 @@ class WorkerTimes:
         self._accumulating: dict[int, _Times] = {}
         self._updates: dict[int, dict[int, _Times]] = {}
         self._first_step = 0
+        self._traced_steps: set[int] = set()
 
     def start_period(self, step: int) -> None:
-        """Leaves earlier steps out of the `samples`, because the graph or the shares are new."""
+        """Leaves earlier steps out of the `samples`, because the shares are new."""
         self._first_step = max(self._first_step, step)
+        self._traced_steps -= {traced for traced in self._traced_steps if traced <= step}
 
     def add(self, worker: int, step: pb.StepFinished) -> None:
         before = self._accumulating.pop(worker, _Times())
         if step.is_first:
-            self.start_period(step.step)
+            self._traced_steps.add(step.step)
         if step.is_first or step.has_compiled:
             return
         busy = max(0.0, step.elapsed_seconds - step.wait_seconds)
@@ -101,7 +103,11 @@ class WorkerTimes:
 
     def add_samples(self, reply: pb.ReportReply, without: Collection[int]) -> None:
         """Adds the recent updates. A worker that has not computed one gets its typical times."""
-        updates = [update for step, update in self._updates.items() if step >= self._first_step]
+        # A new graph discards the earlier times only when it has enough of its own. It may be for
+        # a single step, such as a short last batch.
+        settled = min(list(self._updates)[-_MIN_UPDATES:], default=0)
+        first = max([self._first_step, *(step for step in self._traced_steps if step <= settled)])
+        updates = [update for step, update in self._updates.items() if step >= first]
         typical = {}
         for worker in sorted({worker for worker, _ in self._busy} - {*without}):
             own = [update[worker][:3] for update in updates if worker in update]
