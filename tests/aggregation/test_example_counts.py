@@ -90,6 +90,39 @@ def test_a_dropped_update_includes_the_steps_that_it_has_accumulated():
     assert counted(ledger) == [ExampleCount(1, 384, late=192)]
 
 
+def test_accumulated_steps_count_with_their_own_sizes():
+    ledger = ExampleLedger(2, 2)
+    for step, size in enumerate([30, 10, 30, 30, 30, 10]):
+        ledger.add_round(1, report(step, size, all_reduces=int(step % 3 == 2)), {1: LACKS}, [1])
+    assert counted(ledger) == [ExampleCount(1, 140, late=70)]
+
+
+@pytest.mark.parametrize(("is_elastic", "late"), [(False, 48), (True, 0)])
+def test_an_overflow_leaves_out_the_rest_of_its_batch(is_elastic, late):
+    ledger = ExampleLedger(2, 2, is_elastic)
+    ledger.add_round(1, report(0, has_overflowed=True), {1: LACKS}, [1])
+    ledger.add_omitted(0, report(0, has_overflowed=True, cut_fraction=0.5))
+    assert counted(ledger)[0][1:6] == (96, late, 0, 96 - late, 0)
+
+
+@pytest.mark.parametrize(
+    ("skipped", "is_said", "is_warned"),
+    [
+        pytest.param({*range(15), 2000, 4000}, False, False, id="the scale settles"),
+        pytest.param(range(0, 5000, 10), True, False, id="a tenth"),
+        pytest.param(range(0, 5000, 3), True, True, id="a third"),
+    ],
+)
+def test_only_frequent_overflows_are_mentioned(skipped, is_said, is_warned):
+    shard, told = shard_of(2, BackupWorkers(0)), []
+    check = LeftOutExamples(shard, told.append)
+    for step in range(5000):
+        check.record(0, report(step, has_overflowed=step in skipped), Progress(unused={}))
+    (count,) = counted(shard.rounds.examples)
+    assert count.nonfinite == 96 * len(skipped) and bool(describe([count])) == is_said
+    assert ["mixed_bfloat16" in text for text in told] == [True] * is_warned
+
+
 def test_old_fits_are_merged_without_losing_examples():
     ledger = ExampleLedger(2, 2)
     for fit in range(1, 41):

@@ -74,3 +74,8 @@ def test_batches_that_workers_do_not_divide_train_as_in_one_process(
     if losses and len(losses) == 2:
         means = np.transpose(plain[name]["means"])
         np.testing.assert_allclose([losses, accuracies], means, rtol=1e-5)
+
+
+@pytest.mark.parametrize("name", ["arrays", "last_of_one", "accumulated", "several_steps"])
+def test_a_short_batch_is_counted_with_its_own_size(parts: JobResult, name: str) -> None:
+    assert parts.common(name, "counted") == pytest.approx(2 * 26)

@@ -54,6 +54,8 @@ def test_scaled_gradients_are_sent_before_the_overflow_check(jobs):
     assert jobs["default"].common("loss_scaling", "all_reduces") == 1
     assert jobs["serial"].common("loss_scaling", "all_reduces") == 2
     assert 0 < jobs["default"].common("loss_scaling", "updates") < STEPS
+    for job in (jobs["default"], jobs["serial"]):
+        assert job.common("loss_scaling", "trained") == job.common("loss_scaling", "updates")
 
 
 def test_segments_compute_what_a_single_function_does(jobs):

@@ -26,6 +26,7 @@ def test_all_skip_the_updates_in_which_one_worker_overflows(
     # A list for each run: the scale, the runs since it has changed, the updates.
     expected = _scales(runs_per_update=2 if case == "accumulation" else 1)
     assert all_needed.common(case, "seen") == expected
+    assert all_needed.common(case, "skipped") == len(SOME)
     all_needed.common(case, "weights_sha256")
     all_needed.common(case, "optimizer_sha256")
     assert all_needed.common(case, "finite")

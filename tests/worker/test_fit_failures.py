@@ -58,5 +58,5 @@ def test_all_workers_raise_and_train_again(jobs, name, place, failing, is_by_bat
 @pytest.mark.parametrize(("steps", "failing", "is_lost"), ACCUMULATED, ids=str)
 def test_accumulated_gradients_are_kept_or_reported(jobs, steps, failing, is_lost):
     job, key = jobs["default"], f"accumulated {steps} {failing}"
-    assert any(job.each(key, "is_warned")) == is_lost
+    assert list(job.each(key, "is_warned")) == [is_lost, False]
     assert job.common(key, "bias") == pytest.approx(1.75 if is_lost else 2.0)

@@ -22,11 +22,12 @@ class ExampleCount(NamedTuple):
         total: The examples that the steps were to train.
         late: Those that a cutoff has dropped, or that `partial=True` has skipped.
         absent: Those of workers that were lost or restarting.
-        nonfinite: Those whose gradients were withheld because of NaN or Inf.
+        nonfinite: Those whose gradients were withheld, or skipped by loss scaling, for NaN or Inf.
         memory: Those that did not fit into a worker's memory.
         in_batches: Whether the numbers are global batches, whose size is unknown in a custom loop.
         is_routine: Whether the job has backup workers, and none of the late ones was slow. Messages
             then omit the late examples, because a healthy job drops as many.
+        rescaling: The part of `nonfinite` that even a healthy job skips to find its loss scale.
     """
 
     fit: int
@@ -37,6 +38,7 @@ class ExampleCount(NamedTuple):
     memory: float = 0.0
     in_batches: bool = False
     is_routine: bool = False
+    rescaling: float = 0.0
 
     @classmethod
     def of(cls, message: Any) -> "ExampleCount":
@@ -65,13 +67,14 @@ def _describe(counts: list[ExampleCount]) -> str:
     notable = [
         count
         for count in counts
-        if count.absent + count.nonfinite + count.memory
+        if count.absent + count.memory
+        or count.nonfinite > count.rescaling
         or (count.late > _MIN_LATE_FRACTION * count.total and not count.is_routine)
     ]
     if not notable:
         return ""
     sums = [sum(getattr(count, name) for count in counts) for name in ("total", *CAUSES)]
-    whole = ExampleCount._make([0, *sums, False, False])
+    whole = ExampleCount._make([0, *sums, False, False, 0.0])
     causes = [
         f"{part} {CAUSES[name]}" for name, part in _rounded(whole).items() if getattr(whole, name)
     ]
@@ -97,8 +100,9 @@ def _percent(fraction: float) -> str:
 
 def remedy(job: Traits, cause: str = "late") -> str:
     """Returns what would keep the examples that are left out for a cause."""
-    if cause == "nonfinite":
-        return "Check the input for missing values, and try a lower learning rate"
+    if cause in ("nonfinite", "overflow"):
+        policy = ", or 'mixed_bfloat16', which needs no loss scaling" if cause == "overflow" else ""
+        return f"Check the input for missing values, and try a lower learning rate{policy}"
     if cause == "memory":
         return "Use a smaller batch size, or more workers"
     if cause == "absent":

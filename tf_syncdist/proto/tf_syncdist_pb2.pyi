@@ -402,7 +402,7 @@ class JobState(_message.Message):
     def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[StepDecision, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., pinned_results: _Optional[_Iterable[_Union[PinnedResult, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ..., fit_labels: _Optional[_Iterable[_Union[FitLabel, _Mapping]]] = ..., schedule: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ..., tallies: _Optional[_Iterable[_Union[WorkerTally, _Mapping]]] = ..., inputs: _Optional[_Iterable[_Union[InputRecord, _Mapping]]] = ..., share_changes: _Optional[_Iterable[_Union[ShareChange, _Mapping]]] = ..., examples: _Optional[_Iterable[_Union[ExampleCount, _Mapping]]] = ...) -> None: ...
 
 class ExampleCount(_message.Message):
-    __slots__ = ("fit", "total", "late", "absent", "nonfinite", "memory", "in_batches", "first_step", "next_step", "updates", "absent_workers", "has_warned", "is_routine")
+    __slots__ = ("fit", "total", "late", "absent", "nonfinite", "memory", "in_batches", "first_step", "next_step", "updates", "absent_workers", "has_warned", "is_routine", "rescaling")
     FIT_FIELD_NUMBER: _ClassVar[int]
     TOTAL_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -416,6 +416,7 @@ class ExampleCount(_message.Message):
     ABSENT_WORKERS_FIELD_NUMBER: _ClassVar[int]
     HAS_WARNED_FIELD_NUMBER: _ClassVar[int]
     IS_ROUTINE_FIELD_NUMBER: _ClassVar[int]
+    RESCALING_FIELD_NUMBER: _ClassVar[int]
     fit: int
     total: float
     late: float
@@ -429,10 +430,11 @@ class ExampleCount(_message.Message):
     absent_workers: _containers.RepeatedScalarFieldContainer[int]
     has_warned: bool
     is_routine: bool
-    def __init__(self, fit: _Optional[int] = ..., total: _Optional[float] = ..., late: _Optional[float] = ..., absent: _Optional[float] = ..., nonfinite: _Optional[float] = ..., memory: _Optional[float] = ..., in_batches: bool = ..., first_step: _Optional[int] = ..., next_step: _Optional[int] = ..., updates: _Optional[int] = ..., absent_workers: _Optional[_Iterable[int]] = ..., has_warned: bool = ..., is_routine: bool = ...) -> None: ...
+    rescaling: float
+    def __init__(self, fit: _Optional[int] = ..., total: _Optional[float] = ..., late: _Optional[float] = ..., absent: _Optional[float] = ..., nonfinite: _Optional[float] = ..., memory: _Optional[float] = ..., in_batches: bool = ..., first_step: _Optional[int] = ..., next_step: _Optional[int] = ..., updates: _Optional[int] = ..., absent_workers: _Optional[_Iterable[int]] = ..., has_warned: bool = ..., is_routine: bool = ..., rescaling: _Optional[float] = ...) -> None: ...
 
 class StepInput(_message.Message):
-    __slots__ = ("batch_size", "reads_next_pass", "is_skipped", "cut_fraction", "example_size", "seconds", "traits", "why_fixed")
+    __slots__ = ("batch_size", "reads_next_pass", "is_skipped", "cut_fraction", "example_size", "seconds", "traits", "why_fixed", "has_overflowed")
     BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
     READS_NEXT_PASS_FIELD_NUMBER: _ClassVar[int]
     IS_SKIPPED_FIELD_NUMBER: _ClassVar[int]
@@ -441,6 +443,7 @@ class StepInput(_message.Message):
     SECONDS_FIELD_NUMBER: _ClassVar[int]
     TRAITS_FIELD_NUMBER: _ClassVar[int]
     WHY_FIXED_FIELD_NUMBER: _ClassVar[int]
+    HAS_OVERFLOWED_FIELD_NUMBER: _ClassVar[int]
     batch_size: int
     reads_next_pass: bool
     is_skipped: bool
@@ -449,7 +452,8 @@ class StepInput(_message.Message):
     seconds: float
     traits: _containers.RepeatedScalarFieldContainer[str]
     why_fixed: str
-    def __init__(self, batch_size: _Optional[int] = ..., reads_next_pass: bool = ..., is_skipped: bool = ..., cut_fraction: _Optional[float] = ..., example_size: _Optional[float] = ..., seconds: _Optional[float] = ..., traits: _Optional[_Iterable[str]] = ..., why_fixed: _Optional[str] = ...) -> None: ...
+    has_overflowed: bool
+    def __init__(self, batch_size: _Optional[int] = ..., reads_next_pass: bool = ..., is_skipped: bool = ..., cut_fraction: _Optional[float] = ..., example_size: _Optional[float] = ..., seconds: _Optional[float] = ..., traits: _Optional[_Iterable[str]] = ..., why_fixed: _Optional[str] = ..., has_overflowed: bool = ...) -> None: ...
 
 class ShareChange(_message.Message):
     __slots__ = ("step", "shares")

@@ -32,6 +32,7 @@ class StepContext(ThreadState):
         site: The step; `None` outside of `strategy.run`.
         replica_weighting: How the losses of its replicas add up; `None` in a custom loop.
         piece: In an elastic job, the index of the piece of the batch that stands for a replica.
+        extent: The batch's `Part.extent`, if only the step sees it, as with `steps_per_execution`.
         is_probe: Whether the trace is only analyzed, and never executed.
         is_inference: On a device's own thread, whether the step is one of `evaluate` or `predict`.
     """
@@ -39,5 +40,6 @@ class StepContext(ThreadState):
     site: TracedStep | None = None
     replica_weighting: ReplicaWeighting | None = None
     piece: tf.Tensor | None = None
+    extent: tf.Tensor | None = None
     is_probe: bool = False
     is_inference: bool = False

@@ -54,6 +54,8 @@ class EagerSteps:
         # The same function may train another model in each step.
         roots = (given, inputs, model)
         self._find_variables(traced_step, roots)
+        if (extent := self._tracer.context.extent) is not None:
+            self._controller.reports.next_input.batch_size = extent.shape[0]
         mode = self._controller.begin(traced_step, *self._tracer.shares)
         with self._tracer.at(traced_step):
             if mode is Mode.COMPUTE:

@@ -88,9 +88,12 @@ def _emit_decision(tracer: StepTracer, site: TracedStep, traced: Any, inputs: An
     controller: Any = tracer.controller
     shapes = XlaShapes(traced, inputs, len(tracer.strategy.extended.worker_devices))
     function = StepFunction(shapes.uses_xla, map(id, site.variables))
-    num_shapes = len(shapes.tensors)
+    num_shapes, extent = len(shapes.tensors), tracer.context.extent
+    sizes = [] if extent is None else [tf.shape(extent)[0]]
 
     def begin(*arrays: np.ndarray) -> list[np.ndarray]:
+        if sizes:
+            controller.reports.next_input.batch_size, arrays = int(arrays[0]), arrays[1:]
         controller.compilations.expect(function, shapes.signatures(arrays[:num_shapes]))
         mode = controller.begin(site, *arrays[num_shapes:])
         decision = _Decision(
@@ -112,7 +115,7 @@ def _emit_decision(tracer: StepTracer, site: TracedStep, traced: Any, inputs: An
         tf.cond(is_cold, warm_up, lambda: None)
         ready.append(subgraphs.latest(op_types.CONDITIONS))
     with tf.control_dependencies(ready):
-        arguments = [*shapes.tensors, *tracer.shares]
+        arguments = [*sizes, *shapes.tensors, *tracer.shares]
         return _Decision(*adapter.call_python(begin, arguments, _Decision(), "begin_run"))
 
 

@@ -349,8 +349,21 @@ class StepTracer:
 
     def all_finite(self, optimizer: Any, finite: tf.Tensor) -> tf.Tensor:
         """Returns whether the gradients of a `LossScaleOptimizer` are finite on all workers."""
-        if not self.leaves_worker():
-            return finite
+        if self.leaves_worker():
+            finite = self._finite_on_all_workers(optimizer, finite)
+        if self.all_reduces_gradients and self.site is not None and not self.stays_local():
+            # Only a skipped step calls Python, and the optimizer branches on this value anyway.
+            tf.cond(finite, lambda: None, self._emit_overflow_report)
+        return finite
+
+    def _emit_overflow_report(self) -> None:
+        def report() -> list[np.ndarray]:
+            self._active_controller.reports.next_input.has_overflowed = True
+            return []
+
+        adapter.call_python(report, [], [])
+
+    def _finite_on_all_workers(self, optimizer: Any, finite: tf.Tensor) -> tf.Tensor:
         site, overflows = self._site, tf.cast([tf.logical_not(finite)], tf.int32)
         (total,) = self.all_reduce(_SUM, [overflows])
         if not site.replaying:

@@ -445,8 +445,12 @@ class SyncReplicasStrategy(KerasStrategy):
             # A nested call belongs to the step in progress.
             return super().run(fn, args, kwargs, options)
         request = self._request(fn, StepInput.unwrap(args, kwargs or {}))
+        part, extent = request.input.part, None
+        if part is not None and request.kind is StepKind.REPLICA:
+            extent = adapter.select_replica(0, part.extent)
         try:
-            return self._runners[request.kind].run(request)
+            with self._tracer.context.changed(extent=extent):
+                return self._runners[request.kind].run(request)
         except Exception:
             if request.call is not None:
                 request.call.record_failure(request.input.part)

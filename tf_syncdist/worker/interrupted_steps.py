@@ -39,18 +39,19 @@ class OwnVariables(NamedTuple):
 
 def undo(session: Session, fit: int, failed: int, own: OwnVariables | None, place: tuple) -> None:
     """Copies the variables that differ since worker `failed` raised. All workers must call it."""
-    part = own and (own.ballot, own.interrupted, place)
+    part = own and (own.ballot, own.interrupted, place, own.has_accumulated)
     gathered = session.collectives.all_gather(_COMPARISON.at(None, fit), part).values
     found = {worker: value for worker, value in gathered.items() if value is not None}
     ballots = {worker: Ballot(*ballot) for worker, (ballot, *_) in found.items()}
-    interrupted = {key for _, keys, _ in found.values() for key in keys}
+    interrupted = {key for _, keys, *_ in found.values() for key in keys}
     source, differing = elect_after_failure(ballots, interrupted, failed)
     is_source = session.config.worker == source
     # Accumulated gradients have no copy from which later steps could be undone.
     elsewhere = [worker for worker in sorted(found) if found[worker][2] != found[source][2]]
     if own and session.config.worker in elsewhere:
         own.drop_accumulated()
-    if own and is_source and own.has_accumulated and elsewhere:
+    speaker = session.chief if session.chief in gathered else source
+    if session.config.worker == speaker and elsewhere and found[source][3]:
         session.on_warning(
             f"the next update lacks the accumulated gradients of worker(s) {elsewhere}, which were "
             f"in another step when `fit` failed on worker {failed}. To keep them, end `fit` with "

@@ -135,7 +135,8 @@ def loss_scaling():
         return keras.optimizers.LossScaleOptimizer(adamw(), initial_scale=2.0**22)
 
     model = build(L.Dense(8, dtype="mixed_float16"), optimizer=scaled)
-    return fit(model) | {"updates": int(model.optimizer.inner_optimizer.iterations.numpy())}
+    result = fit(model) | {"updates": int(model.optimizer.inner_optimizer.iterations.numpy())}
+    return result | {"trained": strategy.report().examples[-1].trained / BATCH_SIZE}
 
 
 def compiled():

@@ -138,6 +138,7 @@ def train(strategy: Any, number: int, case: dict[str, Any]) -> dict[str, Any]:
     state = [v for v in optimizer.variables if "gradient_accumulator" not in v.path]
     return {
         "seen": record.seen,
+        "skipped": strategy.report().examples[-1].nonfinite / BATCH_SIZE,
         "finite": all(bool(np.all(np.isfinite(w))) for w in model.get_weights()),
         "moved": max(
             float(np.max(np.abs(a - b))) for a, b in zip(start, model.get_weights(), strict=True)

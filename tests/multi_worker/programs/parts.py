@@ -128,6 +128,7 @@ def main() -> None:
         logs = history.history if history else {}
         shown = [logs.get("loss"), logs.get("accuracy")]
         results[name] = {"weights": weights_of(model), "shown": shown}
+        results[name]["counted"] = strategy.report().examples[-1].total
     task.write(strategy.worker_index, results)
 
 

@@ -69,11 +69,13 @@ class LeftOutExamples(JobPart):
             limit = max(_SLOW * busy(first), busy(first) + _MIN_LAG_SECONDS)
             latest.is_routine = all(busy(worker) <= limit for worker in unused)
         count = examples.ExampleCount.of(latest)
-        is_much = latest.updates >= _MIN_UPDATES and count.fraction > _WARNED_FRACTION
+        unusual = count._replace(nonfinite=0.0) if count.nonfinite <= count.rescaling else count
+        is_much = latest.updates >= _MIN_UPDATES and unusual.fraction > _WARNED_FRACTION
         may_warn = is_much and not any(each.has_warned for each in ledger.counts)
         if may_warn and (found := examples.describe([count])):
             latest.has_warned = True
-            cause = max(examples.CAUSES, key=lambda name: getattr(count, name))
+            cause = max(examples.CAUSES, key=lambda name: getattr(unusual, name))
+            cause = "overflow" if cause == "nonfinite" and count.rescaling else cause
             self._tell(f"training has so far {found}. {examples.remedy(job, cause)}")
 
     def _check_fixed_parts(self, why: str) -> None:

@@ -11,7 +11,9 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # The job state carries the counts, so those of older `fit` calls are merged.
 _MAX_COUNTS = 16
-_SUMMED = ("updates", "total", "late", "absent", "nonfinite", "memory")
+_SUMMED = ("updates", "total", "late", "absent", "nonfinite", "memory", "rescaling")
+# A healthy job skips this many steps while its loss scale settles, and this fraction of later ones.
+_SETTLING_STEPS, _RESCALING_FRACTION = 16, 0.01
 
 
 class ExampleLedger:
@@ -28,6 +30,8 @@ class ExampleLedger:
         self.counts: list[pb.ExampleCount] = []
         self.shares: tuple[int, ...] = ()
         self.absent: set[int] = set()
+        # The steps that have accumulated gradients for the next update, and their examples.
+        self._held_steps = self._held_examples = 0
 
     def restore(self, stored: Iterable[pb.ExampleCount]) -> None:
         """Adopts the newest version of each count in a job state and in the workers' snapshots."""
@@ -52,17 +56,22 @@ class ExampleLedger:
         """
         count, size = self._count_for(fit, report), report.input.batch_size
         if not report.all_reduces:
+            self._held_steps += 1
+            self._held_examples += size or 1
             return count
         # The update includes the steps that have accumulated gradients, or that a failover hides.
         steps, count.next_step = max(report.step + 1 - count.next_step, 0), report.step + 1
+        # In batches of this step's size, because the last one of an epoch may be short.
+        batches = steps and steps - self._held_steps + self._held_examples / (size or 1)
+        self._held_steps = self._held_examples = 0
         # With backup workers, a step reads more than one batch.
         read = 1.0 if self._is_elastic else self._num_workers / self._parts
         count.updates += 1
-        count.total += steps * (size or 1) * (1.0 if report.input.reads_next_pass else read)
+        used = (size or 1) * (1.0 if report.input.reads_next_pass else read)
+        count.total += batches * used
         self.absent = {w for w, (_, withheld) in unused.items() if not (withheld or w in present)}
-        if self._is_elastic:
-            return count
-        missing = {w: fraction * self._part(w, size) for w, (fraction, _) in unused.items()}
+        lacking = {} if self._is_elastic else unused
+        missing = {w: fraction * self._part(w, size) for w, (fraction, _) in lacking.items()}
         dropped = sum(missing.values()) / (size or 1) / read
         for worker in filter(missing.get, missing):
             cause = "nonfinite" if unused[worker][1] else "late"
@@ -70,10 +79,17 @@ class ExampleLedger:
                 cause = "absent"
                 if worker not in count.absent_workers:
                     count.absent_workers.append(worker)
-            examples = steps * missing[worker]
+            examples = missing[worker]
             if report.input.reads_next_pass:
                 examples *= _dropped_in_other_passes(dropped, read) / read
-            setattr(count, cause, getattr(count, cause) + examples)
+            setattr(count, cause, getattr(count, cause) + batches * examples)
+            used -= examples
+        if report.input.has_overflowed and batches:
+            # Loss scaling skips only this step, and keeps the gradients that were accumulated.
+            count.nonfinite += used
+            healthy = count.total * (_SETTLING_STEPS / count.updates + _RESCALING_FRACTION)
+            if count.rescaling + used <= healthy:
+                count.rescaling += used
         return count
 
     def add_omitted(self, worker: int, report: pb.StepFinished) -> None:
@@ -81,7 +97,7 @@ class ExampleLedger:
         count = next((c for c in reversed(self.counts) if c.first_step <= report.step), None)
         if count is None or self._is_elastic or report.outcome != pb.CONTRIBUTED:
             return
-        part = self._part(worker, report.input.batch_size)
+        part = 0 if report.input.has_overflowed else self._part(worker, report.input.batch_size)
         count.late += part * report.input.is_skipped
         count.memory += part * report.input.cut_fraction
 
@@ -100,6 +116,7 @@ class ExampleLedger:
             counts.append(pb.ExampleCount(fit=fit, in_batches=in_batches))
             counts[-1].first_step = counts[-1].next_step = report.step
             counts[-1].is_routine = self._parts < self._num_workers
+            self._held_steps = self._held_examples = 0
         if len(counts) > _MAX_COUNTS:
             # Of three counts, two have the same unit.
             units = [count.in_batches for count in counts[:3]]

@@ -134,6 +134,7 @@ class RunController:
     def begin(self, site: StepRecord, *shares: float) -> Mode:
         """Starts a step. `shares` are the devices' fractions of the batch, if they are unequal."""
         self.input.times.begin_run()
+        self.reports.next_input.has_overflowed = False
         with remember_first_error(self):
             self._on_begin()
             self.state.record_step(site)
