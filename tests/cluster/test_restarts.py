@@ -142,6 +142,27 @@ def test_a_refused_worker_is_not_restarted(launch: Launch) -> None:
     assert "restarting it" not in job.text
 
 
+@pytest.mark.parametrize(("refusal", "status"), [("script.py was edited", 1), ("", 0)])
+def test_a_refusal_counts_even_if_the_others_exit_first(
+    launch: Launch, refusal: str, status: int
+) -> None:
+    script = f"""{WHO}
+    from tf_syncdist.cluster import departures
+    if index == 0 and not restarts:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if index == 0:
+        departures.record(refusal={refusal!r})
+        open("restarted", "w").close()
+        time.sleep(50)
+    while not os.path.exists("restarted"):
+        time.sleep(0.02)
+    departures.record(step=5, is_chief=True, absent=config["cluster"]["worker"][:1])
+    """
+    job = launch(script, "--num_workers=2", "--max_restarts=1", "script.py")
+    assert job.wait() == status
+    assert "[launcher] stopping the restarted worker 0, because training has finished" in job.lines
+
+
 def test_no_restart_is_announced_after_training_has_finished(launch: Launch) -> None:
     script = f"""{WHO}
     from tf_syncdist.cluster import departures

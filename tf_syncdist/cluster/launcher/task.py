@@ -230,7 +230,10 @@ class Task:
         if self.returncode is None:
             return False
         relay.end(self.name)
-        if self.is_abandoned:
+        if self.is_abandoned and self.departure and self.departure.refusal:
+            # It was not too late. It has kept its aggregator running, and was about to raise.
+            self.returncode, self.has_program_error = 1, True
+        elif self.is_abandoned:
             self.returncode, self.lost, self._process.departure = self._previous_end
         else:
             self._attribute_failure(self.returncode)
