@@ -112,11 +112,12 @@ def test_the_steps_follow_the_files_that_workers_really_have():
 def test_a_restarted_worker_finds_its_step_without_decoding_earlier_ones(make):
     def own(start):
         divided = worker_input(make(), 0, fit=FitInput(steps_per_epoch=7), shares=(5, 2, 1))
-        return read(divided, steps=36 - 7 * start.epochs, start=start)
+        return read(divided, steps=148 - 7 * start.epochs, start=start)
 
-    whole, late = own(InputStart()), own(InputStart(epochs=4, is_late=True))
-    assert late.passes[0] == whole.passes[0][28:]
-    assert len(late.decoded) <= len(whole.decoded) - 12 * BATCH
+    # The skipped steps far outnumber those that are prefetched, which depend on the timing.
+    whole, late = own(InputStart()), own(InputStart(epochs=20, is_late=True))
+    assert late.passes[0] == whole.passes[0][140:]
+    assert len(late.decoded) < len(whole.decoded) / 2
 
 
 def plain_records(*counts):
