@@ -138,9 +138,12 @@ class ChildAggregator:
         assert self._process.stdin is not None
         self._process.stdin.close()
 
-    def close(self) -> None:
+    def close(self, wait_seconds: float = 0.0) -> None:
+        """Ends the service, unless it exits by itself within `wait_seconds`."""
         self._closed.set()
         with self._lock:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(wait_seconds)
             end(self._process)
         self._thread.join(5.0)
 

@@ -46,6 +46,8 @@ _PAUSE_SECONDS = 0.2
 _HANDOVER_SECONDS = 30.0
 # Worker 0 counts as waiting for the user if the launcher has seen it do so this recently.
 _PROMPT_SECONDS = 1.0
+# How long a worker keeps its coordinator after the job's end, so that the chief gets the report.
+_REPORT_SECONDS = 3.0
 
 # Why a worker leaves before its program is done, by the signal that it has received.
 _REASONS = {None: pb.FAILED, signal.SIGTERM: pb.PREEMPTED, signal.SIGINT: pb.INTERRUPTED}
@@ -479,7 +481,15 @@ class Membership:
             self.session.close()
             self.after_leaving.close()
             if self._child is not None:
-                self._child.close()
+                self._child.close(_REPORT_SECONDS if self._serves_report else 0.0)
+
+    @property
+    def _serves_report(self) -> bool:
+        """Whether another worker prints the final report, which this worker's aggregator has."""
+        session = self.session
+        is_other_chief = session.has_resignation or not self.is_chief
+        is_over = session.job_state.job_over is not None
+        return is_over and is_other_chief and session.first.terms.address == self.role.address
 
     def _close_at_exit(self) -> None:
         self.is_exiting = True
