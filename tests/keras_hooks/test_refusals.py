@@ -38,7 +38,13 @@ MISTAKES = {
 
 JOBS = {
     "refusals": {"workers": 2},
-    "unequal": {"program": "unequal_exchanges.py", "workers": 2, "arguments": {"twice": 1}},
+    "unequal": {
+        "program": "unequal_exchanges.py",
+        "workers": 2,
+        "arguments": {"twice": 1},
+        # If worker 1 is the one that is refused, worker 0 continues alone.
+        "warns": ["missing"],
+    },
 }
 
 
