@@ -63,6 +63,13 @@ def test_the_loss_scale_is_that_of_one_process(
     assert all_needed.common("float16", "scale") == plain["float16"]["scale"]
 
 
+def test_a_summed_weight_counts_each_example_once(all_needed: JobResult) -> None:
+    names = ("added", "subtracted", "assigned", "added_to_value")
+    assert all_needed.common("counted") == dict.fromkeys(names, 2 * STEPS * 32)
+    assert "cannot be traced" not in all_needed.logs["worker 0"]
+    assert "aggregation='sum'" not in all_needed.logs["worker 0"]
+
+
 def test_batches_are_cut_into_as_many_parts_as_there_are_replicas(all_needed: JobResult) -> None:
     for case in ("whole", "own"):
         # Sums over the devices of a worker.

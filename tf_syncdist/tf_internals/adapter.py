@@ -311,7 +311,8 @@ MENTIONED = {
         _replica_id_in_sync_group""",
     f"{_DISTRIBUTE}.mirrored_strategy": """_get_local_replica_id _get_replica_id_in_sync_group
         _collective_key_base _get_cross_device_ops""",
-    f"{_DISTRIBUTE}.values": "_get_replica _get_cross_replica _update _values _value_specs",
+    f"{_DISTRIBUTE}.values": """_get_replica _get_cross_replica _update _update_replica _values
+        _value_specs""",
     "tensorflow.python.trackable.base": "_serialize_to_tensors _restore_from_tensors",
     # Attributes of datasets; see `datasets/`.
     f"{_OPS}.dataset_ops": "_inputs _functions _input_dataset _flat_structure _options_attr",

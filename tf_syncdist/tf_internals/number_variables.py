@@ -26,6 +26,11 @@ def outside_of_run(received: str) -> ValueError:
     )
 
 
+_SUM_OF_VALUES = (
+    "the variable {!r} has aggregation='sum', so it gets the sum of the values that the devices "
+    "assign. If those include its old value, the result differs from that of one process. To "
+    "count, call `assign_add` on the TensorFlow variable, which is a Keras weight's `value`"
+)
 _OF_ONE = (tf.VariableAggregation.NONE, tf.VariableAggregation.ONLY_FIRST_REPLICA)
 
 
@@ -103,6 +108,36 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
         self.on_write(self, found)
         return found
 
+    def assign(self, value: Any, *args: Any, **kwargs: Any) -> Any:
+        """Assigns a value; in a Keras step, a counter gets the increments of all devices.
+
+        Keras turns `assign_add(x)` into `assign(self + x)`. TensorFlow would sum the devices' new
+        values, and so multiply the old value by the number of devices in every step.
+        """
+        if not self._sums_devices:
+            return super().assign(value, *args, **kwargs)
+        if _is_increment(value, self):
+            return self.assign_add(value - self.read_value(), *args, **kwargs)
+        tracer = self.distribute_strategy.extended.tracer
+        # A probe may execute eagerly what the real step traces.
+        if not tracer.context.is_probe:
+            tracer.say(_SUM_OF_VALUES.format(self.name.split(":")[0]))
+        return super().assign(value, *args, **kwargs)
+
+    def _update_replica(self, update_fn: Callable, value: Any, **kwargs: Any) -> Any:
+        # The loss analysis traces a single device, whose value TensorFlow refuses to sum.
+        if self._sums_devices and self.distribute_strategy.extended.tracer.context.is_probe:
+            return update_fn(self._get_replica(0), value, **kwargs)
+        return super()._update_replica(update_fn, value, **kwargs)
+
+    @property
+    def _sums_devices(self) -> bool:
+        """Whether TensorFlow would now sum an assigned value over the devices of a Keras step."""
+        if self.aggregation is not tf.VariableAggregation.SUM or len(adapter.components(self)) < 2:
+            return False
+        is_keras_step = self.distribute_strategy.extended.tracer.replica_weighting is not None
+        return is_keras_step and not tf.distribute.in_cross_replica_context()
+
     # TensorFlow would restore a checkpoint without triggering the callbacks.
 
     def _serialize_to_tensors(self) -> dict[str, tf.Tensor]:
@@ -110,6 +145,16 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
 
     def _restore_from_tensors(self, restored: Mapping[str, tf.Tensor]) -> Any:
         return self.assign(restored["VARIABLE_VALUE"])
+
+
+def _is_increment(value: Any, variable: tf.Variable) -> bool:
+    """Returns whether a graph computes a value as a variable plus or minus something."""
+    if not tf.is_symbolic_tensor(value) or value.op.type not in ("AddV2", "Sub"):
+        return False
+    handles = {id(copy.handle) for copy in adapter.components(variable)}
+    own = {id(inner) for outer, inner in value.graph.captures if id(outer) in handles}
+    terms = value.op.inputs if value.op.type == "AddV2" else value.op.inputs[:1]
+    return any(t.op.type == "ReadVariableOp" and id(t.op.inputs[0]) in own for t in terms)
 
 
 class MetricNumber(_Number, adapter.SyncOnReadVariable):

@@ -154,6 +154,35 @@ def loop(make_data: Callable[[], Any]) -> dict[str, Any]:
     }
 
 
+class Counts(keras.layers.Layer):
+    """Counts its examples in each way in which a layer can add to a variable."""
+
+    def build(self, shape: tuple) -> None:
+        options = {"shape": (), "initializer": "zeros", "trainable": False, "aggregation": "sum"}
+        self.added = self.add_weight(name="added", dtype="int64", **options)
+        self.subtracted = self.add_weight(name="subtracted", **options)
+        self.assigned = self.add_weight(name="assigned", **options)
+        self.added_to_value = self.add_weight(name="added_to_value", **options)
+
+    def call(self, inputs: tf.Tensor, training: bool = False) -> tf.Tensor:
+        if training:
+            count = tf.cast(tf.shape(inputs)[0], tf.float32)
+            self.added.assign_add(tf.cast(count, tf.int64))
+            self.subtracted.assign_sub(-count)
+            self.assigned.assign(count + self.assigned)
+            self.added_to_value.value.assign_add(count)
+        return inputs
+
+
+def counted() -> dict[str, float]:
+    with strategy.scope():
+        counts = Counts()
+        model = keras.Sequential([keras.Input((8,)), counts, keras.layers.Dense(4)])
+        model.compile(sgd(), loss)
+    model.fit(x, y, batch_size=BATCH_SIZE, epochs=2, verbose=0)
+    return {weight.name: float(weight.numpy()) for weight in counts.weights}
+
+
 def refused() -> dict[str, str]:
     """Tries what several devices cannot do."""
     cases = {
@@ -175,7 +204,7 @@ def refused() -> dict[str, str]:
 def main() -> None:
     # A program whose last training failed does not stay for the others, so this comes first.
     is_one_slow = "backup_workers" in task.ARGUMENTS
-    results = {} if PLAIN or is_one_slow else {"refused": refused()}
+    results = {} if PLAIN or is_one_slow else {"refused": refused(), "counted": counted()}
     results |= fits()
     results |= {f.__name__: loop(f) for f in (whole, own) if f.__name__ in task.ARGUMENTS["only"]}
     task.write(worker, results)
