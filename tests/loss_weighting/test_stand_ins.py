@@ -89,16 +89,13 @@ def placeholder(shape, dtype=tf.float32):
 
 @pytest.mark.parametrize("rows", [None, 6])
 @pytest.mark.parametrize("name", REPLACED)
-def test_a_placeholder_is_like_the_output_and_watches_the_same_variables(name, rows):
+def test_a_placeholder_is_like_the_output(name, rows):
     layer, shape = built(*REPLACED[name])
     with placeholder((rows, *shape)) as given:
-        with tf.GradientTape() as real_tape:
-            real = layer(given, training=True)
-        with tf.GradientTape() as tape:
-            stand_in = stand_ins.for_transformer_layer(layer, (given,), {"training": True})
+        real = layer(given, training=True)
+        stand_in = stand_ins.for_transformer_layer(layer, (given,), {"training": True})
     assert (stand_in.dtype, stand_in.shape.as_list()) == (real.dtype, real.shape.as_list())
     assert real is not given and not adapter.attachments(real)
-    assert [*map(id, tape.watched_variables())] == [*map(id, real_tape.watched_variables())]
 
 
 @pytest.mark.parametrize("name", CALLED)

@@ -112,6 +112,14 @@ def local_padding(op: tf.Operation) -> str:
     )
 
 
+def local_state(assignment: tf.Operation) -> str:
+    return (
+        "the loss may differ from that of one process: it reads a variable that each replica "
+        f"assigns for itself{_source_line(assignment)}. To keep that variable equal to one "
+        f"process's, create it with a float dtype and without an `aggregation`. {_SEE}"
+    )
+
+
 def inexact_log(doubt: Doubt) -> str:
     return (
         f"a value that the step logs may differ from that of one process: {describe(doubt)}. "

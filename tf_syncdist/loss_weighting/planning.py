@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -17,7 +18,7 @@ from tf_syncdist.loss_weighting.analysis.planner import PlannedStep, StepConditi
 from tf_syncdist.loss_weighting.analysis.step_trace import StepTrace
 from tf_syncdist.loss_weighting.analysis.values import Doubt, Obstacle
 from tf_syncdist.loss_weighting.analysis.varying_constants import VaryingConstants
-from tf_syncdist.loss_weighting.probe import StepProbe, TooLargeToGather
+from tf_syncdist.loss_weighting.probe import NeedsRecording, StepProbe, TooLargeToGather
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.graph_analysis.log_formulas import LogSources, sources_of
 from tf_syncdist.tf_internals.known_code import stock_steps
@@ -149,15 +150,31 @@ def trace_step(
         only_builds: Whether to skip the calls of functional models that are already built.
     """
     replicas = tracer.replicas_in_update
-    probe = StepProbe(model, rows, int(replicas), replicas, False, only_builds, only_builds)
+    new_probe = functools.partial(
+        StepProbe, model, rows, int(replicas), replicas, False, only_builds, only_builds
+    )
     is_eager = model.run_eagerly or tf.config.functions_run_eagerly()
-    _record(probe, tracer, model, getattr(model, f"{kind}_step"), batch, is_eager)
-    return probe
+    return _probe(new_probe, tracer, model, getattr(model, f"{kind}_step"), batch, is_eager)
+
+
+def _probe(
+    new_probe: Callable[..., StepProbe],
+    tracer: Any,
+    model: keras.Model,
+    step: Callable,
+    batch: Any,
+    is_eager: bool,
+) -> StepProbe:
+    """Returns a probe that has traced the step, with recording tapes if the step needs them."""
+    try:
+        return _record(new_probe(), tracer, model, step, batch, is_eager)
+    except NeedsRecording:
+        return _record(new_probe(records=True), tracer, model, step, batch, is_eager)
 
 
 def _record(
     probe: StepProbe, tracer: Any, model: keras.Model, step: Callable, batch: Any, is_eager: bool
-) -> None:
+) -> StepProbe:
     with probe.trace.graph.as_default(), tracer.probing(probe):
         with python_counters.undoing_changes(model, is_eager) as effects:
             probe.record(step, batch)
@@ -167,6 +184,7 @@ def _record(
             tracer.say(loss_warnings.python_counter(name, is_eager))
     if is_eager and effects.flags:
         tracer.say(loss_warnings.python_flag(effects.flags[0]))
+    return probe
 
 
 @dataclasses.dataclass
@@ -358,9 +376,12 @@ class _Planner:
         key = (rows, int(replicas), gathers, self._skips_models)
         if key not in self._probes:
             in_update = self.tracer.replicas_in_update
-            new = StepProbe(self.model, rows, int(replicas), in_update, gathers, self._skips_models)
-            _record(new, self.tracer, self.model, self.step, self.batch, self.is_eager)
-            self._probes[key] = new
+            new_probe = functools.partial(
+                StepProbe, self.model, rows, int(replicas), in_update, gathers, self._skips_models
+            )
+            self._probes[key] = _probe(
+                new_probe, self.tracer, self.model, self.step, self.batch, self.is_eager
+            )
         probe = self._last_probe = self._probes[key]
         self._has_skipped_models |= probe.has_skipped_models
         self._has_skipped_layers |= probe.has_skipped_layers
@@ -377,6 +398,8 @@ class _Planner:
             yield loss_warnings.inexact_gradients(planned.gradient_doubt)
         if planned.own_gradient_doubt is not None:
             yield loss_warnings.inexact_own_gradients(planned.own_gradient_doubt)
+        if planned.local_assignment is not None:
+            yield loss_warnings.local_state(planned.local_assignment)
         if planned.padding is not None:
             yield loss_warnings.local_padding(planned.padding)
         if planned.assumes_batch_size:

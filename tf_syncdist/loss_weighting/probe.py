@@ -29,6 +29,10 @@ class TooLargeToGather(Exception):
     """A loss needs the global batch, but an example exceeds `MAX_EXAMPLE_BYTES`."""
 
 
+class NeedsRecording(Exception):
+    """The step asks what a tape has watched, which only a probe that `records` can answer."""
+
+
 class StepProbe:
     """Records one trace of a step. It takes the place of the step's `ReplicaWeighting`.
 
@@ -42,6 +46,7 @@ class StepProbe:
             that take most of the time in a transformer.
         only_builds: Whether they also replace those of other functional models that are built,
             because the trace will not be analyzed.
+        records: Whether gradient tapes record, and every layer is called, as in the real step.
 
     Attributes:
         trace: The result.
@@ -61,14 +66,15 @@ class StepProbe:
         gathers: bool,
         skips_models: bool,
         only_builds: bool = False,
+        records: bool = False,
     ) -> None:
         self._model, self._key_of = model, layer_keys(model)
-        self._only_builds = only_builds
+        self._only_builds, self._records = only_builds, records
         self.gathers = gathers
         self.has_skipped_models = self.has_skipped_layers = False
         self.logs: Any = None
         self.updates: list[tuple[Any, list]] = []
-        self._skips_models, self._is_in_builtin = skips_models, False
+        self._skips_models, self._is_in_builtin = skips_models and not records, False
         self.trace = step_trace.StepTrace(adapter.FuncGraph("loss_probe"))
         self.rows, self._replicas, self._replicas_in_update = rows, replicas, replicas_in_update
         with self.trace.graph.as_default():
@@ -87,6 +93,8 @@ class StepProbe:
         has_text = any(tensor.dtype == tf.string for tensor in self.trace.batch)
         self._skips_models &= not (has_text or composite_inputs.has_composites(inputs))
         with (
+            adapter.recording_gradients() if self._records else contextlib.nullcontext(),
+            replaced_here(tf.GradientTape, "watched_variables", self._watched_variables),
             self._counter.following(self._call_layer, self._declare_per_example),
             replaced_here(keras.Layer, "add_loss", self._add_loss),
             op_hooks.in_graphs(self._create_operation),
@@ -129,7 +137,10 @@ class StepProbe:
             return tf.nest.map_structure(
                 lambda source: self._placeholder(source.shape, _dtype_of(source), mapped), sources
             )
-        if not derivatives.is_update(tape, sources):
+        # An outer tape is visible only while tapes record.
+        with adapter.recording_gradients():
+            is_update = derivatives.is_update(tape, sources)
+        if not is_update:
             return tf.nest.map_structure(lambda s: self._inner_gradient(targets, s), sources)
         weights = [None] * len(targets)
         if output_gradients is not None:
@@ -193,6 +204,11 @@ class StepProbe:
             g.values if isinstance(g, tf.IndexedSlices) else g for g in grads
         ]
 
+    def _watched_variables(self, original: Callable, tape: tf.GradientTape, /) -> Any:
+        if not self._records:
+            raise NeedsRecording
+        return original(tape)
+
     def _jacobian(
         self, differentiate: Callable[[], Any], target: tf.Tensor, sources: Any, is_batched: bool
     ) -> Any:
@@ -210,8 +226,8 @@ class StepProbe:
     def _call_layer(self, original: Callable, layer: Any, /, *args: Any, **kwargs: Any) -> Any:
         inputs = [tensor for tensor, _ in _tensors_in((args, kwargs))]
         if not self._counter.is_counting:
-            is_in_builtin = self._is_in_builtin and not adapter.in_symbolic_scope()
-            output = self._stand_in(layer, inputs, args, kwargs) if is_in_builtin else None
+            may_skip = self._is_in_builtin and not (self._records or adapter.in_symbolic_scope())
+            output = self._stand_in(layer, inputs, args, kwargs) if may_skip else None
             return original(layer, *args, **kwargs) if output is None else output
         # A mask that passes through the layer is older than the inputs that would classify it.
         given = {id(tensor): tensor for tensor, _ in _with_attachments((args, kwargs))}

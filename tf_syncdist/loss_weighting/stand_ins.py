@@ -90,9 +90,6 @@ def for_transformer_layer(layer: keras.Layer, args: tuple, kwargs: dict) -> tf.T
     shape = _output_shape(layer, given.shape.as_list(), kwargs.get("training"))
     if shape is None or layer in adapter.with_losses:
         return None
-    # A step may train `tape.watched_variables()`.
-    for weight in layer.trainable_weights:
-        tf.convert_to_tensor(weight.value)
     return tf.compat.v1.placeholder(layer.compute_dtype, shape)
 
 

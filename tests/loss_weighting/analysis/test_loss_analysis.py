@@ -370,3 +370,45 @@ def test_a_step_that_fixes_its_batch_size_gets_a_warning(analyze):
 def test_a_branch_that_depends_on_the_replicas_batch_size_is_announced(analyze, function, differs):
     _, warnings = analyze(dense(lambda: layers.Lambda(function, output_shape=(3,))), "mse")
     assert ("another branch for a replica's 6 example(s)" in "".join(warnings)) == differs
+
+
+class KeepsState(layers.Layer):
+    def __init__(self, change, is_read, **options):
+        super().__init__()
+        self.change, self.is_read = change, is_read
+        self.state = self.add_weight(shape=(), initializer="zeros", trainable=False, **options)
+
+    def call(self, x):
+        result = x - ops.cast(self.state, x.dtype) if self.is_read else x
+        self.state.assign_add(ops.cast(self.change(x), self.state.dtype))
+        return result
+
+
+def examples(x):
+    return ops.shape(x)[0]
+
+
+def one(x):
+    return 1
+
+
+@pytest.mark.parametrize(
+    ("change", "is_read", "options", "differs"),
+    [
+        (ops.mean, True, {"aggregation": "mean"}, True),
+        (ops.mean, True, {"aggregation": "only_first_replica"}, True),
+        (ops.sum, True, {"aggregation": "sum"}, True),
+        (one, True, {"aggregation": "sum"}, True),
+        (examples, True, {"dtype": "int64"}, True),
+        (examples, True, {"aggregation": "mean"}, True),
+        (ops.mean, True, {}, False),
+        (examples, True, {}, False),
+        (one, True, {"dtype": "int64", "aggregation": "only_first_replica"}, False),
+        (ops.mean, False, {"aggregation": "mean"}, False),
+        (examples, False, {"dtype": "int64", "aggregation": "sum"}, False),
+    ],
+)
+def test_a_loss_that_reads_local_state_gets_a_warning(analyze, change, is_read, options, differs):
+    _, warnings = analyze(dense(lambda: KeepsState(change, is_read, **options)), "mse")
+    assert len(warnings) == differs
+    assert all(f"assigns for itself at {__file__}:" in warning for warning in warnings)

@@ -13,6 +13,8 @@ EXACT = (
     "masks_eager",
     "clipped",
     "clipped_embedding",
+    "clipped_watched",
+    "weight_gradient_penalty",
     "sharpness_aware",
     "gradient_penalty",
     "layers_with_batch_sums",

@@ -29,6 +29,10 @@ def network(*middle, kind=keras.Sequential):
     return kind([keras.Input((4,)), layers.Dense(3, "tanh"), *middle, layers.Dense(2)])
 
 
+def convolutional(kind):
+    return network(layers.Reshape((1, 1, 3)), layers.Conv2D(3, 1), layers.Flatten(), kind=kind)
+
+
 def tagger(kind=keras.Sequential):
     embedding = layers.Embedding(9, 4, mask_zero=True)
     return kind([keras.Input((6,), dtype="int32"), embedding, layers.Dense(9, "softmax")])
@@ -51,6 +55,29 @@ class Clipped(CustomStep):
         gradients, norm = tf.clip_by_global_norm(gradients, 0.1)
         self.optimizer.apply(gradients, self.trainable_variables)
         return {"value": loss, "norm": norm}
+
+
+class ClipsWatched(keras.Sequential):
+    def train_step(self, data):
+        x, y = data
+        with tf.GradientTape() as tape:
+            loss = self.compute_loss(x, y, self(x, training=True))
+        watched = tape.watched_variables()
+        gradients, norm = tf.clip_by_global_norm(tape.gradient(loss, watched), 0.1)
+        self.optimizer.apply_gradients(zip(gradients, watched, strict=True))
+        return {"value": loss, "norm": norm}
+
+
+class PenalizesWeightGradients(keras.Sequential):
+    def train_step(self, data):
+        x, y = data
+        with tf.GradientTape() as tape:
+            with tf.GradientTape() as inner:
+                error = self.compute_loss(x, y, self(x, training=True))
+            slopes = inner.gradient(error, self.trainable_variables)
+            loss = error + 0.3 * tf.linalg.global_norm(slopes)
+        self.optimizer.apply(tape.gradient(loss, self.trainable_variables))
+        return {"value": loss}
 
 
 class SharpnessAware(CustomStep):
@@ -140,6 +167,13 @@ CASES = {
     "masks_eager": (tagger, CROSS_ENTROPY, (TOKENS, TOKENS), True),
     "clipped": (lambda: network(kind=Clipped), "mse", (X, Y), False),
     "clipped_embedding": (lambda: tagger(Clipped), CROSS_ENTROPY, (TOKENS[:14],) * 2, False),
+    "clipped_watched": (lambda: convolutional(ClipsWatched), "mse", (X, Y), False),
+    "weight_gradient_penalty": (
+        lambda: network(kind=PenalizesWeightGradients),
+        "mse",
+        (X, Y),
+        False,
+    ),
     "sharpness_aware": (lambda: network(kind=SharpnessAware), "mse", FULL_BATCHES, False),
     "gradient_penalty": (lambda: network(kind=GradientPenalty), None, FULL_BATCHES, False),
     "layers_with_batch_sums": (lambda: network(Centers(), AddsTotal()), "mse", (X, Y), False),

@@ -1,7 +1,7 @@
 """The inputs of one operation, which the rules convert to the forms that it needs."""
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import tensorflow as tf
 
@@ -29,6 +29,8 @@ class AnalysisState:
         may_all_reduce: Whether the step can communicate within what it differentiates.
         knows_positions: See `StepTrace`.
         states_in_loss: The `id`s of the non-trainable variables that a loss depends on.
+        local_states: Those of the non-trainable variables that no plan keeps equal on all workers,
+            each with its `aggregation`.
         divisions: The `id`s of the operations that keep the replica's own denominator; see
             `masked_mean.py`.
         outer_tensors: In a function or a branch, the `id`s of the tensors that the step has
@@ -43,6 +45,7 @@ class AnalysisState:
     may_all_reduce: bool
     knows_positions: bool = False
     states_in_loss: frozenset[int] = frozenset()
+    local_states: Mapping[int, tf.VariableAggregation] = dataclasses.field(default_factory=dict)
     divisions: frozenset[int] = frozenset()
     outer_tensors: set[int] | None = None
     missed_all_reduces: int = 0

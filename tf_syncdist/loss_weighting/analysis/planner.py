@@ -69,6 +69,7 @@ class PlannedStep(NamedTuple):
         padding: An operation that pads ragged rows to a width that depends on the replica.
         assumptions: What the plan assumes about layers.
         local_logs: The keys of logs that depend on the examples, but are not float scalars.
+        local_assignment: See `ValuePropagation`.
     """
 
     plan: LossPlan
@@ -80,6 +81,7 @@ class PlannedStep(NamedTuple):
     padding: tf.Operation | None = None
     assumptions: LayerAssumptions | None = None
     local_logs: Sequence[str] = ()
+    local_assignment: tf.Operation | None = None
 
     @property
     def has_doubts(self) -> bool:
@@ -127,11 +129,13 @@ def _plan(
     divisions: frozenset[int] = frozenset(),
 ) -> tuple[PlannedStep, ValuePropagation]:
     """Repeats the analysis until it has found all gradients and states that need an all-reduce."""
-    captured = _captured_histories(trace.graph, conditions.common_variables)
+    captured, local_states = _captured_variables(trace.graph, conditions.common_variables)
     reduced = frozenset(trace.targets if conditions.needs_occurrences else ())
     states: frozenset[int] = frozenset()
     while True:
-        state = AnalysisState(conditions.may_all_reduce, trace.knows_positions, states, divisions)
+        state = AnalysisState(
+            conditions.may_all_reduce, trace.knows_positions, states, local_states, divisions
+        )
         values = ValuePropagation(trace, constants, captured, state, reduced, conditions.is_eager)
         needed = _needed_gradients(trace, values, state) if conditions.may_reduce_gradients else ()
         losses = [values.value_of(target) for target, _ in trace.targets.values()]
@@ -141,20 +145,24 @@ def _plan(
         reduced, states = reduced.union(needed), states | read
 
 
-def _captured_histories(graph: tf.Graph, common: Collection[int]) -> dict[int, History]:
+def _captured_variables(
+    graph: tf.Graph, common: Collection[int]
+) -> tuple[dict[int, History], dict[int, tf.VariableAggregation]]:
+    """Returns the histories of a graph's variables, and `AnalysisState.local_states`."""
     by_handle = {id(variable.handle): variable for variable in adapter.variables_used_in(graph)}
-    histories = {}
+    histories, local_states = {}, {}
     for outer, inner in graph.captures:
         variable = by_handle.get(id(outer))
         if variable is not None and variables.is_random_state(variable):
             histories[id(inner)] = History(is_random_key=True)
         elif variable is not None and not (variable.trainable or id(variable) in common):
-            # With another aggregation, the program has chosen how workers combine the variable.
-            is_state = variable.aggregation is tf.VariableAggregation.NONE
-            is_state &= variable.dtype.is_floating and not variables.is_local(variable)
-            states = frozenset({id(inner)} if is_state else ())
+            states = frozenset(() if variables.is_local(variable) else {id(inner)})
             histories[id(inner)] = History(states=states, is_local=True)
-    return histories
+            # With an aggregation, the program has chosen how workers combine the variable.
+            is_chosen = variable.aggregation is not tf.VariableAggregation.NONE
+            if states and (is_chosen or not variable.dtype.is_floating):
+                local_states[id(inner)] = variable.aggregation
+    return histories, local_states
 
 
 def _needed_gradients(
@@ -250,13 +258,10 @@ def _collect(
         padding=ragged.padding_to_longest(trace.graph),
         assumptions=state.assumptions,
         local_logs=[
-            key for key, log in trace.other_logs.items() if _is_local(values.value_of(log))
+            key for key, log in trace.other_logs.items() if values.value_of(log).depends_on_part
         ],
+        local_assignment=values.local_assignment,
     )
-
-
-def _is_local(value: TensorValue) -> bool:
-    return value.form is not Form.REPLICATED or value.factor.rows != 0
 
 
 def _update_factors(

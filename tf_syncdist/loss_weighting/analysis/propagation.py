@@ -1,6 +1,6 @@
 """Classifies every tensor of a probe trace, including those in functions, conditions and loops."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Set
 
 import tensorflow as tf
 
@@ -44,6 +44,8 @@ class ValuePropagation:
         assigned: The values that are written to variables.
         loss_states: Those that are written to non-trainable variables that a loss reads.
         other_states: The sums over examples that are written to other ones, except counters.
+        local_assignment: An assignment that makes a variable which a loss reads differ from that
+            of one process, and that no edit corrects.
     """
 
     def __init__(
@@ -58,6 +60,7 @@ class ValuePropagation:
         self.assigned: list[TensorValue] = []
         self.loss_states: list[TensorValue] = []
         self.other_states: list[TensorValue] = []
+        self.local_assignment: tf.Operation | None = None
         self._trace, self._constants, self._state = trace, constants, state
         self._is_eager = is_eager
         # The `id`s of the inputs of branches that are all-reduced before any use.
@@ -128,7 +131,9 @@ class ValuePropagation:
         operands.note_draws()
         op, states = operands.op, operands.values[0].history.states
         if states and op.type in _ASSIGNMENTS and not operands.history.gradients:
-            if states & self._state.states_in_loss:
+            if states <= self._state.local_states.keys():
+                self._check_local_state(op, states, operands.values[1])
+            elif states & self._state.states_in_loss:
                 # The next step's loss reads it, as with a codebook that is a moving average.
                 operands.replicate(1)
                 self.loss_states.append(operands.values[1])
@@ -137,6 +142,15 @@ class ValuePropagation:
                 operands.replicate(1)
                 self.other_states.append(operands.values[1])
         self.assigned += operands.values[1:]
+
+    def _check_local_state(self, op: tf.Operation, states: Set[int], value: TensorValue) -> None:
+        for state in states & self._state.states_in_loss:
+            # Workers add up their changes of a sum, even if those are the same.
+            is_sum = self._state.local_states[state] is tf.VariableAggregation.SUM
+            # The plan omits the edits that only this value needs.
+            is_exact = not (value.depends_on_part or value.history.edits or value.history.doubt)
+            if is_sum or not is_exact:
+                self.local_assignment = op
 
     def _call(
         self, graph: tf.Graph, arguments: Sequence[TensorValue], given: Sequence[tf.Tensor] = ()

@@ -163,6 +163,11 @@ class TensorValue:
         """Whether the tensor has a batch axis, or is a shape that contains the batch size."""
         return self.form in (Form.ROWS, Form.SIZES)
 
+    @property
+    def depends_on_part(self) -> bool:
+        """Whether the tensor depends on the replica's part of the batch, or on that part's size."""
+        return self.form is not Form.REPLICATED or self.factor.rows != 0
+
 
 REPLICATED = TensorValue()
 
