@@ -47,8 +47,7 @@ class MarkedUpdate:
         for variable, output in zip(variables, self.outputs(), strict=False):
             leaves = tf.nest.flatten(output, expand_composites=True)
             if tensors := list(filter(tf.is_symbolic_tensor, leaves)):
-                is_of_keras = isinstance(variable, keras.Variable)
-                pairs.append((variable.value if is_of_keras else variable, tensors))
+                pairs.append((_of_tensorflow(variable), tensors))
         return pairs
 
     def emit(self, outputs: Sequence) -> None:
@@ -89,10 +88,15 @@ def without_update(model: keras.Model, step: Callable, data: Any) -> tuple[Any, 
     (update,) = updates
     if update.graph is not tf.compat.v1.get_default_graph():
         raise NotDivisibleError("the model's train_step applies gradients in a condition or a loop")
-    changed = (*adapter.trained_by(update.optimizer), *update.optimizer.variables)
-    if used := graph_effects.first_used(update.graph, update.position, [v.value for v in changed]):
+    trained = adapter.trained_by(update.optimizer)
+    changed = [_of_tensorflow(variable) for variable in (*trained, *update.optimizer.variables)]
+    if used := graph_effects.first_used(update.graph, update.position, changed):
         raise NotDivisibleError(f"the model's train_step uses {used!r} after the update")
     return logs, update
+
+
+def _of_tensorflow(variable: Any) -> tf.Variable:
+    return variable.value if isinstance(variable, keras.Variable) else variable
 
 
 def _is_table(gradient: Any) -> bool:
