@@ -70,6 +70,11 @@ def test_a_summed_weight_counts_each_example_once(all_needed: JobResult) -> None
     assert "aggregation='sum'" not in all_needed.logs["worker 0"]
 
 
+def test_a_weight_with_an_aggregation_leaves_other_state_exact(all_needed, plain) -> None:
+    for value, expected in zip(all_needed.common("centered"), plain["centered"], strict=True):
+        np.testing.assert_allclose(value, expected, rtol=0, atol=2e-6)
+
+
 def test_batches_are_cut_into_as_many_parts_as_there_are_replicas(all_needed: JobResult) -> None:
     for case in ("whole", "own"):
         # Sums over the devices of a worker.

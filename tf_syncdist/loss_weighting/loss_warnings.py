@@ -114,7 +114,7 @@ def local_padding(op: tf.Operation) -> str:
 
 def local_state(assignment: tf.Operation) -> str:
     return (
-        "the loss may differ from that of one process: it reads a variable that each replica "
+        "the update may differ from that of one process: it reads a variable that each replica "
         f"assigns for itself{_source_line(assignment)}. To keep that variable equal to one "
         f"process's, create it with a float dtype and without an `aggregation`. {_SEE}"
     )

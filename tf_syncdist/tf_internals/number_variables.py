@@ -114,7 +114,7 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
         Keras turns `assign_add(x)` into `assign(self + x)`. TensorFlow would sum the devices' new
         values, and so multiply the old value by the number of devices in every step.
         """
-        if not self._sums_devices:
+        if not (self.aggregation is tf.VariableAggregation.SUM and self._combines_devices):
             return super().assign(value, *args, **kwargs)
         if _is_increment(value, self):
             return self.assign_add(value - self.read_value(), *args, **kwargs)
@@ -125,15 +125,18 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
         return super().assign(value, *args, **kwargs)
 
     def _update_replica(self, update_fn: Callable, value: Any, **kwargs: Any) -> Any:
-        # The loss analysis traces a single device, whose value TensorFlow refuses to sum.
-        if self._sums_devices and self.distribute_strategy.extended.tracer.context.is_probe:
-            return update_fn(self._get_replica(0), value, **kwargs)
+        tracer = self.distribute_strategy.extended.tracer
+        if self._combines_devices and tracer.context.is_probe:
+            # A probe has a single device, whose value TensorFlow refuses to sum. The real step
+            # assigns on another thread, where the loss plan does not count operations.
+            with tracer.replica_weighting.suspended():
+                return update_fn(self._get_replica(0), value, **kwargs)
         return super()._update_replica(update_fn, value, **kwargs)
 
     @property
-    def _sums_devices(self) -> bool:
-        """Whether TensorFlow would now sum an assigned value over the devices of a Keras step."""
-        if self.aggregation is not tf.VariableAggregation.SUM or len(adapter.components(self)) < 2:
+    def _combines_devices(self) -> bool:
+        """Whether TensorFlow would now combine what the devices of a Keras step assign."""
+        if self.aggregation is tf.VariableAggregation.NONE or len(adapter.components(self)) < 2:
             return False
         is_keras_step = self.distribute_strategy.extended.tracer.replica_weighting is not None
         return is_keras_step and not tf.distribute.in_cross_replica_context()

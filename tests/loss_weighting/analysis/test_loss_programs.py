@@ -19,6 +19,7 @@ EXACT = (
     "gradient_penalty",
     "layers_with_batch_sums",
     "state_in_loss",
+    "state_in_update",
     "moving_sum",
     "python_counter",
     "functions_eagerly",

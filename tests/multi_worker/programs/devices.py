@@ -174,6 +174,30 @@ class Counts(keras.layers.Layer):
         return inputs
 
 
+class Centers(keras.layers.Layer):
+    """Subtracts a moving mean, after it has assigned another one that nothing reads."""
+
+    def build(self, shape: tuple) -> None:
+        options = {"shape": (), "initializer": "zeros", "trainable": False}
+        self.monitored = self.add_weight(aggregation="mean", **options)
+        self.center = self.add_weight(**options)
+
+    def call(self, inputs: tf.Tensor, training: bool = False) -> tf.Tensor:
+        if training:
+            self.monitored.assign(tf.reduce_mean(tf.square(inputs)))
+            self.center.assign(0.5 * self.center + 0.5 * tf.reduce_mean(inputs))
+        return inputs - self.center
+
+
+def centered() -> list[list]:
+    keras.utils.set_random_seed(1)
+    with scope():
+        model = keras.Sequential([keras.Input((8,)), Centers(), keras.layers.Dense(4)])
+        model.compile(sgd(), loss)
+    model.fit(x, y, batch_size=BATCH_SIZE, shuffle=False, verbose=0)
+    return [weight.tolist() for weight in model.get_weights()]
+
+
 def counted() -> dict[str, float]:
     with strategy.scope():
         counts = Counts()
@@ -205,6 +229,7 @@ def main() -> None:
     # A program whose last training failed does not stay for the others, so this comes first.
     is_one_slow = "backup_workers" in task.ARGUMENTS
     results = {} if PLAIN or is_one_slow else {"refused": refused(), "counted": counted()}
+    results |= {} if is_one_slow else {"centered": centered()}
     results |= fits()
     results |= {f.__name__: loop(f) for f in (whole, own) if f.__name__ in task.ARGUMENTS["only"]}
     task.write(worker, results)

@@ -80,6 +80,18 @@ class PenalizesWeightGradients(keras.Sequential):
         return {"value": loss}
 
 
+class DividesByMovingLoss(CustomStep):
+    def __init__(self, layers):
+        super().__init__(layers)
+        self.average = self.add_weight(shape=(), initializer="ones", trainable=False)
+
+    def train_step(self, data):
+        loss, gradients = self.gradients(*data)
+        self.average.assign(0.5 * self.average + 0.5 * loss)
+        self.optimizer.apply([g / self.average for g in gradients], self.trainable_variables)
+        return {"value": loss}
+
+
 class SharpnessAware(CustomStep):
     def train_step(self, data):
         loss, gradients = self.gradients(*data)
@@ -174,6 +186,7 @@ CASES = {
         (X, Y),
         False,
     ),
+    "state_in_update": (lambda: network(kind=DividesByMovingLoss), "mse", (X, Y), False),
     "sharpness_aware": (lambda: network(kind=SharpnessAware), "mse", FULL_BATCHES, False),
     "gradient_penalty": (lambda: network(kind=GradientPenalty), None, FULL_BATCHES, False),
     "layers_with_batch_sums": (lambda: network(Centers(), AddsTotal()), "mse", (X, Y), False),

@@ -28,7 +28,7 @@ class AnalysisState:
     Attributes:
         may_all_reduce: Whether the step can communicate within what it differentiates.
         knows_positions: See `StepTrace`.
-        states_in_loss: The `id`s of the non-trainable variables that a loss depends on.
+        states_in_loss: The `id`s of the non-trainable variables that a loss or an update reads.
         local_states: Those of the non-trainable variables that no plan keeps equal on all workers,
             each with its `aggregation`.
         divisions: The `id`s of the operations that keep the replica's own denominator; see

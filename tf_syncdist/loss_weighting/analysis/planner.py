@@ -139,7 +139,8 @@ def _plan(
         values = ValuePropagation(trace, constants, captured, state, reduced, conditions.is_eager)
         needed = _needed_gradients(trace, values, state) if conditions.may_reduce_gradients else ()
         losses = [values.value_of(target) for target, _ in trace.targets.values()]
-        read = merged(value.history for value in (*losses, *values.loss_states)).states
+        readers = (*losses, *_updates(trace, values), *values.loss_states)
+        read = merged(value.history for value in readers).states
         if reduced.issuperset(needed) and (read <= states or not values.assigned):
             return _collect(trace, values, state, reduced, conditions.may_reduce_gradients), values
         reduced, states = reduced.union(needed), states | read

@@ -42,10 +42,10 @@ class ValuePropagation:
 
     Attributes:
         assigned: The values that are written to variables.
-        loss_states: Those that are written to non-trainable variables that a loss reads.
+        loss_states: Those that are written to non-trainable variables that an update reads.
         other_states: The sums over examples that are written to other ones, except counters.
-        local_assignment: An assignment that makes a variable which a loss reads differ from that
-            of one process, and that no edit corrects.
+        local_assignment: An assignment that makes a variable which an update reads differ from
+            that of one process, and that no edit corrects.
     """
 
     def __init__(
@@ -78,7 +78,8 @@ class ValuePropagation:
         """Classifies a graph's operations; `is_hidden` if it was traced before the analysis."""
         for op in graph.get_operations():
             position = self._trace.positions.get(id(op))
-            if op.type == "Placeholder" or (op.inputs and position is None and not is_hidden):
+            is_opaque = bool(op.inputs) and position is None and not is_hidden
+            if op.type == "Placeholder" or (is_opaque and not self._assigns_local_state(op)):
                 # Declarations describe placeholders and the results of built-in layers.
                 results = self._without_analysis(op)
             else:
@@ -91,6 +92,11 @@ class ValuePropagation:
                 if self._has_constant_rows(tensor, value):
                     value = value.doubted(Obstacle.CONSTANT_SIZE, op)
                 self._values[id(tensor)] = value
+
+    def _assigns_local_state(self, op: tf.Operation) -> bool:
+        """Returns whether an operation writes one of `AnalysisState.local_states`."""
+        states = op.type in _ASSIGNMENTS and self.value_of(op.inputs[0]).history.states
+        return bool(states and states <= self._state.local_states.keys())
 
     def _has_constant_rows(self, tensor: tf.Tensor, value: TensorValue) -> bool:
         """Returns whether the step has fixed the batch size, which then hides in its constants."""
@@ -131,7 +137,7 @@ class ValuePropagation:
         operands.note_draws()
         op, states = operands.op, operands.values[0].history.states
         if states and op.type in _ASSIGNMENTS and not operands.history.gradients:
-            if states <= self._state.local_states.keys():
+            if self._assigns_local_state(op):
                 self._check_local_state(op, states, operands.values[1])
             elif states & self._state.states_in_loss:
                 # The next step's loss reads it, as with a codebook that is a moving average.
