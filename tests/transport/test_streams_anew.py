@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import pytest
 
+from tf_syncdist.aggregation.streams import TrainStream
 from tf_syncdist.aggregation.workers.limits import Limits
 from tf_syncdist.control import shard_locator
 from tf_syncdist.mixing.center_policies import AsyncCenter, serialize
@@ -39,6 +40,32 @@ def test_the_silence_of_a_service_that_is_gone_breaks_no_stream_to_the_next_one(
     session.first.route.changed_at -= 60.0
     session._handle_heartbeat(address, ())
     service.until(lambda: times_connected_again() == 2)
+
+
+@pytest.mark.parametrize("is_first", [True, False], ids=["at the start", "after a restart"])
+def test_a_stream_that_is_never_answered_is_replaced(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch, is_first: bool
+) -> None:
+    monkeypatch.setattr(f"{Connection.__module__}._ANSWER_SECONDS", 2.0)
+    service, serve_stream = serve(1), TrainStream.serve
+    are_lost, ended = iter([is_first, not is_first]), threading.Event()
+
+    def lose_one(stream: TrainStream) -> Iterator[bytes]:
+        if next(are_lost, False):
+            stream._context.add_callback(ended.set)
+            ended.wait(60)
+        else:
+            yield from serve_stream(stream)
+
+    monkeypatch.setattr(TrainStream, "serve", lose_one)
+    (worker,) = service.workers()
+    site = worker.site()
+    worker.do_runs(site, 2)
+    if not is_first:
+        service.restart(0)
+    service.until(ended.is_set)
+    worker.do_runs(site, 2)
+    assert worker.controller.run == 4 and not worker.session.has_failed
 
 
 def test_a_worker_that_was_too_slow_to_introduce_itself_tries_again(

@@ -59,6 +59,10 @@ _SOCKET_SECONDS = 5.0
 # long after a firewall has dropped the first one, since others are likely to do so, too.
 _ACCEPT_SECONDS, _ACCEPT_AGAIN_SECONDS = 1.5, 0.5
 
+# How long an aggregator may take to answer a new stream. A call that is opened while an aggregator
+# restarts occasionally never reaches it, and gRPC reports no error.
+_ANSWER_SECONDS = 20.0
+
 # How long what is queued may take to leave at the end.
 _FLUSH_SECONDS = 2.0
 
@@ -110,6 +114,7 @@ class Connection:
         # sent.
         self._sockets: _Sockets | None = None
         self._has_chosen = threading.Event()
+        self._is_answered = False
         self._key = b""
         # Held while something is being sent on a socket.
         self._sending = threading.Lock()
@@ -291,6 +296,9 @@ class Connection:
     def _messages(self) -> Iterator[bytes]:
         """Yields what goes over gRPC, and sends all else on the socket."""
         # The reader sets it when the service has answered, or when the stream has ended without.
+        if not (self._has_chosen.wait(_ANSWER_SECONDS) or self._is_answered):
+            # The handshake has not been sent yet, so the session can safely open another stream.
+            self._call.cancel()
         self._has_chosen.wait()
         if self._sockets is not None:
             yield self._key
@@ -349,6 +357,7 @@ class Connection:
         if self._config.transport == "grpc":
             return
         offered = dict(self._call.initial_metadata() or ()).get(SOCKET_OFFER)
+        self._is_answered = True
         if offered is None:
             # The stream has ended already.
             return
