@@ -87,6 +87,7 @@ def test_an_ordinary_program_reaches_every_patch(strategy, monkeypatch, tmp_path
     model.fit(X, X, validation_data=(X, X), callbacks=[swap], verbose=0)
     model.train_on_batch(X, X), model.test_on_batch(X, X)
     model.predict(X, verbose=0), model.predict_on_batch(X), model.get_weights()
+    dense.bias.assign_add(1.0), dense.bias.assign_sub(1.0)
     model.save(tmp_path / "model.keras"), model.save_weights(tmp_path / "model.weights.h5")
     model.save(tmp_path / "model.h5"), model.load_weights(tmp_path / "model.weights.h5")
     for name in ("model.keras", "model.h5"):

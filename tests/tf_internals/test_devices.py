@@ -1,5 +1,6 @@
 """Several devices per worker: the same results as one process, on every copy of every worker."""
 
+import re
 from importlib.metadata import version
 from typing import Any
 
@@ -63,11 +64,28 @@ def test_the_loss_scale_is_that_of_one_process(
     assert all_needed.common("float16", "scale") == plain["float16"]["scale"]
 
 
-def test_a_summed_weight_counts_each_example_once(all_needed: JobResult) -> None:
-    names = ("added", "subtracted", "assigned", "added_to_value")
-    assert all_needed.common("counted") == dict.fromkeys(names, 2 * STEPS * 32)
+@pytest.mark.parametrize(
+    "step, ways",
+    [
+        ("traced", ["added", "subtracted", "added_to_value", "assigned"]),
+        ("mixed", ["added", "subtracted"]),
+        ("eager", ["added", "subtracted", "added_to_value"]),
+    ],
+)
+def test_a_summed_weight_counts_each_example_once(
+    all_needed: JobResult, step: str, ways: list[str]
+) -> None:
+    for counts in all_needed.each("counted"):
+        assert {way: counts[step][way] for way in ways} == dict.fromkeys(ways, 2 * STEPS * 32)
     assert "cannot be traced" not in all_needed.logs["worker 0"]
-    assert "aggregation='sum'" not in all_needed.logs["worker 0"]
+
+
+def test_only_a_summed_assignment_that_is_not_recognized_gets_a_warning(
+    all_needed: JobResult,
+) -> None:
+    warned = re.findall(r"variable '(\S+)' has aggregation='sum'", all_needed.logs["worker 0"])
+    # The third layer is that of the eager step.
+    assert warned == ["counts_2/assigned"]
 
 
 def test_a_weight_with_an_aggregation_leaves_other_state_exact(all_needed, plain) -> None:

@@ -61,7 +61,7 @@ from tf_syncdist.keras_hooks import (
 from tf_syncdist.keras_hooks.fit_callbacks import StopTraining
 from tf_syncdist.loss_weighting import loss_hooks
 from tf_syncdist.step import batch_statistics
-from tf_syncdist.tf_internals import adapter, epoch_iterators
+from tf_syncdist.tf_internals import adapter, epoch_iterators, number_variables
 from tf_syncdist.tf_internals.datasets import eager_seeds, resources
 from tf_syncdist.tf_internals.patching import Patch
 from tf_syncdist.worker.metrics import means
@@ -240,6 +240,15 @@ PATCHES = [
         adapter.MOMENTS,
         batch_statistics.moments,
         "Each replica would silently normalize by the statistics of its own examples.",
+    ),
+    *(
+        Patch(
+            _definer(keras.Variable, name),
+            name,
+            functools.partial(number_variables.increment_weight, name),
+            "Keras assigns the new value, so a sum over devices would multiply the old one.",
+        )
+        for name in ("assign_add", "assign_sub")
     ),
     Patch(
         keras.metrics.Mean,

@@ -165,6 +165,8 @@ _in_xla = _private("tensorflow.python.ops.control_flow_util", "GraphOrParentsInX
 
 # Whether Keras only wants to know shapes; it reads variables in a graph that nobody executes.
 in_symbolic_scope = _private("keras.src.backend.common.symbolic_scope", "in_symbolic_scope")
+# In this scope, Keras records assignments to weights instead of executing them.
+_in_stateless_scope = _private("keras.src.backend.common.stateless_scope", "in_stateless_scope")
 
 # Keras' optimizers say in no public way that they are about to update variables, or that they ask
 # whether gradients are finite; the names of the methods that they hand to tf.distribute do.
@@ -508,6 +510,11 @@ def is_sync_on_read(value: object) -> bool:
 
 def components(variable: tf.Variable) -> tuple[tf.Variable, ...]:
     return tuple(getattr(variable, "values", None) or (variable,))
+
+
+def written_variable(weight: keras.Variable) -> tf.Variable | None:
+    """Returns the variable that `weight.assign` would write; `weight.value` may be a cast copy."""
+    return None if _in_stateless_scope() else weight._value
 
 
 def static_batch_size(dataset: tf.data.Dataset) -> int | None:

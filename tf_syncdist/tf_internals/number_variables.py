@@ -7,6 +7,7 @@ metric whose `result()` is its variable fail under any `tf.distribute` strategy.
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import keras
 import numpy as np
 import tensorflow as tf
 
@@ -29,7 +30,7 @@ def outside_of_run(received: str) -> ValueError:
 _SUM_OF_VALUES = (
     "the variable {!r} has aggregation='sum', so it gets the sum of the values that the devices "
     "assign. If those include its old value, the result differs from that of one process. To "
-    "count, call `assign_add` on the TensorFlow variable, which is a Keras weight's `value`"
+    "count, call `assign_add` instead of `assign`"
 )
 _OF_ONE = (tf.VariableAggregation.NONE, tf.VariableAggregation.ONLY_FIRST_REPLICA)
 
@@ -111,10 +112,10 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
     def assign(self, value: Any, *args: Any, **kwargs: Any) -> Any:
         """Assigns a value; in a Keras step, a counter gets the increments of all devices.
 
-        Keras turns `assign_add(x)` into `assign(self + x)`. TensorFlow would sum the devices' new
-        values, and so multiply the old value by the number of devices in every step.
+        For `assign(self + x)`, TensorFlow would sum the devices' new values, and so multiply the
+        old value by the number of devices in every step.
         """
-        if not (self.aggregation is tf.VariableAggregation.SUM and self._combines_devices):
+        if not self.sums_devices:
             return super().assign(value, *args, **kwargs)
         if _is_increment(value, self):
             return self.assign_add(value - self.read_value(), *args, **kwargs)
@@ -134,6 +135,11 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
         return super()._update_replica(update_fn, value, **kwargs)
 
     @property
+    def sums_devices(self) -> bool:
+        """Whether TensorFlow would now sum what the devices of a Keras step assign."""
+        return self.aggregation is tf.VariableAggregation.SUM and self._combines_devices
+
+    @property
     def _combines_devices(self) -> bool:
         """Whether TensorFlow would now combine what the devices of a Keras step assign."""
         if self.aggregation is tf.VariableAggregation.NONE or len(adapter.components(self)) < 2:
@@ -148,6 +154,22 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
 
     def _restore_from_tensors(self, restored: Mapping[str, tf.Tensor]) -> Any:
         return self.assign(restored["VARIABLE_VALUE"])
+
+
+def increment_weight(method: str, original: Callable, weight: keras.Variable, value: Any) -> Any:
+    """Replaces a Keras weight's `assign_add` or `assign_sub`, as named by `method`.
+
+    Keras calls `assign(weight + value)`, which `MirroredNumber.assign` cannot recognize as an
+    increment in an eager step, or after a cast for mixed precision.
+    """
+    variable = adapter.written_variable(weight)
+    if not (isinstance(variable, MirroredNumber) and variable.sums_devices):
+        return original(weight, value)
+    old = variable.read_value()
+    change = tf.broadcast_to(keras.ops.cast(value, variable.dtype), variable.shape)
+    getattr(variable, method)(change)
+    # Like Keras, return the new value without the increments of the other devices.
+    return tf.cast(old + change if method == "assign_add" else old - change, weight.dtype)
 
 
 def _is_increment(value: Any, variable: tf.Variable) -> bool:

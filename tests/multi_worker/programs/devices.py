@@ -155,22 +155,25 @@ def loop(make_data: Callable[[], Any]) -> dict[str, Any]:
 
 
 class Counts(keras.layers.Layer):
-    """Counts its examples in each way in which a layer can add to a variable."""
+    """Counts its examples in some of the ways in which a layer can add to a variable."""
 
-    def build(self, shape: tuple) -> None:
-        options = {"shape": (), "initializer": "zeros", "trainable": False, "aggregation": "sum"}
-        self.added = self.add_weight(name="added", dtype="int64", **options)
-        self.subtracted = self.add_weight(name="subtracted", **options)
-        self.assigned = self.add_weight(name="assigned", **options)
-        self.added_to_value = self.add_weight(name="added_to_value", **options)
+    WAYS = {
+        "added": lambda weight, count: weight.assign_add(count),
+        "subtracted": lambda weight, count: weight.assign_sub(-count),
+        "assigned": lambda weight, count: weight.assign(count + weight),
+        "added_to_value": lambda weight, count: weight.value.assign_add(count),
+    }
+
+    def __init__(self, ways: list[str], **options: Any) -> None:
+        super().__init__(**options)
+        summed = {"shape": (), "initializer": "zeros", "trainable": False, "aggregation": "sum"}
+        for way in ways:
+            self.add_weight(name=way, dtype="int64" if way == "added" else "float32", **summed)
 
     def call(self, inputs: tf.Tensor, training: bool = False) -> tf.Tensor:
         if training:
-            count = tf.cast(tf.shape(inputs)[0], tf.float32)
-            self.added.assign_add(tf.cast(count, tf.int64))
-            self.subtracted.assign_sub(-count)
-            self.assigned.assign(count + self.assigned)
-            self.added_to_value.value.assign_add(count)
+            for weight in self.weights:
+                self.WAYS[weight.name](weight, tf.cast(tf.shape(inputs)[0], weight.dtype))
         return inputs
 
 
@@ -198,13 +201,21 @@ def centered() -> list[list]:
     return [weight.tolist() for weight in model.get_weights()]
 
 
-def counted() -> dict[str, float]:
+def count(ways: list[str], policy: str = "float32", run_eagerly: bool = False) -> dict[str, float]:
     with strategy.scope():
-        counts = Counts()
+        counts = Counts(ways, dtype=policy)
         model = keras.Sequential([keras.Input((8,)), counts, keras.layers.Dense(4)])
-        model.compile(sgd(), loss)
+        model.compile(sgd(), loss, run_eagerly=run_eagerly)
     model.fit(x, y, batch_size=BATCH_SIZE, epochs=2, verbose=0)
     return {weight.name: float(weight.numpy()) for weight in counts.weights}
+
+
+def counted() -> dict[str, dict[str, float]]:
+    return {
+        "traced": count(list(Counts.WAYS)),
+        "mixed": count(["added", "subtracted"], policy="mixed_bfloat16"),
+        "eager": count(["added", "subtracted", "added_to_value", "assigned"], run_eagerly=True),
+    }
 
 
 def refused() -> dict[str, str]:
