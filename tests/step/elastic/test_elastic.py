@@ -99,11 +99,18 @@ def test_updates_are_the_same_whoever_comes_and_goes(tmp_path: Path) -> None:
         launcher.wait(30)
     lives = [json.loads(path.read_text()) for path in sorted(tmp_path.glob("worker-*.json"))]
     # Worker 1 has left once.
-    first, _, last = lives
+    first, left, last = lives
     assert first["weights"] == last["weights"]
     assert first["loss"] == last["loss"]
-    # Only what a worker had computed when it left is computed again.
-    assert sum(times > 1 for times in check_updates(lives).values()) <= 1
+    # Each change of membership repeats at most one step. A leaving worker's pieces are recomputed.
+    # A joining worker may enter only some slices of an all-reduce, whose sum is then discarded.
+    repeated = {step for step, times in check_updates(lives).items() if times > 1}
+    first_join = range(left["computed"][0][0] + 1)
+    departure = range(left["computed"][-1][0], left["runs"] + 1)
+    second_join = range(left["runs"] + 1, last["computed"][0][0] + 1)
+    for steps in (first_join, departure, second_join):
+        repeated.discard(min(repeated.intersection(steps), default=None))
+    assert not repeated
 
 
 # What is different in a newcomer, and what it is told.
