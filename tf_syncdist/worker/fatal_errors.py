@@ -72,7 +72,8 @@ class ExitCause(NamedTuple):
     is_cut_off: bool = False
     is_clean_exit: bool = False
     is_mismatch: bool = False
-    fault: pb.Fault = pb.NO_FAULT
+    # Python 3.10 accepts only types here, which an enum of protobuf is not.
+    fault: "pb.Fault" = pb.NO_FAULT
 
 
 def cause_of(error: BaseException) -> ExitCause:
