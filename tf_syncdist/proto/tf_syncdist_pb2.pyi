@@ -65,6 +65,7 @@ class HangVerdict(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     NO_HANG: _ClassVar[HangVerdict]
     KEEP_WAITING: _ClassVar[HangVerdict]
     EVICTED: _ClassVar[HangVerdict]
+    SKIP_ADVANCED: _ClassVar[HangVerdict]
 
 class Change(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -126,6 +127,7 @@ WAIT_FOR_NONE: WaitFor
 NO_HANG: HangVerdict
 KEEP_WAITING: HangVerdict
 EVICTED: HangVerdict
+SKIP_ADVANCED: HangVerdict
 CHANGE_UNSPECIFIED: Change
 FIT_STOPS: Change
 RATES_AGREED: Change
@@ -843,7 +845,7 @@ class BeatRequest(_message.Message):
     def __init__(self, worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., padding: _Optional[bytes] = ..., lost: _Optional[_Iterable[int]] = ..., is_over: bool = ..., wants_worker_slot: bool = ..., job_seed: _Optional[int] = ..., vouch: _Optional[_Union[VouchRequest, _Mapping]] = ..., is_vouched: bool = ..., wants_socket: bool = ..., activity: _Optional[_Union[Activity, _Mapping]] = ...) -> None: ...
 
 class Activity(_message.Message):
-    __slots__ = ("wait_seconds", "awaited_event", "is_overdue", "busy_seconds", "timeout_seconds", "will_restart", "has_trained")
+    __slots__ = ("wait_seconds", "awaited_event", "is_overdue", "busy_seconds", "timeout_seconds", "will_restart", "has_trained", "skip_advances")
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     AWAITED_EVENT_FIELD_NUMBER: _ClassVar[int]
     IS_OVERDUE_FIELD_NUMBER: _ClassVar[int]
@@ -851,6 +853,7 @@ class Activity(_message.Message):
     TIMEOUT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     WILL_RESTART_FIELD_NUMBER: _ClassVar[int]
     HAS_TRAINED_FIELD_NUMBER: _ClassVar[int]
+    SKIP_ADVANCES_FIELD_NUMBER: _ClassVar[int]
     wait_seconds: float
     awaited_event: str
     is_overdue: bool
@@ -858,7 +861,8 @@ class Activity(_message.Message):
     timeout_seconds: float
     will_restart: bool
     has_trained: bool
-    def __init__(self, wait_seconds: _Optional[float] = ..., awaited_event: _Optional[str] = ..., is_overdue: bool = ..., busy_seconds: _Optional[float] = ..., timeout_seconds: _Optional[float] = ..., will_restart: bool = ..., has_trained: bool = ...) -> None: ...
+    skip_advances: int
+    def __init__(self, wait_seconds: _Optional[float] = ..., awaited_event: _Optional[str] = ..., is_overdue: bool = ..., busy_seconds: _Optional[float] = ..., timeout_seconds: _Optional[float] = ..., will_restart: bool = ..., has_trained: bool = ..., skip_advances: _Optional[int] = ...) -> None: ...
 
 class VouchRequest(_message.Message):
     __slots__ = ("host", "pid", "addresses", "interval_seconds", "max_seconds")
