@@ -4,6 +4,8 @@ A hung worker still sends heartbeats, so the failure detector does not notice it
 therefore says whether the worker is blocked in a wait for the job, or else for how long it has been
 running its own code. One rule then covers rounds, collectives and state transfers.
 
+A worker that skips input makes progress, so each of its advances restarts all workers' timeouts.
+
 The reply asks an evicted worker to leave. That needs no vote, so it also works with two workers.
 """
 
@@ -40,6 +42,8 @@ class HangDetector:
         self._lagging: dict[int, tuple[int, float]] = {}
         self._evicted: set[int] = set()
         self._expects_eviction = False
+        # The workers that have yet to learn of the latest advance of a worker that skips input.
+        self._unaware: set[int] = set()
         self.blocking: frozenset[int] = frozenset()
         self.awaited_event = ""
 
@@ -51,9 +55,18 @@ class HangDetector:
 
     def on_heartbeat(self, worker: int, activity: pb.Activity) -> pb.HangVerdict:
         """Records what a worker is doing; returns the reply."""
+        previous = self._activities.get(worker, pb.Activity())
         self._activities[worker], self._versions[worker] = activity, self._roster.version
+        if activity.skip_advances > previous.skip_advances:
+            self._unaware = set(self._activities) - {worker}
+            self._lagging.pop(worker, None)
+            self._evicted.discard(worker)
         if worker in self._evicted:
             return pb.EVICTED
+        if worker in self._unaware:
+            self._unaware.remove(worker)
+            activity.is_overdue = False
+            return pb.SKIP_ADVANCED
         return pb.KEEP_WAITING if self._expects_eviction else pb.NO_HANG
 
     def on_tick(
@@ -98,7 +111,8 @@ class HangDetector:
             return
         self._expects_eviction = True
         # A change of the roster, such as another eviction, may have ended a reported wait.
-        if any(live[w].is_overdue and self._versions[w] == self._roster.version for w in voters):
+        voters = {w for w in voters - self._unaware if self._versions[w] == self._roster.version}
+        if any(live[w].is_overdue for w in voters):
             self._evicted.update(worker for worker in self.blocking if is_stuck(live[worker]))
 
     def leaves_too_few(self, worker: int, num_workers: int) -> bool:

@@ -138,7 +138,8 @@ class SyncReplicasStrategy(KerasStrategy):
             `TF_SYNCDIST_CONNECT_TIMEOUT_SECONDS` takes precedence if it is larger. Default: 30.
         timeout_seconds: How long to wait for other workers, at startup and in each step, before
             raising `WaitTimeoutError`. The timeout does not expire while variables are being
-            received. Increase it if a single step can take longer. Default: 600.
+            received, or while a worker skips input to resume. Increase it if a single step can take
+            longer. Default: 600.
         cluster_resolver: A `tf.distribute.cluster_resolver.ClusterResolver` that describes the
             cluster. By default, the cluster is read from `TF_CONFIG` or Slurm; without either, the
             script trains as a single worker. In a `ps` task, the constructor runs the aggregation

@@ -278,12 +278,12 @@ class Session(Reconnecting):
         """Waits until every worker has left the job; returns whether that has happened.
 
         Args:
-            timeout_seconds: The longest wait.
+            timeout_seconds: The longest wait, unless another worker is skipping input.
             on_wake: Is called several times per second.
             restarting: Returns the workers that will rejoin unless their scripts have finished.
         """
-        deadline = time.monotonic() + timeout_seconds
-        while time.monotonic() < deadline:
+        began = time.monotonic()
+        while time.monotonic() < max(began, self.waits.peer_skipped_at) + timeout_seconds:
             on_wake()
             awaited = set(restarting())
             with self.changed:

@@ -3,6 +3,7 @@
 import dataclasses
 import math
 
+from tf_syncdist.cluster.skip_count import SkipCount
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # Evictions extend a wait to at most this many timeouts: one to find the hung worker, one in case it
@@ -28,7 +29,10 @@ class BlockingWait:
 class WaitTracker:
     """Tracks whether a worker waits for the job or runs its own code.
 
-    Heartbeat threads call `activity` and `extend` without the session's lock.
+    Heartbeat threads call it without the session's lock.
+
+    Attributes:
+        peer_skipped_at: When another worker was last reported to have skipped more input.
     """
 
     def __init__(self, timeout_seconds: float, now: float) -> None:
@@ -36,6 +40,8 @@ class WaitTracker:
         self._waits: set[BlockingWait] = set()
         self._busy_since, self._extended_at = now, -math.inf
         self._has_trained = False
+        self.peer_skipped_at = -math.inf
+        self._skips = SkipCount()
 
     def begin(self, wait: BlockingWait) -> None:
         """Records that the worker is blocked. Idempotent."""
@@ -51,6 +57,10 @@ class WaitTracker:
         """Records progress, which a worker that is catching up makes without any wait."""
         self._busy_since, self._has_trained = now, True
 
+    def on_skip(self, skips: SkipCount) -> None:
+        """Records how far this worker has skipped input, which is progress too."""
+        self._skips = skips
+
     def extend(self, now: float) -> None:
         """Postpones the deadlines, because the coordinator will evict the workers that block."""
         self._extended_at = now
@@ -60,16 +70,20 @@ class WaitTracker:
         since, timeout = max(wait.since, prompted_at), self._timeout_seconds
         if wait.own_timeout:
             return since + wait.own_timeout
+        since = max(since, self.peer_skipped_at)
         return min(max(since, self._extended_at) + timeout, since + _MAX_TIMEOUTS * timeout)
 
     def activity(self, now: float, prompted_at: float) -> pb.Activity:
         """Returns the report for a heartbeat. Time at a prompt of worker 0 evicts no worker."""
         activity = pb.Activity(timeout_seconds=self._timeout_seconds, has_trained=self._has_trained)
+        activity.skip_advances = self._skips.advances
         wait = min(self._waits.copy(), key=lambda one: one.since, default=None)
         if wait is None:
-            activity.busy_seconds = now - max(self._busy_since, prompted_at)
+            since = max(self._busy_since, prompted_at, self._skips.advanced_at)
+            activity.busy_seconds = now - since
         else:
             activity.awaited_event, activity.wait_seconds = wait.event, now - wait.since
-            has_expired = now - max(wait.since, prompted_at) >= self._timeout_seconds
+            since = max(wait.since, prompted_at, self.peer_skipped_at)
+            has_expired = now - since >= self._timeout_seconds
             activity.is_overdue = has_expired and not wait.own_timeout
         return activity
