@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tf_syncdist.data import input_warnings
+from tf_syncdist.data.epoch_batches import EpochBatches
 from tf_syncdist.data.sources.batch_turns import Turns
 
 # The value of `tf.data.UNKNOWN_CARDINALITY`. An infinite dataset has -1.
@@ -32,6 +33,7 @@ class FitInput:
         steps_per_execution: The argument of `compile`.
         is_legacy: Whether the model belongs to legacy Keras.
         is_real: Returns whether the batch with a number is the job's, and not a placeholder.
+        py_batches: Creates the batches, if the input is a `PyDataset` of known length.
     """
 
     array_batches: int | None = None
@@ -44,6 +46,7 @@ class FitInput:
     steps_per_execution: int = 1
     is_legacy: bool = False
     is_real: Callable[[int], bool] = lambda number: True
+    py_batches: EpochBatches | None = None
 
     @property
     def reads_single_steps(self) -> bool:

@@ -1,5 +1,7 @@
 """The warnings about input that does not give each example once per epoch, as one process does."""
 
+import math
+
 from tf_syncdist.data.seeking.skip_budget import LIMIT_VARIABLE
 
 _SEE = 'See "Input" in docs/differences.md'
@@ -96,15 +98,15 @@ RESUMABLE_INPUT = (
 )
 ENDLESS_GENERATOR = (
     "the input is a generator that continues across epochs, so a resumed job has to generate all "
-    f"earlier batches again, or lose its position. {RESUMABLE_INPUT}"
+    f"earlier batches again. {RESUMABLE_INPUT}"
 )
-_LIFT = f"To wait for the exact position, set {LIMIT_VARIABLE}=inf"
+_LIFT = f"To wait for the exact position, unset {LIMIT_VARIABLE}"
 
 
 def new_pass(seconds: float, reshuffles: bool) -> str:
     order = " and shuffle" if reshuffles else ", in the same order unless the input draws a new one"
     return (
-        f"skipping to the saved position in the input would take over {seconds:g} s, so training "
+        f"skipping to the saved position in the input has taken over {seconds:g} s, so training "
         f"continues with a new pass{order}. The interrupted pass stays incomplete, and the "
         f"result differs from an uninterrupted job's. {_LIFT}"
     )
@@ -112,21 +114,24 @@ def new_pass(seconds: float, reshuffles: bool) -> str:
 
 def own_pass(worker: int, seconds: float, realigns: bool) -> str:
     until = " until all workers start a new pass after an epoch" if realigns else ""
+    why, lift = f" within {seconds:g} s", f". {_LIFT}"
+    if math.isinf(seconds):
+        why, lift = ", which ends earlier", ""
     return (
-        f"worker {worker} cannot reach its position in the input within {seconds:g} s, so it "
-        f"continues with a pass of its own. Some examples are repeated or left out{until}. {_LIFT}"
+        f"worker {worker} cannot reach its position in the input{why}, so it continues with a "
+        f"pass of its own. Some examples are repeated or left out{until}{lift}"
     )
 
 
 def earlier_batch(done: int, count: int, seconds: float) -> str:
     return (
-        f"skipping {count} batches of the generator would take over {seconds:g} s, so training "
+        f"skipping {count} batches of the generator has taken over {seconds:g} s, so training "
         f"continues after batch {done}, and may repeat examples. {_LIFT}"
     )
 
 
 def other_draws(seconds: float) -> str:
     return (
-        f"creating this epoch's earlier batches again would take over {seconds:g} s, so the "
+        f"creating this epoch's earlier batches again has taken over {seconds:g} s, so the "
         f"`PyDataset` continues at the saved batch with other random numbers. {_LIFT}"
     )

@@ -14,6 +14,7 @@ _LENGTH = Collective("length of a pass", pb.WAIT_FOR_NONE, pinned=64)
 _ORIGIN = Collective("new pass", pb.WAIT_FOR_NONE, pinned=2)
 _PASS_END = Collective("end of a pass", pb.WAIT_FOR_NONE, pinned=2)
 _SKIPPED = Collective("skipped input")
+_SKIPPED_BY_ALL = Collective("skipped input", pb.WAIT_FOR_ALL)
 _ENDED = Collective("end of the resumed pass", pb.WAIT_FOR_ALL)
 
 
@@ -111,7 +112,7 @@ class InputMarks:
     def refresh(self) -> None:
         """Adopts the marks in the job state."""
 
-    def largest(self, value: int, step: int) -> int:
+    def largest(self, value: int, step: int, awaits_stragglers: bool = False) -> int:
         """Returns the largest value of the workers that resume at `step`."""
         return value
 
@@ -153,8 +154,9 @@ class JobMarks(InputMarks):
         for end in map(PassEnd._make, pinned_indices(self._session, _PASS_END, self._key)):
             super().record_pass_end(end)
 
-    def largest(self, value: int, step: int) -> int:
-        return self._largest(_SKIPPED.at(step, self._key), value)
+    def largest(self, value: int, step: int, awaits_stragglers: bool = False) -> int:
+        collective = _SKIPPED_BY_ALL if awaits_stragglers else _SKIPPED
+        return self._largest(collective.at(step, self._key), value)
 
     def has_any_ended(self, has_ended: bool, step: int) -> bool:
         return bool(self._largest(_ENDED.at(step, self._key), has_ended))
