@@ -1,6 +1,7 @@
-"""Makes Keras' `PyDataset` and torch's `DataLoader` start processes that outlive SIGTERM.
+"""Adjusts how Keras' `PyDataset` and torch's `DataLoader` start their processes.
 
-A worker needs them to complete its step before it saves. Other child processes are left alone.
+They must outlive SIGTERM, because a worker needs them to complete its step before it saves. And
+they must not be forked from one of TensorFlow's threads. Other child processes are left alone.
 """
 
 import contextlib
@@ -11,22 +12,30 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tf_syncdist.cluster.loaders.signal_shield import LoaderContext, LoaderProcess
+from tf_syncdist.cluster.loaders.pools import start_processes
+from tf_syncdist.cluster.loaders.signal_shield import ShieldedProcess, shielded
 from tf_syncdist.tf_internals import adapter
 
 
 @contextlib.contextmanager
 def shielding_loaders(defers_sigterm: bool) -> Iterator[None]:
-    """Shields the loader processes that are forked within the context; see `signal_shield.py`."""
+    """Shields the loader processes that start within the context; see `signal_shield.py`."""
     if not defers_sigterm:
         yield
         return
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(_wrapped(adapter.PY_DATASETS, adapter.POOL_CLASS, _pool_class))
-        # The script has imported torch if it has a `DataLoader`.
-        if loader_class := getattr(sys.modules.get("torch.utils.data"), "DataLoader", None):
-            stack.enter_context(_wrapped(loader_class, "__iter__", _iterate))
+    with _wrapped(adapter.PY_DATASETS, adapter.POOL_CLASS, _pool_class), _torch_wrapped(_iterate):
         yield
+
+
+def starting_loaders() -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which a `DataLoader` may start on any thread; see `start_processes`."""
+    return _torch_wrapped(_iterate_on_thread)
+
+
+def _torch_wrapped(wrapper: Callable) -> contextlib.AbstractContextManager[None]:
+    # The script has imported torch if it has a `DataLoader`.
+    loader_class = getattr(sys.modules.get("torch.utils.data"), "DataLoader", None)
+    return _wrapped(loader_class, "__iter__", wrapper) if loader_class else contextlib.nullcontext()
 
 
 @contextlib.contextmanager
@@ -44,22 +53,24 @@ def _wrapped(owner: Any, name: str, wrapper: Callable) -> contextlib.AbstractCon
     return _assigned(owner, name, lambda argument: wrapper(original, argument))
 
 
-def _forks(context: Any = None) -> bool:
-    return (context or multiprocessing).get_start_method() == "fork"
-
-
 def _pool_class(original: Callable, use_multiprocessing: bool) -> Any:
     pool_class = original(use_multiprocessing)
     uses_threads = pool_class is multiprocessing.dummy.Pool
-    return pool_class if uses_threads or not _forks() else LoaderContext().Pool
+    return pool_class if uses_threads else shielded(multiprocessing).Pool
+
+
+def _iterate_on_thread(original: Callable, loader: Any) -> Any:
+    start = functools.partial(original, loader)
+    return start_processes(start) if loader.num_workers else start()
 
 
 def _iterate(original: Callable, loader: Any) -> Any:
-    if not (loader.num_workers and _forks(loader.multiprocessing_context)):
+    if not loader.num_workers:
         return original(loader)
+    context = shielded(loader.multiprocessing_context or multiprocessing)
     initialize = functools.partial(_initialize_torch_process, loader.worker_init_fn)
     with (
-        _assigned(loader, "multiprocessing_context", LoaderContext()),
+        _assigned(loader, "multiprocessing_context", context),
         _assigned(loader, "worker_init_fn", initialize),
     ):
         return original(loader)
@@ -67,7 +78,7 @@ def _iterate(original: Callable, loader: Any) -> Any:
 
 def _initialize_torch_process(initialize: Callable[[int], None] | None, index: int) -> None:
     process = multiprocessing.current_process()
-    assert isinstance(process, LoaderProcess)
+    assert isinstance(process, ShieldedProcess)
     # Torch has just installed a SIGTERM handler of its own.
     process.install_shield()
     if initialize is not None:

@@ -38,7 +38,8 @@ Temporary:
 * `sys.settrace`, `os._exit`: after such a signal, its exception is raised in the script's code, and
   the process ends after 3 s.
 * `py_dataset_adapter.get_pool_class`, `DataLoader.__iter__`: while training with backups, the
-  input's processes survive SIGTERM.
+  input's processes survive SIGTERM. In `fit`, `evaluate` and `predict`, a `DataLoader` forks them
+  from one of Python's threads.
 * The garbage collector: it is off while a failure of Python 3.11's parser is retried.
 """
 

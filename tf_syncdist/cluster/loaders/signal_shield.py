@@ -6,8 +6,8 @@ nothing. Unlike a blocked or ignored signal, a handler is not inherited by progr
 starts. A loader ends when its worker terminates it, or when its queues close.
 """
 
-import mmap
 import multiprocessing.context
+import multiprocessing.process
 import os
 import signal
 from types import FrameType
@@ -18,13 +18,13 @@ _SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 _EXIT_SECONDS = 0.5
 
 
-class LoaderProcess(multiprocessing.context.ForkProcess):
-    """A forked process that obeys SIGTERM only if `terminate` has sent it."""
+class ShieldedProcess(multiprocessing.process.BaseProcess):
+    """A process that obeys SIGTERM only if `terminate` has sent it."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         # Shared with the child, because a signal handler cannot identify the sending process.
-        self._is_terminated = mmap.mmap(-1, 1)
+        self._is_terminated = multiprocessing.RawArray("b", 1)
 
     def run(self) -> None:
         os.register_at_fork(after_in_child=self._remove_shield)
@@ -54,7 +54,24 @@ class LoaderProcess(multiprocessing.context.ForkProcess):
         self.kill()
 
 
-class LoaderContext(multiprocessing.context.ForkContext):
-    """The `multiprocessing` context whose processes and pools are shielded."""
+class LoaderProcess(ShieldedProcess, multiprocessing.context.ForkProcess):
+    pass
 
-    Process = LoaderProcess
+
+class _SpawnedProcess(ShieldedProcess, multiprocessing.context.SpawnProcess):
+    pass
+
+
+class _ServedProcess(ShieldedProcess, multiprocessing.context.ForkServerProcess):
+    pass
+
+
+_PROCESSES = {"fork": LoaderProcess, "spawn": _SpawnedProcess, "forkserver": _ServedProcess}
+
+
+def shielded(context: Any) -> Any:
+    """Returns a `multiprocessing` context like `context`, whose processes are shielded."""
+    method = context.get_start_method()
+    own = type(multiprocessing.get_context(method))()
+    own.Process = _PROCESSES[method]  # type: ignore[attr-defined]
+    return own
