@@ -169,8 +169,16 @@ class CallInput:
             steps_per_epoch=self.arguments.get("steps_per_epoch"),
             steps_per_execution=1 if self.is_legacy else int(self.model.steps_per_execution),
             is_legacy=self.is_legacy,
-            is_real=FitInput.is_real if ordered is None else ordered.is_real,
+            is_real=FitInput.is_real if ordered is None else ordered.batches.is_real,
+            py_batches=None if ordered is None else ordered.batches,
         )
+
+    @property
+    def steps_in_epoch(self) -> int | None:
+        """`steps_per_epoch`, rounded up, because Keras never ends an epoch within an execution."""
+        fit = self.fit_input()
+        steps, at_once = fit.steps_per_epoch, fit.steps_per_execution
+        return steps and -(-steps // at_once) * at_once
 
     @property
     def continues_generator(self) -> bool:

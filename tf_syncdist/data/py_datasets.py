@@ -1,20 +1,20 @@
 """Gives a `keras.utils.PyDataset` the same order on all workers."""
 
-import math
-import time
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import keras
 import numpy as np
 
 from tf_syncdist.cluster.common_seed import common_seed
+from tf_syncdist.cluster.loaders.pools import LoaderPool
 from tf_syncdist.data.epoch_batches import EpochBatches
 from tf_syncdist.data.order import own_generators
 from tf_syncdist.data.order.python_code import SkippedBatches
-from tf_syncdist.data.seeking.skip_budget import limit_seconds
+from tf_syncdist.data.seeking.skip_budget import SkipProgress
 from tf_syncdist.data.sources.batch_turns import BatchTurns, Turns
-from tf_syncdist.transport.session.input_reports import FIRST_BATCHES
+from tf_syncdist.tf_internals import py_dataset_readers
 
 
 class Window(NamedTuple):
@@ -31,6 +31,8 @@ class OrderedPyDataset(keras.utils.PyDataset):
     exactly the batches of the epoch. A worker that has skipped some of them copies that state from
     a peer, or else creates them before it calls the hook.
 
+    Keras sees a dataset without threads or processes. `read` starts those, after the hooks.
+
     Args:
         dataset: The program's dataset.
         seed: Determines the order of every pass.
@@ -38,17 +40,18 @@ class OrderedPyDataset(keras.utils.PyDataset):
         turns: The batches that this worker creates; by default, all. They may be replaced between
             two passes.
         window: If set, each epoch presents its section of the pass as a whole dataset. So no reader
-            continues into the next epoch, which Keras' threads cannot do without losing their
-            position, and tf.data would do by a different number of batches on each worker.
-        is_replayed: Returns whether a step is certain to be replayed, so that any batch will do.
+            continues into the next epoch, which tf.data would do by a different number of batches
+            on each worker.
+        is_replayed: See `EpochBatches`.
         share_random_state: Called with the epoch and its skipped batches before the dataset's
             `on_epoch_end`, which often shuffles with the global generators.
         separate_random_state: Called with the epoch after the dataset's `on_epoch_begin`, if this
-            worker creates only its own batches. Keras' threads start to read at once.
+            worker creates only its own batches.
         compare: Is given a batch that must be the same on all workers, if they take turns.
 
     Attributes:
         has_own_reader: Whether Keras' reader ends with the current epoch.
+        batches: Creates the batches.
     """
 
     def __init__(
@@ -63,70 +66,64 @@ class OrderedPyDataset(keras.utils.PyDataset):
         separate_random_state: Callable[[int], None] = lambda epoch: None,
         compare: Callable[[Any], None] | None = None,
     ) -> None:
-        super().__init__(dataset.workers, dataset.use_multiprocessing, dataset.max_queue_size)
+        super().__init__()
         self.turns, self.window = turns, window
         self._dataset = dataset
         self._seed = seed
         self.shuffles = shuffles
-        self._is_replayed = is_replayed
         self._share_random_state = share_random_state
         self._separate_random_state, self._compare = separate_random_state, compare
         # Keras calls `on_epoch_end` once before the first epoch.
         self._epoch = -1
-        self._pass = self._remaining = self._offset = 0
-        # The step of the reader's first batch. Keras inspects some batches before any epoch.
-        self._first_step: int | None = None
+        self._pass = self._remaining = 0
         # The positions in the pass that the reader sees, if there is a window.
         self._section = range(window.batches if window else 0)
         self.has_own_reader = False
-        self._batches = EpochBatches(self._create)
         self._order = np.arange(0)
-        # How many batches of this pass the reader will drop, and a batch that stands for them.
-        self._unneeded = 0
-        self._filler: Any = None
-        # Batches after a skipped one may get other random numbers than on the other workers.
-        self._first_skipped = math.inf
+        self._pool = _pool_of(dataset)
+        self.batches = EpochBatches(
+            dataset, self._number_of, self._last_step_of, self._pool, is_replayed
+        )
+
+    @contextlib.contextmanager
+    def loading(self) -> Iterator[None]:
+        """Returns the context of the `fit`, after which no reader or loader remains."""
+        try:
+            yield
+            self.batches.close()
+        finally:
+            self.batches.abandon()
+
+    def read(self) -> Iterator[Any]:
+        """Returns a reader of the current pass."""
+        return self.batches.read(self.num_batches)
 
     def replay_epochs(self, epochs: range, batches: int | None) -> None:
         """Calls epoch hooks for missed `epochs`, so that a self-shuffling dataset catches up."""
-        for epoch in epochs:
+        for epoch in SkipProgress().over(epochs):
             self.begin_epoch(epoch, batches)
             self.on_epoch_begin()
             # These batches do not count as skipped, because creating them all would take too long.
-            self._batches.close(range(0))
+            self.batches.close()
             self.on_epoch_end()
 
-    def skip(self, steps: int, can_wait: Callable[[float, float], bool]) -> bool:
-        """Avoids creating the batches before a step of this epoch; call it after `begin_epoch`.
-
-        They are created all the same if that draws random numbers, on which later batches depend.
-
-        Args:
-            steps: How many steps of the epoch are complete.
-            can_wait: Returns whether to spend an estimated number of seconds on those batches,
-                given the limit for skipping input.
+    def resume(self) -> bool:
+        """Finds out whether batches draw random numbers; call it after the first `begin_epoch`.
 
         Returns:
             `False` if the dataset draws from a generator of its own.
         """
         own = own_generators.of_py_dataset(self._dataset)
         generators = [*own, *common_seed.generators]
-        before, began = [each.get_state() for each in generators], time.monotonic()
-        batch = self._dataset[int(self._order[0])]
-        seconds, after = time.monotonic() - began, [each.get_state() for each in generators]
+        before = [each.get_state() for each in generators]
+        self._dataset[int(self._order[0])]
+        after = [each.get_state() for each in generators]
         for generator, state in zip(generators, before, strict=True):
             generator.set_state(state)
-        unneeded, draws = self._own.batches_before(self._offset + steps), before != after
-        # Every worker must call `can_wait`, because they decide together.
-        if unneeded and not (can_wait(draws * unneeded * seconds, limit_seconds()) and draws):
-            self._unneeded, self._filler, self._first_skipped = unneeded, batch, 0
+        self.batches.has_draws = before != after
         return before[: len(own)] == after[: len(own)]
 
-    def is_real(self, index: int) -> bool:
-        """Returns whether a batch of this pass is that of a worker which has skipped none."""
-        return self._batches.is_open and index < self._first_skipped
-
-    def begin_epoch(self, epoch: int, batches: int | None = None, step: int = 0) -> None:
+    def begin_epoch(self, epoch: int, batches: int | None = None) -> None:
         """Sets an epoch's position in the data, and reshuffles if a new data pass starts.
 
         Call it before the epoch reads a batch.
@@ -137,7 +134,6 @@ class OrderedPyDataset(keras.utils.PyDataset):
         Args:
             epoch: The epoch.
             batches: How many batches it reads; `None` for a whole pass.
-            step: The number of its first step.
         """
         self._epoch = epoch
         batches = self.window.batches if self.window else batches
@@ -145,14 +141,10 @@ class OrderedPyDataset(keras.utils.PyDataset):
             self._pass, self._remaining = epoch, self._dataset.num_batches
             self._shuffle()
         total = self._dataset.num_batches
-        self._offset = total - self._remaining
         if self.window:
-            self._section = range(self._offset, total)[: self.window.batches]
-            self._offset = 0
-        if not self._offset:
-            self._first_skipped = math.inf
+            self._section = range(total - self._remaining, total)[: self.window.batches]
         self.has_own_reader = bool(self.window) or batches is None or batches >= total
-        self._first_step, self._unneeded, self._filler = step - self._offset, 0, None
+        self.batches.has_draws = None
         self._remaining -= batches or self._remaining
 
     def _shuffle(self) -> None:
@@ -174,54 +166,60 @@ class OrderedPyDataset(keras.utils.PyDataset):
         return self.window.steps if self.window else self._dataset.num_batches
 
     def __getitem__(self, index: int) -> Any:
-        if len(self._order) != self._dataset.num_batches:
-            self._shuffle()
         if index >= self.num_batches:
             raise IndexError(index)
-        if index < self._unneeded:
-            return self._filler
-        # The first batches show whether a rejoining worker has the job's order.
-        may_skip = self._batches.latest is not None and index >= FIRST_BATCHES
-        if may_skip and self._is_replayed and self._first_step is not None:
-            if self._is_replayed(self._first_step + self._own.last_step_of(index)):
-                self._first_skipped = min(self._first_skipped, index)
-                return self._batches.latest
-        return self._batches.read(index)
+        return self._dataset[self._number_of(index)]
 
-    def _create(self, index: int) -> Any:
+    def _number_of(self, index: int) -> int:
+        if len(self._order) != self._dataset.num_batches:
+            self._shuffle()
         number = self._section.start + self._own.batch_at(index)
-        return self._dataset[int(self._order[number % len(self._order)])]
+        return int(self._order[number % len(self._order)])
+
+    def _last_step_of(self, index: int) -> int:
+        return self._own.last_step_of(index)
 
     def _end_reading(self) -> SkippedBatches | None:
         """Stops the epoch's reader; returns the batches that it has not created, if any."""
         if not self.has_own_reader:
             return None
-        missing = self._batches.close(range(self._unneeded, self.num_batches))
+        missing = self.batches.close(self.num_batches)
         # Child processes draw from copies of the generators.
-        if not missing or (self.use_multiprocessing and self.workers > 0):
+        if not missing or (self._pool is not None and self._pool.uses_processes):
             return None
 
         def create() -> None:
-            for index in missing:
-                self._create(index)
+            for index in SkipProgress().over(missing):
+                self[index]
 
-        return SkippedBatches(create, len(missing) * self._batches.seconds_per_batch)
+        return SkippedBatches(create, len(missing) * self.batches.seconds_per_batch)
 
     def record_end_of_pass(self) -> None:
         """Records the random state after the last batch, for a job that resumes at that point."""
         self._share_random_state(self._epoch, self._end_reading())
 
     def on_epoch_begin(self) -> None:
-        self._dataset.on_epoch_begin()
-        if self.turns is not None:
-            self._separate_random_state(self._epoch)
-        self._batches.open()
+        with self.batches.paused():
+            self._dataset.on_epoch_begin()
+            if self.turns is not None:
+                self._separate_random_state(self._epoch)
+            self.batches.open()
 
     def on_epoch_end(self) -> None:
-        self._share_random_state(self._epoch, self._end_reading())
-        if self._compare is not None and self._epoch >= 0 and self._remaining <= 0:
-            # The first pass shows whether reading has changed the workers' datasets differently.
-            compare, self._compare = self._compare, None
-            compare(self._dataset[self.total_batches // 2])
-            self._share_random_state(self._epoch, None)
-        self._dataset.on_epoch_end()
+        skipped = self._end_reading()
+        with self.batches.paused():
+            self._share_random_state(self._epoch, skipped)
+            if self._compare is not None and self._epoch >= 0 and self._remaining <= 0:
+                # The first pass shows whether reading has changed the datasets differently.
+                compare, self._compare = self._compare, None
+                compare(self._dataset[self.total_batches // 2])
+                self._share_random_state(self._epoch, None)
+            self._dataset.on_epoch_end()
+
+
+def _pool_of(dataset: keras.utils.PyDataset) -> LoaderPool | None:
+    """Returns a pool under the same condition as Keras."""
+    size, uses_processes = dataset.workers, dataset.use_multiprocessing
+    if size > 1 or (size > 0 and uses_processes):
+        return LoaderPool(dataset, size, uses_processes, py_dataset_readers.pool_class)
+    return None

@@ -25,7 +25,7 @@ class FitEvents(Protocol):
 
     def before_batch_begin(self) -> None: ...
 
-    def after_batch_begin(self) -> None: ...
+    def after_batch_begin(self, batch: int) -> None: ...
 
     def before_batch_end(self) -> None: ...
 
@@ -76,7 +76,7 @@ class LastCallback(_ForwardsEvents):
         self._events.after_epoch_begin(epoch)
 
     def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
-        self._events.after_batch_begin()
+        self._events.after_batch_begin(batch)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
         self._events.after_batch(batch)

@@ -234,7 +234,9 @@ class FitDriver:
         if call.whole_batches:
             prepare_own_batches(call, worker.inputs, order, hooks.pieces)
         if isinstance(call.data, keras.utils.PyDataset) and call.data.num_batches is not None:
-            call.arguments.update(x=self._ordered(call.data, order), shuffle=False)
+            ordered = self._ordered(call.data, order)
+            call.cleanup.enter_context(ordered.loading())
+            call.arguments.update(x=ordered, shuffle=False)
         if worker.has_rounds:
             # `begin_fit` sets worker 0's first epoch, but Keras would ignore a zero there.
             call.arguments["initial_epoch"] = 0 if self._index else call.first_epoch
@@ -246,10 +248,8 @@ class FitDriver:
         hooks, worker, arguments = self._hooks, self._worker, self._call.arguments
         window = self._window(data)
         order.opens_passes_early = self._call.fit_input().steps_per_execution > 1
-        # A replayed step needs no batch, if each step takes the next one. But Keras' threads
-        # start every epoch with the first batch, even in the middle of a pass.
-        restarts = data.workers > 1 and arguments.get("steps_per_epoch") and not window
-        skips = hooks.has_batch_for_each_step and not (data.use_multiprocessing or restarts)
+        # A replayed step needs no batch, if each step takes the next one.
+        skips = hooks.has_batch_for_each_step
         compare = (
             functools.partial(compare_batch, worker.inputs, order) if self._call.turns else None
         )
@@ -270,11 +270,9 @@ class FitDriver:
         hooks, fit = self._hooks, self._call.fit_input()
         if fit.turns or not hooks.setting.is_data_parallel:
             return None
-        if not fit.steps_per_epoch or fit.steps_per_epoch >= data.num_batches:
+        steps = self._call.steps_in_epoch
+        if not steps or steps >= data.num_batches:
             return None
-        # Keras never ends an epoch within an execution.
-        steps = math.ceil(fit.steps_per_epoch / fit.steps_per_execution) * fit.steps_per_execution
-        steps = min(steps, data.num_batches)
         if hooks.has_batch_for_each_step:
             return Window(steps, steps)
         return Window(steps, math.ceil(steps * self._worker.role.num_workers / hooks.pieces))
@@ -436,9 +434,9 @@ class FitDriver:
     def before_batch_begin(self) -> None:
         self._tracker.before_batch_begin()
 
-    def after_batch_begin(self) -> None:
+    def after_batch_begin(self, batch: int) -> None:
         self._tracker.after_hook()
-        self._position.after_batch_begin()
+        self._position.after_batch_begin(batch)
         peer_exits.check(self._worker, self._fit.number)
 
     def before_batch_end(self) -> None:

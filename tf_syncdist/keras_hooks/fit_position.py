@@ -13,7 +13,6 @@ from tf_syncdist.data.order.input_order import InputMarks, InputPosition, PassEn
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.tf_internals import epoch_iterators, py_dataset_readers
 from tf_syncdist.worker.fit_lifecycle import Fit
-from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
 
 
@@ -84,32 +83,24 @@ class FitPosition:
         self, data: OrderedPyDataset, epoch: int, batches_per_step: int, is_first: bool
     ) -> None:
         worker, call = self._worker, self._call
-        steps, done = call.arguments.get("steps_per_epoch"), self._fit.start.steps_done(epoch)
+        steps = call.steps_in_epoch
         batches = steps and steps * batches_per_step
         if is_first:
             data.replay_epochs(range(call.first_epoch, epoch), batches)
-        data.begin_epoch(epoch, batches, worker.controller.run - done if worker.has_rounds else 0)
-        if data.has_own_reader and call.epoch_iterator is not None:
-            py_dataset_readers.drop_queued_batches(call.epoch_iterator)
-            if data.window is not None:
-                steps = min(data.window.steps, data.num_batches)
-                py_dataset_readers.end_reader_after(call.epoch_iterator, steps)
-        if not (is_first and call.input_start.is_resumed) or data.skip(done, self._can_wait):
+        data.begin_epoch(epoch, batches)
+        py_dataset_readers.read_with(call.epoch_iterator, data.read)
+        if data.has_own_reader:
+            py_dataset_readers.end_reader(call.epoch_iterator)
+        if data.window is not None:
+            steps = min(data.window.steps, data.num_batches)
+            py_dataset_readers.end_reader_after(call.epoch_iterator, steps)
+        if not (is_first and call.input_start.is_resumed) or data.resume():
             return
         if not (call.has_own_batches or (call.order and call.order.restores_own_generators)):
             worker.say_once(
                 "the resumed position in the input may not be exact, because the `PyDataset` uses "
                 "its own random generator, whose state is not in the backup"
             )
-
-    def _can_wait(self, seconds: float, limit: float) -> bool:
-        worker = self._worker
-        is_slow = seconds > limit
-        if worker.has_rounds and not self._fit.start.is_late:
-            is_slow = bool(self._marks.largest(is_slow, worker.controller.run))
-        if is_slow and worker.is_chief:
-            say(input_warnings.other_draws(limit))
-        return not is_slow
 
     def _follow_new_pass(self, completed: int) -> None:
         """Reopens the input if the job starts a new pass with this epoch."""
@@ -133,7 +124,10 @@ class FitPosition:
     def _position_after(self, epochs: int) -> InputPosition | None:
         return None if self._seeker is None else self._seeker.position_after(epochs)[0]
 
-    def after_batch_begin(self) -> None:
+    def after_batch_begin(self, batch: int) -> None:
+        data = self._call.py_dataset
+        if data is not None and data.has_own_reader and self._worker.has_rounds:
+            data.batches.begin_step(batch, self._worker.controller.run)
         if self._call.epoch_iterator is not None:
             epoch_iterators.add_missed_steps(self._call.epoch_iterator)
 

@@ -70,7 +70,7 @@ class KerasResult(TrainingResult):
 
     def _skip_input(self, epochs: range) -> None:
         if (data := self._call.py_dataset) is not None:
-            data.replay_epochs(epochs, self._call.arguments.get("steps_per_epoch"))
+            data.replay_epochs(epochs, self._call.steps_in_epoch)
         elif isinstance(self._call.arguments.get("x"), types.GeneratorType):
             say(
                 "the restored `fit` does not advance its generator. That is harmless unless the "

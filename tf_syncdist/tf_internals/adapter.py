@@ -290,6 +290,7 @@ MENTIONED = {
     "keras.src.backend.tensorflow.trainer": f"""_initial_epoch _use_cached_eval_dataset
         _eval_epoch_iterator _distributed_dataset {BUILD} {METRICS_OR_LOGS} {STEP_FUNCTION}""",
     f"{_TRAINERS}.epoch_iterator": "_num_batches _interrupted_warning",
+    f"{_DATA_ADAPTERS}.py_dataset_adapter": "_finite_generator _standardize_batch",
     f"{_TRAINERS}.compile_utils": "_user_loss _user_metrics _user_weighted_metrics",
     "keras.src.ops.function": "_nodes_by_depth",
     "keras.src.callbacks.callback": _CALLBACK_MODEL,

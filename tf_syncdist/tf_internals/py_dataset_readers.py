@@ -1,6 +1,30 @@
-"""Makes Keras read a `PyDataset` afresh in each epoch, through its private epoch iterator."""
+"""Makes Keras read a `PyDataset` with our readers, through its private epoch iterator."""
 
+from collections.abc import Callable, Iterator
 from typing import Any
+
+from tf_syncdist.tf_internals import adapter
+
+
+def pool_class(use_multiprocessing: bool) -> Any:
+    """Returns the class of the pool in which Keras would create batches."""
+    return getattr(adapter.PY_DATASETS, adapter.POOL_CLASS)(use_multiprocessing)
+
+
+def read_with(iterator: Any, read: Callable[[], Iterator[Any]]) -> None:
+    """Makes each pass take its batches from a call of `read`.
+
+    Keras' own reader calls `__getitem__`, which can neither tell two readers apart nor end one.
+    """
+    # With `whole_batches`, the adapter is wrapped in `CountedBatches`.
+    source = vars(iterator.data_adapter).get("_adapter", iterator.data_adapter)
+    source._finite_generator = lambda: (source._standardize_batch(batch) for batch in read())
+
+
+def end_reader(iterator: Any) -> None:
+    """Makes Keras open a new reader for the coming epoch, if it has used the current one."""
+    if iterator._steps_seen:
+        iterator._current_iterator = None
 
 
 def end_reader_after(iterator: Any, steps: int) -> None:
@@ -8,24 +32,3 @@ def end_reader_after(iterator: Any, steps: int) -> None:
     iterator._num_batches = steps
     # Opening a reader would set the first epoch's length again.
     iterator._distributed_dataset.shorten_pass = lambda missed: None
-
-
-def drop_queued_batches(iterator: Any) -> None:
-    """Drops the batches that Keras' threads or processes have created for the previous epoch.
-
-    Keras would put them before those of the coming epoch. The whole queue is replaced, because an
-    abandoned reader may still wait on it.
-    """
-    previous = iterator.data_adapter.enqueuer
-    if previous is None:
-        return
-    previous.stop()
-    data = previous.py_dataset
-    # With `whole_batches`, the adapter is wrapped in `CountedBatches`.
-    adapter = vars(iterator.data_adapter).get("_adapter", iterator.data_adapter)
-    adapter.enqueuer = type(previous)(
-        data,
-        workers=data.workers,
-        use_multiprocessing=data.use_multiprocessing,
-        max_queue_size=data.max_queue_size,
-    )
