@@ -1,42 +1,46 @@
-"""Skipping input reports its progress, and ends in time."""
+"""Skipping input reports its progress, and ends only at a limit that the user has set."""
 
 import math
 
 import pytest
 
+from tf_syncdist.cluster import skip_count
 from tf_syncdist.data.seeking import skip_budget
 from tf_syncdist.data.seeking.catching_up import CatchUp
-from tf_syncdist.data.seeking.skip_budget import SkipBudget, SkipChunks
+from tf_syncdist.data.seeking.skip_budget import SkipProgress
 
 
-def skip(total, seconds_each, limit, **options):
-    """Returns whether all elements were skipped, the time, the messages and the chunks."""
-    now, messages, sizes = 0.0, [], []
-    budget = SkipBudget(limit, lambda: now, messages.append, **options)
-    chunks = SkipChunks(budget, total)
-    while size := chunks.next_size():
-        now += size * seconds_each
-        sizes.append(size)
-    assert budget.is_spent == (sum(sizes) < total)
-    return sum(sizes) == total, now, messages, sizes
+def skip(total, seconds_each, limit):
+    """Returns how many elements were skipped."""
+    done = []
+    for element in SkipProgress(limit, lambda: len(done) * seconds_each).over(range(total)):
+        done.append(element)
+    return len(done)
 
 
-def test_a_quick_skip_is_silent_and_rarely_measured():
-    is_exact, _, messages, sizes = skip(10**6, 1e-6, 120)
-    assert is_exact and not messages and len(sizes) < 50
+def test_a_quick_skip_is_silent(caplog):
+    assert skip(1000, 1e-3, 120) == 1000 and not caplog.messages
 
 
-def test_a_long_skip_logs_its_progress():
-    is_exact, _, messages, _ = skip(1000, 1.0, math.inf)
-    assert is_exact and len(messages) == 33
-    assert "10 of 1000 elements, about 990 s left" in messages[0]
+def test_a_long_skip_logs_its_progress_and_has_no_limit(monkeypatch, caplog):
+    monkeypatch.delenv("TF_SYNCDIST_SKIP_SECONDS", raising=False)
+    advances = skip_count.current().advances
+    assert skip(1000, 1.0, skip_budget.limit_seconds()) == 1000
+    assert len(caplog.messages) == 34 and "10 of 1000 elements" in caplog.messages[0]
+    assert skip_count.current().advances == advances + 1000
 
 
-@pytest.mark.parametrize(
-    ("total", "is_steady", "seconds"), [(200, True, 120), (10**5, True, 10), (10**5, False, 120)]
-)
-def test_a_skip_ends_at_the_limit_or_once_it_is_hopeless(total, is_steady, seconds):
-    assert skip(total, 1.0, 120, is_steady=is_steady)[:2] == (False, seconds)
+@pytest.mark.parametrize(("limit", "done"), [(0, 0), (120, 121), (math.inf, 500)])
+def test_a_skip_ends_at_the_limit_which_counts_from_the_first_element(limit, done):
+    assert skip(500, 1.0, limit) == done
+
+
+def test_a_skip_that_stands_still_is_no_progress():
+    progress = SkipProgress()
+    progress.record(3, 10)
+    before = skip_count.current()
+    progress.record(3, 10)
+    assert skip_count.current() == before
 
 
 @pytest.mark.parametrize("text", ["-1", "nan", "soon"])

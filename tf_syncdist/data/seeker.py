@@ -1,15 +1,13 @@
-"""Opens a worker's training input at a position, or starts a new pass if that takes too long.
+"""Opens a worker's training input at a position, however long that takes.
 
-After the time limit, a resumed job starts a new pass on all workers. A rejoining worker reads a
-pass of its own, until all workers of a `fit` start a new one after the epoch. Seeded augmentation
-is repeated for the skipped examples only if that is fast; otherwise it draws other numbers.
+The user may set a time limit. After it, a resumed job starts a new pass on all workers. A rejoining
+worker reads a pass of its own, until all workers of a `fit` start a new one after the epoch.
 """
 
 import dataclasses
 import enum
 import logging
 import math
-import time
 from collections.abc import Callable
 from typing import Protocol
 
@@ -17,6 +15,7 @@ import tensorflow as tf
 
 from tf_syncdist.data import input_warnings
 from tf_syncdist.data.division.rules import Rules
+from tf_syncdist.data.epoch_batches import EpochBatches
 from tf_syncdist.data.input_plan import (
     UNKNOWN_LENGTH,
     FitInput,
@@ -31,13 +30,13 @@ from tf_syncdist.data.seeking.fast_forward import FastForward
 from tf_syncdist.data.seeking.open_iterators import OpenIterator
 from tf_syncdist.data.seeking.pass_lengths import PassLengths
 from tf_syncdist.data.seeking.pipeline_facts import PipelineFacts, has_generator_source
-from tf_syncdist.data.seeking.skip_budget import SkipBudget, SkipChunks
+from tf_syncdist.data.seeking.skip_budget import SkipBudget, SkipProgress
 
 _log = logging.getLogger("tf_syncdist")
 
-# Seeded augmentation is repeated for earlier batches only within these limits. The second one
-# applies to iterators that span several passes.
-_AUGMENTATION_SECONDS, _AUGMENTATION_BATCHES = 10.0, 1000
+# An iterator that spans several passes repeats seeded augmentation for fewer batches than this.
+# Otherwise a resume would prepare the input of all earlier epochs again.
+_AUGMENTATION_BATCHES = 1000
 
 
 class JobSteps(Protocol):
@@ -101,10 +100,9 @@ class Seeker:
         can_measure = self._is_common and self.rules.is_rewritable
         self._lengths = PassLengths(self._facts, self._marks if can_measure else None)
         self._is_generator = self.fit is not None and self.fit.is_generator
-        # An `OrderedPyDataset` skips its batches itself, and limits the time for that.
-        self._is_py_dataset = self.fit is not None and self.fit.python_batches is not None
-        self._is_bounded = self.start.is_recovery and not self._is_py_dataset
-        self._seconds = skip_budget.limit_seconds() if self._is_bounded else math.inf
+        self._py_batches = None if self.fit is None else self.fit.py_batches
+        self._is_py_dataset = self._py_batches is not None
+        self._seconds = skip_budget.limit_seconds() if self.start.is_recovery else math.inf
 
     @property
     def discovers_length(self) -> bool:
@@ -121,7 +119,6 @@ class Seeker:
             # Keras never ends an epoch within an execution.
             _, steps = position_after(1, self.fit, self.batches)
             passes, batches = self._marks.pass_end.position_after(epochs, steps)
-        # In a resumed job, the `PyDataset` yields fillers up to the position, so it must skip.
         only_rejoins = self.start.is_late and not self.start.is_resumed
         if self._is_py_dataset and only_rejoins and not self.is_aligned:
             # With backup workers, a pass has fewer steps than the `PyDataset` has batches.
@@ -156,12 +153,14 @@ class Seeker:
         lead = self._lead(steps)
         if self._is_generator:
             found, is_exact = self._advance_generator(position, origin, lead)
+        elif self._py_batches is not None:
+            found, is_exact = self._reach_in_py_dataset(self._py_batches, steps), True
         else:
             found, is_exact = self._reach_or_restart(position, origin, lead)
         origin = origin if is_exact else steps
-        count_reads = self._catch_up(lead, is_exact)
-        elements = found.as_dataset(count_reads)
-        if origin or count_reads:
+        catch_up = self._catch_up(lead, is_exact)
+        elements = found.as_dataset(catch_up)
+        if origin or catch_up:
             elements = self._until_pass_ends(elements, steps)
         batches = self.for_steps(elements)
         if self._resumes_at_end_of_pass(found):
@@ -190,6 +189,7 @@ class Seeker:
         job = self.job
         if job is None or not (self.start.is_late and self.is_aligned):
             return False
+        # The reader of a `PyDataset` leaves out the batches of replayed steps itself.
         if self._is_py_dataset or self.only_seeks:
             return False
         # A custom loop might take several steps for a batch, and would then end its pass early.
@@ -206,7 +206,7 @@ class Seeker:
             lead = min(lead, self.batches - 2 - steps % self.batches)
         return max(lead, 0)
 
-    def _catch_up(self, lead: int, is_exact: bool) -> Callable[[int], int] | None:
+    def _catch_up(self, lead: int, is_exact: bool) -> CatchUp | None:
         job = self.job
         if job is None or self.skips_replayed or not (lead or self._is_catching_up):
             return None
@@ -218,7 +218,7 @@ class Seeker:
                 return False
             return job.is_replayed(max(first_step + index, job.count_steps()))
 
-        return CatchUp(is_replayed, lead, is_exact).count_reads
+        return CatchUp(is_replayed, lead, is_exact)
 
     # Reaching a position.
 
@@ -228,7 +228,7 @@ class Seeker:
         """Returns an iterator, and whether it is at `position` instead of at a new pass."""
         found = self._reach(position.steps - origin + lead, origin)
         # A rejoining worker that reported the end of its input would end the job's epoch.
-        must_continue = self.start.is_late and self._is_bounded and not self.only_seeks
+        must_continue = self.start.is_late and self.start.is_recovery and not self.only_seeks
         if found is not None and found.has_ended and must_continue:
             found = None
         is_for_all = self._decides_together and bool(self._largest(found is None))
@@ -249,15 +249,14 @@ class Seeker:
         return OpenIterator(self._lengths.measuring(ordered)), False
 
     def _reach(self, count: int, origin: int) -> OpenIterator | None:
-        """Returns an iterator that has skipped `count` batches; `None` if that takes too long."""
+        """Returns an iterator that has skipped `count` batches; `None` after the user's limit."""
         facts = self._facts
         if not self.rules.is_rewritable:
             return self._try(_Attempt.PREPARE_ALL, count, origin, self._seconds)
         if self._repeats_augmentation(count):
             if not facts.is_rereadable:
                 return self._try(_Attempt.PREPARE_ALL, count, origin, self._seconds)
-            seconds = min(self._seconds, _AUGMENTATION_SECONDS)
-            if found := self._try(_Attempt.PREPARE_ALL, count, origin, seconds):
+            if found := self._try(_Attempt.PREPARE_ALL, count, origin, self._seconds):
                 return found
             self.passes.abandon_iterator()
         known = len(self._marks.lengths)
@@ -278,7 +277,7 @@ class Seeker:
     def _try(
         self, attempt: _Attempt, count: int, origin: int, seconds: float
     ) -> OpenIterator | None:
-        budget, facts = self._budget(seconds), self._facts
+        budget, facts = SkipBudget(seconds), self._facts
         keeps_numbers = attempt is _Attempt.PREPARE_ALL or (
             self.is_aligned and not facts.repeats_numbers(self.own)
         )
@@ -286,17 +285,39 @@ class Seeker:
         # An older checkpoint lacks the length of a pass. Once it is known, a new attempt is faster.
         retries = attempt is _Attempt.FAST_FORWARD and facts.is_rereadable and not facts.has_cache
 
-        def on_measured() -> None:
-            budget.is_spent |= retries
-
-        ordered = self._lengths.measuring(ordered, on_measured)
-        if attempt is _Attempt.PREPARE_ALL:
-            found = OpenIterator(meters.skipping(ordered, count, budget))
-        else:
-            arrays = self.fit.array_batches if self.fit else None
-            rewrite = FastForward(facts, self._lengths, budget, arrays, self.is_aligned)
-            found = OpenIterator(rewrite.skip(ordered, count))
+        ordered = self._lengths.measuring(ordered, budget.stop if retries else lambda: None)
+        with budget.watching():
+            if attempt is _Attempt.PREPARE_ALL:
+                found = OpenIterator(meters.skipping(ordered, count, budget))
+            else:
+                arrays = self.fit.array_batches if self.fit else None
+                rewrite = FastForward(facts, self._lengths, budget, arrays, self.is_aligned)
+                found = OpenIterator(rewrite.skip(ordered, count))
         return None if budget.is_spent else found
+
+    def _reach_in_py_dataset(self, batches: EpochBatches, count: int) -> OpenIterator:
+        """Creates the skipped batches only for their random numbers, and only in a resumed job."""
+        has_draws, batches.has_draws = batches.has_draws, None
+        is_common = has_draws is not None and not self.start.is_late
+        found = None
+        if is_common and has_draws:
+            found = self._try(_Attempt.PREPARE_ALL, count, 0, self._seconds)
+        # Every worker takes part, in case only some batches draw.
+        if is_common and self._largest(bool(has_draws) and found is None):
+            del found
+            self._announce(input_warnings.other_draws(self._seconds))
+            # Each worker has drawn for another number of batches.
+            batches.close()
+            self.passes.abandon_iterator()
+            self._order.reseed_python(count)
+            batches.open()
+        elif found is not None:
+            return found
+        turns = self.fit.turns if self.fit else None
+        batches.omit(turns.batches_before(count) if turns else count, is_common)
+        found = self._try(_Attempt.FAST_FORWARD, count, 0, math.inf)
+        assert found is not None
+        return found
 
     def _advance_generator(
         self, position: InputPosition, origin: int, lead: int
@@ -304,11 +325,9 @@ class Seeker:
         """A generator cannot start again, so all workers stop at the batch of the fastest one."""
         count = position.steps - origin + lead
         found = OpenIterator(self.passes.open(self.own))
-        chunks = SkipChunks(self._budget(self._seconds), count)
-        while size := chunks.next_size():
-            found.advance(size)
-        done = max(chunks.done, self._largest(chunks.done) if self._decides_together else 0)
-        found.advance(done - chunks.done)
+        done = found.advance(count, SkipProgress(self._seconds))
+        if self._decides_together:
+            done += found.advance(self._largest(done) - done, SkipProgress())
         if done < count:
             message = input_warnings.earlier_batch(done, count, self._seconds) + self._advice
             if self._decides_together:
@@ -326,10 +345,12 @@ class Seeker:
     @property
     def _decides_together(self) -> bool:
         is_shared = self._is_common or self.job is None
-        return self._is_bounded and is_shared and not self.start.is_late
+        return self.start.is_recovery and is_shared and not self.start.is_late
 
     def _largest(self, value: int) -> int:
-        return self._marks.largest(value, self.job.count_steps() if self.job else 0)
+        step = self.job.count_steps() if self.job else 0
+        # Under a cutoff, the straggler is the worker that most likely exceeds a limit.
+        return self._marks.largest(value, step, awaits_stragglers=math.isfinite(self._seconds))
 
     @property
     def _advice(self) -> str:
@@ -342,12 +363,3 @@ class Seeker:
             _log.warning(text)
         else:
             self.job.announce(text)
-
-    def _budget(self, seconds: float) -> SkipBudget:
-        worker = self._order.worker
-        return SkipBudget(
-            seconds,
-            time.monotonic,
-            lambda text: _log.warning("worker %d %s", worker, text),
-            is_steady=not self._facts.has_cache,
-        )

@@ -298,7 +298,7 @@ class _Divider:
         if assignment.skips_batches:
             taken = tf.where(index < assignment.parts, taken, 0)
         if self._skip_control is not None:
-            taken = tf.where(number >= self._skip_control.emit_first_needed(), taken, 0)
+            taken = tf.where(self._skip_control.emit_is_needed(number), taken, 0)
         positions = tf.data.Dataset.from_tensors(tf.stack([stop - start, total, number])).repeat()
         own = examples.skip(start).take(count).repeat() if pads else examples.skip(start)
         return tf.data.Dataset.zip((positions, own.take(taken)))

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.data.seeking.skip_budget import Meter, SkipBudget
 from tf_syncdist.tf_internals import adapter
 
 
@@ -23,11 +24,13 @@ class SkipControl:
         # On a GPU, each read by the pipeline would wait for the running step.
         with tf.init_scope(), tf.device("/CPU:0"):
             self._first_needed = adapter.plain_variable(np.int64(0), trainable=False)
+            self._reached = adapter.plain_variable(np.int64(0), trainable=False)
         self.begin()
 
-    def emit_first_needed(self) -> tf.Tensor:
-        """Returns a tensor with the index of the first batch that must be preprocessed."""
-        return self._first_needed.read_value()
+    def emit_is_needed(self, number: tf.Tensor) -> tf.Tensor:
+        """Returns a tensor that says whether the batch with a number must be preprocessed."""
+        with tf.control_dependencies([self._reached.assign(number, read_value=False)]):
+            return number >= self._first_needed.read_value()
 
     def begin(self, number: int = 0) -> None:
         """Resets for a new iterator, which need not preprocess the batches before `number`."""
@@ -42,11 +45,17 @@ class SkipControl:
         if self._last is not None and self._is_replayed():
             self._is_skipping = True
             return self._last
-        if self._is_skipping:
-            self._first_needed.assign(number)
-        self._last = parts.get_next()
-        # tf.data may have prefetched some of the skipped batches.
-        while self._is_skipping and adapter.select_replica(0, self._last.number) < number:
-            self._last = parts.get_next()
+        self._last = self._read_at(number, parts) if self._is_skipping else parts.get_next()
         self._is_skipping = False
         return self._last
+
+    def _read_at(self, number: int, parts: tf.data.Iterator) -> Any:
+        self._first_needed.assign(number)
+        first, budget = int(self._reached.numpy()), SkipBudget()
+        budget.add(Meter(number - first, lambda: int(self._reached.numpy()) - first))
+        with budget.watching():
+            part = parts.get_next()
+            # tf.data may have prefetched some of the skipped batches.
+            while adapter.select_replica(0, part.number) < number:
+                part = parts.get_next()
+        return part

@@ -2,6 +2,8 @@
 
 from collections.abc import Callable
 
+from tf_syncdist.data.seeking.skip_budget import SkipProgress
+
 
 class CatchUp:
     """Postpones the batches of replayed steps until the worker has a step to compute.
@@ -18,10 +20,16 @@ class CatchUp:
     def __init__(self, is_replayed: Callable[[int], bool], first: int, keeps_position: bool):
         self._is_replayed, self._keeps_position = is_replayed, keeps_position
         self._last = first
+        self._count, self._progress = 0, SkipProgress()
 
     def count_reads(self, index: int) -> int:
         """Returns how many batches to read for `index`; see `OpenIterator.as_dataset`."""
         if index <= self._last or self._is_replayed(index):
             return 0
-        count, self._last = index - self._last, index
-        return count if self._keeps_position else 1
+        self._count = index - self._last if self._keeps_position else 1
+        self._last, self._progress = index, SkipProgress()
+        return self._count
+
+    def record(self, left: int) -> None:
+        """Records that a missed batch has been read, and that `left` reads remain."""
+        self._progress.record(self._count - left, self._count - 1)

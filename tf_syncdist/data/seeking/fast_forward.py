@@ -5,7 +5,7 @@ A `skip` starts at the end of the pipeline, and moves towards the source:
 * It passes nodes that keep the order and have a fixed ratio, such as `map`, `batch` and `zip`.
 * A `repeat` leaves out whole passes, and advances the generators of their shuffles.
 * A `shuffle` of endless input gets placeholders for the elements that have left its buffer.
-* At any other node it stops. The elements are then read and dropped, within a time limit.
+* At any other node it stops. The elements are then read and dropped.
 """
 
 import dataclasses
@@ -30,7 +30,7 @@ class FastForward:
     Attributes:
         facts: What may be left out.
         lengths: The lengths of repeated datasets.
-        budget: Limits the reading that remains.
+        budget: Watches the reading that remains.
         array_batches: The number of batches in a pass, if Keras has built the pipeline from arrays.
         is_exact: If false, passes are also left out where that may change the order of later ones.
     """

@@ -13,32 +13,31 @@ from tf_syncdist.data.batches.elements import (
     no_autograph,
     python_int,
 )
-from tf_syncdist.data.seeking.skip_budget import SkipBudget, SkipChunks
+from tf_syncdist.data.seeking.skip_budget import Meter, SkipBudget
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.datasets import nodes
 
-ENDLESS = 2**62
-
 
 def skipping(dataset: tf.data.Dataset, count: int, budget: SkipBudget) -> tf.data.Dataset:
-    """Like `dataset.skip(count)`, but the result ends without an element if time runs out."""
-    # The first element is not timed, because training would have to fill the buffers too.
-    timed = max(count - 1, 0)
-    chunks = SkipChunks(budget, timed)
+    """Like `dataset.skip(count)`, but the result ends without an element if `budget` is stopped."""
+    if not count:
+        return dataset
+    with tf.device("/CPU:0"):
+        done, is_stopped = (adapter.plain_variable(np.int64(0), trainable=False) for _ in range(2))
 
-    def next_size() -> np.int64:
-        size = chunks.next_size()
-        return np.int64(ENDLESS if chunks.done == timed else size)
+    def choose(number: tf.Tensor) -> tf.Tensor:
+        choice = is_stopped.read_value()
+        # A choice precedes its element, so that `number` elements are complete.
+        return after(choice, done.assign(number - choice, read_value=False))
 
-    def zeros(size: Any) -> tf.data.Dataset:
-        return tf.data.Dataset.from_tensors(np.int64(0)).repeat(size)
-
-    sizes = map_elements(tf.data.Dataset.range(ENDLESS), lambda _: python_int(next_size))
-    allowed = sizes.take_while(no_autograph(lambda size: size > 0))
-    choices = zeros(1).concatenate(allowed.flat_map(no_autograph(zeros)))
-    # Unlike `zip`, a choice from one dataset needs no function call for each element.
-    paced = tf.data.Dataset.choose_from_datasets([dataset], choices)
-    return nodes.keep_alive(paced.skip(count), choices)
+    # Each element is counted, because the speed may change at any of them.
+    metered = map_inline(tf.data.Dataset.range(count + 1), choose)
+    choices = metered.concatenate(tf.data.Dataset.from_tensors(np.int64(0)).repeat())
+    # Unlike `zip`, a choice needs no function call for the elements after the skipped ones.
+    nothing = placeholders(dataset.element_spec).take(0)
+    paced = tf.data.Dataset.choose_from_datasets([dataset, nothing], choices)
+    budget.add(Meter(count, lambda: int(done.numpy()), lambda: is_stopped.assign(1)))
+    return nodes.keep_alive(paced.skip(count), choices, done, is_stopped)
 
 
 def counting(dataset: tf.data.Dataset, report: Callable[[int], None]) -> tf.data.Dataset:

@@ -34,7 +34,7 @@ class PipelineFacts:
     """The facts about one of the script's pipelines.
 
     Attributes:
-        has_cache: Whether later passes may be faster than the first.
+        has_cache: Whether the pipeline has a cache.
     """
 
     def __init__(self, rules: Rules) -> None:

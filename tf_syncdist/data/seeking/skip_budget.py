@@ -1,94 +1,134 @@
-"""Limits the time that a worker spends on skipping input, and logs its progress. No TensorFlow."""
+"""Reports how far a worker has skipped its input, and applies the user's limit. No TensorFlow."""
 
 import contextlib
+import logging
+import math
 import os
-from collections.abc import Callable
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator
+from typing import NamedTuple, TypeVar
+
+from tf_syncdist.cluster import skip_count
+
+_log = logging.getLogger("tf_syncdist")
+_Element = TypeVar("_Element")
 
 LIMIT_VARIABLE = "TF_SYNCDIST_SKIP_SECONDS"
-# Well below the default `timeout_seconds`, for which faster workers wait.
-_DEFAULT_SECONDS = 120.0
-# The time until the first progress message and the first forecast, and between later messages.
+# The time until the first progress message, and between later ones.
 _FIRST_LOG_SECONDS, _LOG_SECONDS = 10.0, 30.0
-# Skipping ends early only if the forecast exceeds the limit by this factor, because speeds vary.
-_FORECAST_MARGIN = 3.0
-# Chunks grow until they take this long, so that measuring costs little.
-_CHUNK_SECONDS = 0.1
+# How often the meters of a pipeline are read.
+_POLL_SECONDS = 0.1
 
 
 def limit_seconds() -> float:
     """Returns how long a worker may skip input."""
-    text = os.environ.get(LIMIT_VARIABLE) or _DEFAULT_SECONDS
+    text = os.environ.get(LIMIT_VARIABLE) or "inf"
     with contextlib.suppress(ValueError):
         if float(text) >= 0:
             return float(text)
     raise ValueError(
         f"{LIMIT_VARIABLE} must be a number of seconds, at least 0. Received: "
-        f"{LIMIT_VARIABLE}={text!r}. Use `inf` for no limit."
+        f"{LIMIT_VARIABLE}={text!r}. Unset it for no limit."
     )
 
 
-class SkipBudget:
-    """The time for one attempt to reach a position.
-
-    The time starts with the first call of `record`.
+class SkipProgress:
+    """Counts skipped elements as progress of the job, and logs their number.
 
     Args:
-        seconds: The limit.
+        seconds: The limit. It counts from the first element on, because training would have to fill
+            the pipeline's buffers too.
         clock: Returns the time.
-        log: Logs a progress message.
-        is_steady: Whether the first elements predict the time for the others, unlike with a cache.
 
     Attributes:
-        is_spent: Whether the attempt has been given up. The caller may set it too.
+        is_spent: Whether the limit has been reached.
     """
 
     def __init__(
-        self,
-        seconds: float,
-        clock: Callable[[], float],
-        log: Callable[[str], None],
-        is_steady: bool = True,
+        self, seconds: float = math.inf, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self.is_spent = False
-        self.clock = clock
-        self._seconds, self._log, self._is_steady = seconds, log, is_steady
-        self._began: float | None = None
-        self._next_log_seconds = _FIRST_LOG_SECONDS
+        self.is_spent = seconds <= 0
+        self._seconds, self._clock = seconds, clock
+        self._done, self._deadline = 0, math.inf
+        self._next_log = clock() + _FIRST_LOG_SECONDS
 
-    def record(self, done: int, total: int, seconds: float) -> None:
-        """Records that one part of the pipeline has skipped `done` elements in `seconds`."""
-        now = self.clock()
-        self._began = now if self._began is None else self._began
-        elapsed, remaining = now - self._began, seconds * (total - done) / max(done, 1)
-        has_forecast = self._is_steady and seconds >= _FIRST_LOG_SECONDS
-        is_hopeless = has_forecast and remaining > _FORECAST_MARGIN * self._seconds
-        self.is_spent |= elapsed >= self._seconds or is_hopeless
-        if done and elapsed >= self._next_log_seconds:
-            self._next_log_seconds = elapsed + _LOG_SECONDS
-            self._log(
-                f"is skipping input that the job has trained on: {done} of {total} elements, "
-                f"about {remaining:.0f} s left"
-            )
+    def record(self, done: int, total: int) -> None:
+        now = self._clock()
+        if done != self._done:
+            self._done, self._deadline = done, min(self._deadline, now + self._seconds)
+            skip_count.advance()
+            if now >= self._next_log:
+                self._next_log = now + _LOG_SECONDS
+                _log.warning(
+                    "skipping input that the job has trained on: %d of %d elements", done, total
+                )
+        self.is_spent |= now >= self._deadline
+
+    def over(self, elements: Collection[_Element]) -> Iterator[_Element]:
+        """Yields the elements that a loop skips, until the limit is reached."""
+        for done, element in enumerate(elements, start=1):
+            if self.is_spent:
+                return
+            yield element
+            self.record(done, len(elements))
 
 
-class SkipChunks:
-    """Divides `total` elements into chunks, between which the budget is checked."""
+class Meter(NamedTuple):
+    """A place in a pipeline at which elements are skipped without a call of Python code.
 
-    def __init__(self, budget: SkipBudget, total: int) -> None:
-        self.done = 0
-        self._budget, self._total = budget, total
-        self._size = 0
-        self._began = self._last = 0.0
+    Attributes:
+        total: How many elements it has to skip.
+        count_done: Returns how many it has skipped.
+        stop: Makes the pipeline end instead of skipping the others.
+    """
 
-    def next_size(self) -> int:
-        """Completes a chunk; returns the next one's size, or 0 at the end or without time."""
-        now = self._budget.clock()
-        self.done += self._size
-        if not self.done:
-            self._began = now
-        if self.done < self._total:
-            self._budget.record(self.done, self._total, now - self._began)
-        wanted = 2 * self._size if now - self._last < _CHUNK_SECONDS else self._size // 2
-        self._size = 0 if self._budget.is_spent else min(max(wanted, 1), self._total - self.done)
-        self._last = now
-        return self._size
+    total: int
+    count_done: Callable[[], int]
+    stop: Callable[[], object] = lambda: None
+
+
+class SkipBudget:
+    """One attempt of a pipeline to reach a position, within `seconds`."""
+
+    def __init__(self, seconds: float = math.inf) -> None:
+        self._progress = SkipProgress(seconds)
+        self._meters: list[Meter] = []
+        self._is_stopped = self._progress.is_spent
+
+    def add(self, meter: Meter) -> None:
+        self._meters.append(meter)
+        if self._is_stopped:
+            meter.stop()
+
+    def stop(self) -> None:
+        """Gives up the attempt. Any thread may call it."""
+        self._is_stopped = True
+        for meter in list(self._meters):
+            meter.stop()
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether the attempt was given up before it reached the position."""
+        return self._is_stopped and any(one.count_done() < one.total for one in self._meters)
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """Returns a context in which a thread reads the meters, while the caller is blocked."""
+        has_ended = threading.Event()
+
+        def watch() -> None:
+            while not has_ended.wait(_POLL_SECONDS):
+                meters = list(self._meters)
+                done = sum(meter.count_done() for meter in meters)
+                self._progress.record(done, sum(meter.total for meter in meters))
+                if self._progress.is_spent:
+                    self.stop()
+
+        thread = threading.Thread(target=watch, name="tf_syncdist_skipping", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()

@@ -11,6 +11,7 @@ import tensorflow as tf
 
 from tf_syncdist.data.batches import prefetching, rows
 from tf_syncdist.data.batches.rows import Part
+from tf_syncdist.data.seeking.skip_budget import SkipProgress
 from tf_syncdist.data.sources.step_sizes import StepSizes
 from tf_syncdist.tf_internals import adapter
 
@@ -93,6 +94,8 @@ class PieceReader:
         if self._pieces is None:
             self._open(self._position)
         began = time.monotonic()
+        for _ in SkipProgress().over(range(self._read_position, self._position)):
+            self._read()
         while len(self._ahead) < count and (piece := self._read()) is not None:
             if self._read_position > self._position:
                 self._ahead.append(piece)
