@@ -34,8 +34,7 @@ def skipping(dataset: tf.data.Dataset, count: int, budget: SkipBudget) -> tf.dat
     metered = map_inline(tf.data.Dataset.range(count + 1), choose)
     choices = metered.concatenate(tf.data.Dataset.from_tensors(np.int64(0)).repeat())
     # Unlike `zip`, a choice needs no function call for the elements after the skipped ones.
-    nothing = placeholders(dataset.element_spec).take(0)
-    paced = tf.data.Dataset.choose_from_datasets([dataset, nothing], choices)
+    paced = tf.data.Dataset.choose_from_datasets([dataset, dataset.take(0)], choices)
     budget.add(Meter(count, lambda: int(done.numpy()), lambda: is_stopped.assign(1)))
     return nodes.keep_alive(paced.skip(count), choices, done, is_stopped)
 
