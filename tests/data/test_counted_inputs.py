@@ -47,7 +47,6 @@ def test_each_pass_uses_every_example_once(jobs, name, case):
 
 @pytest.mark.parametrize("name", JOBS)
 def test_no_loader_remains_and_no_worker_is_reported_to_read_other_data(jobs, name):
-    for case in JOBS[name]["arguments"]["cases"]:
-        assert "torch" in case or jobs[name].each(case, "loaders") == [0, 0], case
+    assert jobs[name].each("loaders") == [0, 0]
     for log in jobs[name].logs.values():
         assert "different data" not in log and "Traceback" not in log

@@ -5,9 +5,9 @@ import math
 import pytest
 
 from tf_syncdist.cluster import skip_count
-from tf_syncdist.data.seeking import skip_budget
+from tf_syncdist.data.batches import skip_budget
+from tf_syncdist.data.batches.skip_budget import SkipProgress
 from tf_syncdist.data.seeking.catching_up import CatchUp
-from tf_syncdist.data.seeking.skip_budget import SkipProgress
 
 
 def skip(total, seconds_each, limit):

@@ -163,11 +163,12 @@ class EpochBatches:
             yield batch
 
     def _is_needed(self, index: int, dropped: int) -> bool:
-        # The first batches show whether a rejoining worker has the job's order.
-        if index < FIRST_BATCHES:
+        # The first batch stands in for later ones.
+        if index == 0:
             return True
         if index >= dropped:
-            if self._is_replayed is None or self._first_step is None:
+            # The first batches show whether a rejoining worker has the job's order.
+            if index < FIRST_BATCHES or self._is_replayed is None or self._first_step is None:
                 return True
             last = self._last_step_of(index)
             if not self._is_replayed(self._first_step + last):

@@ -2,7 +2,7 @@
 
 import math
 
-from tf_syncdist.data.seeking.skip_budget import LIMIT_VARIABLE
+from tf_syncdist.data.batches.skip_budget import LIMIT_VARIABLE
 
 _SEE = 'See "Input" in docs/differences.md'
 

@@ -9,10 +9,10 @@ import numpy as np
 
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.cluster.loaders.pools import LoaderPool
+from tf_syncdist.data.batches.skip_budget import SkipProgress
 from tf_syncdist.data.epoch_batches import EpochBatches
 from tf_syncdist.data.order import own_generators
 from tf_syncdist.data.order.python_code import SkippedBatches
-from tf_syncdist.data.seeking.skip_budget import SkipProgress
 from tf_syncdist.data.sources.batch_turns import BatchTurns, Turns
 from tf_syncdist.tf_internals import py_dataset_readers
 

@@ -14,6 +14,8 @@ from typing import Protocol
 import tensorflow as tf
 
 from tf_syncdist.data import input_warnings
+from tf_syncdist.data.batches import skip_budget
+from tf_syncdist.data.batches.skip_budget import SkipBudget, SkipProgress
 from tf_syncdist.data.division.rules import Rules
 from tf_syncdist.data.epoch_batches import EpochBatches
 from tf_syncdist.data.input_plan import (
@@ -24,13 +26,12 @@ from tf_syncdist.data.input_plan import (
 )
 from tf_syncdist.data.order.input_marks import InputPosition
 from tf_syncdist.data.passes import Passes
-from tf_syncdist.data.seeking import meters, skip_budget
+from tf_syncdist.data.seeking import meters
 from tf_syncdist.data.seeking.catching_up import CatchUp
 from tf_syncdist.data.seeking.fast_forward import FastForward
 from tf_syncdist.data.seeking.open_iterators import OpenIterator
 from tf_syncdist.data.seeking.pass_lengths import PassLengths
 from tf_syncdist.data.seeking.pipeline_facts import PipelineFacts, has_generator_source
-from tf_syncdist.data.seeking.skip_budget import SkipBudget, SkipProgress
 
 _log = logging.getLogger("tf_syncdist")
 
@@ -286,14 +287,17 @@ class Seeker:
         retries = attempt is _Attempt.FAST_FORWARD and facts.is_rereadable and not facts.has_cache
 
         ordered = self._lengths.measuring(ordered, budget.stop if retries else lambda: None)
-        with budget.watching():
-            if attempt is _Attempt.PREPARE_ALL:
-                found = OpenIterator(meters.skipping(ordered, count, budget))
-            else:
-                arrays = self.fit.array_batches if self.fit else None
-                rewrite = FastForward(facts, self._lengths, budget, arrays, self.is_aligned)
-                found = OpenIterator(rewrite.skip(ordered, count))
-        return None if budget.is_spent else found
+        arrays = self.fit.array_batches if self.fit else None
+        rewrite = FastForward(facts, self._lengths, budget, arrays, self.is_aligned)
+        try:
+            with budget.watching():
+                if attempt is _Attempt.PREPARE_ALL:
+                    return OpenIterator(meters.skipping(ordered, count, budget))
+                return OpenIterator(rewrite.skip(ordered, count))
+        except tf.errors.InvalidArgumentError:
+            if budget.is_spent:
+                return None
+            raise
 
     def _reach_in_py_dataset(self, batches: EpochBatches, count: int) -> OpenIterator:
         """Creates the skipped batches only for their random numbers, and only in a resumed job."""

@@ -167,7 +167,7 @@ def main():
         else:
             fit(case)
         uses = model.uses.numpy()[: int(model.optimizer.iterations)]
-        return {"uses": uses.round(3).tolist(), "loaders": len(multiprocessing.active_children())}
+        return {"uses": uses.round(3).tolist()}
 
     multiprocessing.set_start_method(task.ARGUMENTS["start_method"], force=True)
     strategy = task.sync_replicas(
@@ -176,7 +176,11 @@ def main():
     with strategy.scope():
         model = Ledger()
         model.compile(keras.optimizers.SGD(1.0), Negative(reduction="sum"))
-    task.write(strategy.worker_index, {case: train(case) for case in task.ARGUMENTS["cases"]})
+    results = {case: train(case) for case in task.ARGUMENTS["cases"]}
+    deadline = time.monotonic() + 60
+    while multiprocessing.active_children() and time.monotonic() < deadline:
+        time.sleep(0.05)
+    task.write(strategy.worker_index, results | {"loaders": len(multiprocessing.active_children())})
 
 
 if __name__ == "__main__":

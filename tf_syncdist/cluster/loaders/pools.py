@@ -70,12 +70,15 @@ class LoaderPool:
         self.uses_processes = uses_processes
         self._dataset, self._size, self._pool_class = dataset, size, pool_class
         self._pool: Pool | None = None
+        self._pending: list[AsyncResult] = []
 
     def request(self, number: int) -> AsyncResult:
         if self._pool is None:
             self._pool = start_processes(self._start)
         create = _create if self.uses_processes else self._dataset.__getitem__
-        return self._pool.apply_async(create, (number,))
+        result = self._pool.apply_async(create, (number,))
+        self._pending = [*(each for each in self._pending if not each.ready()), result]
+        return result
 
     def _start(self) -> Pool:
         pool_class = self._pool_class(self.uses_processes)
@@ -84,11 +87,13 @@ class LoaderPool:
         return pool_class(self._size)
 
     def stop(self, waits: bool = True) -> None:
-        """Ends the threads or processes, once they have completed all requests."""
-        pool, self._pool = self._pool, None
+        """Ends the threads or processes after their requests, for which it may wait."""
+        pool, pending, self._pool, self._pending = self._pool, self._pending, None, []
         if pool is None:
             return
         pool.close()
-        if waits:
+        # A spawned process that has imported TensorFlow needs seconds to exit.
+        threading.Thread(target=pool.join, name="tf_syncdist_loader_end", daemon=True).start()
+        for result in pending if waits else ():
             # No deadline: slow input is valid, and the job evicts a worker that hangs.
-            pool.join()
+            result.wait()

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.data.seeking.skip_budget import Meter, SkipBudget
+from tf_syncdist.data.batches.skip_budget import Meter, SkipBudget
 from tf_syncdist.tf_internals import adapter
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from tf_syncdist.data.seeking.skip_budget import SkipProgress
+from tf_syncdist.data.batches.skip_budget import SkipProgress
 
 
 class CatchUp:

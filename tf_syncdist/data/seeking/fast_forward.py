@@ -14,10 +14,10 @@ import tensorflow as tf
 
 from tf_syncdist.data.batches.first_pass import first_pass_of
 from tf_syncdist.data.batches.ratios import Ratio, ratio_of, with_ratio
+from tf_syncdist.data.batches.skip_budget import SkipBudget
 from tf_syncdist.data.seeking import meters, pipeline_facts
 from tf_syncdist.data.seeking.pass_lengths import PassLengths
 from tf_syncdist.data.seeking.pipeline_facts import PipelineFacts
-from tf_syncdist.data.seeking.skip_budget import SkipBudget
 from tf_syncdist.tf_internals.datasets import lifetime, nodes
 
 _IN_MEMORY = ("Range", "Tensor", "TensorSlice")

@@ -13,13 +13,16 @@ from tf_syncdist.data.batches.elements import (
     no_autograph,
     python_int,
 )
-from tf_syncdist.data.seeking.skip_budget import Meter, SkipBudget
+from tf_syncdist.data.batches.skip_budget import Meter, SkipBudget
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.datasets import nodes
 
 
 def skipping(dataset: tf.data.Dataset, count: int, budget: SkipBudget) -> tf.data.Dataset:
-    """Like `dataset.skip(count)`, but the result ends without an element if `budget` is stopped."""
+    """Like `dataset.skip(count)`, but raises an `InvalidArgumentError` if `budget` is stopped.
+
+    Ending the dataset instead would take a `take_while`, which is slower than reading a record.
+    """
     if not count:
         return dataset
     with tf.device("/CPU:0"):
@@ -27,14 +30,14 @@ def skipping(dataset: tf.data.Dataset, count: int, budget: SkipBudget) -> tf.dat
 
     def choose(number: tf.Tensor) -> tf.Tensor:
         choice = is_stopped.read_value()
-        # A choice precedes its element, so that `number` elements are complete.
+        # A choice precedes its element, so `number` elements are complete.
         return after(choice, done.assign(number - choice, read_value=False))
 
     # Each element is counted, because the speed may change at any of them.
-    metered = map_inline(tf.data.Dataset.range(count + 1), choose)
-    choices = metered.concatenate(tf.data.Dataset.from_tensors(np.int64(0)).repeat())
-    # Unlike `zip`, a choice needs no function call for the elements after the skipped ones.
-    paced = tf.data.Dataset.choose_from_datasets([dataset, dataset.take(0)], choices)
+    counted = map_inline(tf.data.Dataset.range(count + 1), choose)
+    choices = counted.concatenate(tf.data.Dataset.from_tensors(np.int64(0)).repeat())
+    # Unlike `zip`, a choice from one dataset needs no function call for the later elements.
+    paced = tf.data.Dataset.choose_from_datasets([dataset], choices)
     budget.add(Meter(count, lambda: int(done.numpy()), lambda: is_stopped.assign(1)))
     return nodes.keep_alive(paced.skip(count), choices, done, is_stopped)
 

@@ -11,8 +11,8 @@ from tf_syncdist.data.batches.elements import (
     no_autograph,
     python_int,
 )
+from tf_syncdist.data.batches.skip_budget import SkipProgress
 from tf_syncdist.data.seeking.catching_up import CatchUp
-from tf_syncdist.data.seeking.skip_budget import SkipProgress
 from tf_syncdist.tf_internals import adapter, subgraphs
 from tf_syncdist.tf_internals.datasets import lifetime, nodes
 

@@ -11,7 +11,7 @@ import tensorflow as tf
 
 from tf_syncdist.data.batches import prefetching, rows
 from tf_syncdist.data.batches.rows import Part
-from tf_syncdist.data.seeking.skip_budget import SkipProgress
+from tf_syncdist.data.batches.skip_budget import SkipProgress
 from tf_syncdist.data.sources.step_sizes import StepSizes
 from tf_syncdist.tf_internals import adapter
 

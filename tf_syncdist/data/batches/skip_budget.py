@@ -80,7 +80,7 @@ class Meter(NamedTuple):
     Attributes:
         total: How many elements it has to skip.
         count_done: Returns how many it has skipped.
-        stop: Makes the pipeline end instead of skipping the others.
+        stop: Makes the pipeline fail instead of skipping the others.
     """
 
     total: int
