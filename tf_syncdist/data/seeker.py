@@ -312,7 +312,6 @@ class Seeker:
             self._announce(input_warnings.other_draws(self._seconds))
             # Each worker has drawn for another number of batches.
             batches.close()
-            self.passes.abandon_iterator()
             self._order.reseed_python(count)
             batches.open()
         elif found is not None:
