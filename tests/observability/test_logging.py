@@ -10,9 +10,18 @@ import pytest
 
 from tf_syncdist.worker.membership import say
 
+_BARE = "5 %s late\n"
+_OWN_HANDLER = "configure(tf_syncdist=dict(handlers=['b'], propagate=False))"
 _LINE = "tf_syncdist: 5 %s late\n"
 _SCRIPT = """
-import importlib, logging
+import importlib, io, logging.config
+def configure(**loggers):
+    handlers = dict.fromkeys("ab", dict([("class", "logging.StreamHandler")]))
+    root = dict(level="INFO", handlers=["a"])
+    logging.config.dictConfig(dict(version=1, handlers=handlers, root=root, loggers=loggers))
+FILE = io.StringIO(
+    "[loggers]\\nkeys=root\\n[handlers]\\nkeys=\\n[formatters]\\nkeys=\\n[logger_root]\\nhandlers="
+)
 logger = logging.getLogger("tf_syncdist")
 {before}
 import tf_syncdist
@@ -35,6 +44,15 @@ say("5 %s late")
         ("", "logger.setLevel('ERROR')", ""),
         ("", "logger.setLevel('INFO')", f"tf_syncdist: detail\n{_LINE}"),
         ("", "logger.addFilter(lambda record: 'late' not in record.getMessage())", ""),
+        ("", "configure(); configure()", _LINE),
+        ("", "logging.config.fileConfig(FILE)", _LINE),
+        ("", "logger.disabled = True; configure()", ""),
+        ("", "configure(tf_syncdist=dict(level='ERROR'))", ""),
+        ("", "configure(tf_syncdist=dict(level='INFO'))", f"detail\n{_BARE}"),
+        ("", "configure(tf_syncdist=dict(handlers=['b']))", _BARE),
+        ("", "configure(tf_syncdist=dict(propagate=True))", _BARE),
+        ("", f"{_OWN_HANDLER}; configure()", _BARE),
+        (_OWN_HANDLER, "", _BARE),
         (
             "logging.basicConfig()",
             "logger.handlers.clear(); logger.propagate = True",
