@@ -170,6 +170,8 @@ def _see_running_environment(directory: Path) -> None:
 
 def _environment(directory: Path, scratch: Path) -> dict[str, str]:
     env = {k: v for k, v in os.environ.items() if k not in _FOREIGN}
+    # A pair may lie beyond the bounds; within them, the variable has no effect.
+    env["TF_SYNCDIST_UNTESTED_VERSIONS"] = "1"
     env["VIRTUAL_ENV"] = str(directory)
     env["PATH"] = f"{directory / 'bin'}{os.pathsep}{env.get('PATH', os.defpath)}"
     env["TMPDIR"] = str(scratch)

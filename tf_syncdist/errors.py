@@ -151,5 +151,6 @@ class UnsupportedVersionError(SyncDistError, ImportError):
     """The installed TensorFlow or Keras version, or the Keras backend, is not supported.
 
     A required private API may be missing or no longer called. Set `KERAS_BACKEND=tensorflow`, or
-    install a supported version; see docs/versions.md.
+    install a supported version; see docs/versions.md. `TF_SYNCDIST_UNTESTED_VERSIONS=1` accepts a
+    version that is only untested.
     """

@@ -3,9 +3,9 @@
 import configparser
 import inspect
 import io
+import os
 import re
 import sys
-import warnings
 from pathlib import Path
 
 import keras
@@ -14,6 +14,7 @@ import pytest
 import tensorflow as tf
 
 import tf_syncdist
+from tf_syncdist.cluster.remote.variables import forwarded
 from tf_syncdist.errors import SyncDistError, UnsupportedVersionError
 from tf_syncdist.keras_hooks import patches
 from tf_syncdist.tf_internals import adapter, patching, versions
@@ -136,14 +137,17 @@ def test_a_model_that_is_compiled_outside_the_scope_trains_on_one_worker(strateg
     assert int(model.optimizer.iterations) == 2
 
 
-def test_an_untested_version_gets_one_warning(monkeypatch):
+def test_an_untested_version_is_refused_unless_the_user_accepts_it(monkeypatch):
     monkeypatch.delenv("TF_CONFIG", raising=False)
     monkeypatch.setattr(sys.modules["keras"], "__version__", "3.99.0.dev1")
     versions.check.cache_clear()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        tf_syncdist.SyncReplicasStrategy(), tf_syncdist.GossipStrategy()
-    assert sum("not been tested with Keras 3.99.0.dev1" in str(w.message) for w in caught) == 1
+    monkeypatch.setenv("TF_SYNCDIST_UNTESTED_VERSIONS", "0")
+    for strategy in (tf_syncdist.SyncReplicasStrategy, tf_syncdist.GossipStrategy):
+        with pytest.raises(UnsupportedVersionError, match=r"Keras 3\.99.*_UNTESTED_VERSIONS=1"):
+            strategy()
+    monkeypatch.setenv("TF_SYNCDIST_UNTESTED_VERSIONS", "1")
+    assert tf_syncdist.SyncReplicasStrategy().num_replicas_in_sync == 1
+    assert "TF_SYNCDIST_UNTESTED_VERSIONS" in forwarded(os.environ)
 
 
 def test_a_private_name_that_has_gone_is_refused(monkeypatch):

@@ -7,9 +7,9 @@ no longer called. So the code of the module that is responsible for each must st
 
 import functools
 import importlib.util
+import os
 import re
 import types
-import warnings
 
 import keras
 import tensorflow as tf
@@ -20,13 +20,16 @@ from tf_syncdist.tf_internals import adapter
 # The first and the last minor version that were tested; setup.cfg has the same ranges.
 TESTED = {"Keras": ((3, 10), (3, 16)), "TensorFlow": ((2, 18), (2, 22))}
 
+_UNTESTED_VARIABLE = "TF_SYNCDIST_UNTESTED_VERSIONS"
+
 
 @functools.cache
 def check() -> None:
-    """Warns once if the installed Keras or TensorFlow version is untested with this package.
+    """Checks the installed Keras and TensorFlow; after a success, further calls do nothing.
 
     Raises:
-        UnsupportedVersionError: If a private name that this package relies on has gone.
+        UnsupportedVersionError: If a private name that this package relies on has gone, or if a
+            version is untested and the user has not accepted that.
     """
     installed = {"Keras": keras.__version__, "TensorFlow": tf.__version__}
     for module, names in adapter.MENTIONED.items():
@@ -42,12 +45,12 @@ def check() -> None:
         for library, version in installed.items()
         if not _is_tested(library, version)
     ]
-    if untested:
-        warnings.warn(
+    if untested and os.environ.get(_UNTESTED_VARIABLE) != "1":
+        raise UnsupportedVersionError(
             f"tf_syncdist has not been tested with {' and '.join(untested)}. It relies on their "
-            "internals, so compare a short training with one in a single process, or install a "
-            "tested version.",
-            stacklevel=2,
+            "internals, so training could be silently wrong. Install a tested version. To continue "
+            f"at your own risk, set {_UNTESTED_VARIABLE}=1, and check the script with "
+            "`tf-syncdist verify`."
         )
 
 
