@@ -17,6 +17,7 @@ from typing import Any
 
 from tf_syncdist.cluster import unnamed_files
 from tf_syncdist.cluster.hung_process import HUNG_STATUS
+from tf_syncdist.cluster.linux_constants import CLOCK_BOOTTIME
 
 _VARIABLE = "TF_SYNCDIST_DEPARTURE_FILE"
 # The index of `starttime` among the fields that follow the command name; see proc(5).
@@ -65,7 +66,7 @@ def process_age() -> float:
             start_ticks = int(file.read().rpartition(b")")[2].split()[_START_TIME_FIELD])
     except OSError:
         return 0.0
-    age = time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
+    age = time.clock_gettime(CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
     return max(age, 0.0)
 
 

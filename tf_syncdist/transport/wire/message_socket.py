@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from tf_syncdist.cluster.linux_constants import TCP_NOTSENT_LOWAT, TCP_USER_TIMEOUT
 from tf_syncdist.transport.wire import messages, tcp_info
 from tf_syncdist.transport.wire.connection_count import TcpState
 from tf_syncdist.transport.wire.frame_reader import FrameReader, skip
@@ -43,9 +44,6 @@ SMALL_BYTES = 2**17
 
 # With `limit_unsent`, the kernel takes more data only while less than this waits in its buffer.
 _UNSENT_BYTES = 2**15
-# Linux's number of the option. Python lacks the name if it was built with old system headers, as
-# conda-forge's is.
-_TCP_NOTSENT_LOWAT = 25
 
 # Linux takes no more pieces in one call.
 _MOST_BUFFERS = 1000
@@ -73,7 +71,7 @@ class MessageSocket(FrameReader):
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _IDLE_SECONDS)
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _PROBE_SECONDS)
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _PROBES)
-        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * _UNCONFIRMED_SECONDS)
+        plain.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, 1000 * _UNCONFIRMED_SECONDS)
         patience = struct.pack("ll", STALL_SECONDS, 0)
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, patience)
         if isinstance(connected, TlsSocket):
@@ -124,7 +122,7 @@ class MessageSocket(FrameReader):
         limit the bytes in flight, so a link with high latency stays full.
         """
         with contextlib.suppress(OSError):
-            self._plain.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, nbytes)
+            self._plain.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, nbytes)
 
     def measure(self) -> TcpState:
         """Returns the kernel's measurements of the connection."""

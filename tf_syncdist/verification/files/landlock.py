@@ -8,6 +8,7 @@ import ctypes
 import os
 import struct
 
+from tf_syncdist.cluster.linux_constants import O_PATH
 from tf_syncdist.verification.files.overlay import SYSTEM_FOLDERS
 
 # From linux/landlock.h. These numbers are the same on all architectures that TensorFlow supports.
@@ -44,7 +45,7 @@ def confine_writes(folder: str) -> bool:
     allowed[os.path.dirname(folder)] = _REMOVE_DIRECTORY
     try:
         for path, access in allowed.items():
-            descriptor = os.open(path, os.O_PATH)
+            descriptor = os.open(path, O_PATH)
             rule = struct.pack("=Qi", access, descriptor)
             failed = call(_ADD_RULE, ruleset, _RULE_PATH_BENEATH, rule, 0)
             os.close(descriptor)
