@@ -22,6 +22,7 @@ from tf_syncdist.aggregation.memory_release import MemoryRelease
 from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.aggregation.workers.limits import Limits
 from tf_syncdist.cluster.interrupts import exit_status
+from tf_syncdist.cluster.job_secrets import is_printed
 from tf_syncdist.cluster.operating_system import exit_unless_linux
 from tf_syncdist.cluster.ports import port_of_page
 from tf_syncdist.cluster.service_process import UNFINISHED_STATUS, restart_in_service_environment
@@ -50,7 +51,8 @@ _TOKEN_FILE = flags.DEFINE_string(
     "token_file",
     None,
     "File that contains the job's token. The token cannot be passed as a flag, because other "
-    "users of the machine can read command lines. Default: the token in TF_SYNCDIST_TOKEN.",
+    "users of the machine can read command lines. Default: the token in TF_SYNCDIST_TOKEN. "
+    "Without a token or a CA, an aggregator on a loopback address admits only your account.",
 )
 _MAX_WORKER_BYTES = flags.DEFINE_integer(
     "max_worker_bytes",
@@ -178,8 +180,8 @@ def _serve_with_page(
     server = serve(on_event=events, new_rounds=RecordedRounds)
     try:
         url = job_page.serve(server, events, _HOST.value, port, credentials)
-        if _PARENT_FD.value >= 0:
-            # Worker 0 says so, by the name that TF_CONFIG has for its machine.
+        if _PARENT_FD.value >= 0 or is_printed(url):
+            # Worker 0 prints its child's link, with the name that TF_CONFIG has for its machine.
             return server
         said = f"the status page is at {url}"
     except OSError as e:

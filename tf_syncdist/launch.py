@@ -10,7 +10,7 @@ usage: python -m tf_syncdist.launch --num_workers=N [options] SCRIPT [arguments]
   --env=A,B            forward these environment variables to them, too
   --log_dir=DIR        keep a log there, for tf-syncdist status, logs and stop
   --detach             run the job in the background
-  --status_port=8080   serve the status page (dashboard) on this port
+  --status_port=8080   serve the status page (dashboard), and print its link
   --max_restarts=K     restart each task that fails, up to K times
   --stop_on_failure    end all tasks as soon as one has failed permanently
   --gpus_per_worker=K  GPUs per worker; by default one, or all for a lone worker
@@ -134,7 +134,8 @@ flags.DEFINE_float(
 flags.DEFINE_integer(
     "status_port",
     None,
-    "Port of the status page, served on localhost only; 0 disables it. Default: "
+    "Port of the status page, served on localhost only; 0 disables it. The launcher prints a link "
+    "that opens it for your account; other accounts need the job's TF_SYNCDIST_TOKEN. Default: "
     "TF_SYNCDIST_STATUS_PORT, otherwise disabled.",
 )
 flags.DEFINE_integer(
@@ -165,11 +166,11 @@ flags.DEFINE_boolean(
 )
 
 
-def _serve_page(port: int, ask: Callable[[str], tuple[str, str, int]]) -> str:
+def _serve_page(port: int, token: str, key: str, ask: Callable[[str], tuple[str, str, int]]) -> str:
     # Imported lazily, because only the status page needs it.
     from tf_syncdist.status.job_page import serve_for_another_machine
 
-    return serve_for_another_machine(port, ask)
+    return serve_for_another_machine(port, token, key, ask)
 
 
 def _reject_host_flags() -> None:

@@ -19,6 +19,7 @@ import numpy as np
 
 from tf_syncdist import cutoff
 from tf_syncdist.aggregation.server import AggregatorServer
+from tf_syncdist.cluster.job_secrets import job_token
 from tf_syncdist.cluster.remote import certificates
 from tf_syncdist.control.shard_config import MAX_SHARDS
 from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec, plan_evenly
@@ -47,7 +48,7 @@ class Setup(NamedTuple):
 def measure(setup: Setup, folder: pathlib.Path) -> dict[str, Any]:
     """Returns CPU milliseconds per step for each size, and per idle second, for each role."""
     if setup.uses_tls:
-        os.environ["TF_SYNCDIST_TOKEN"] = certificates.token()
+        os.environ["TF_SYNCDIST_TOKEN"] = job_token()
         for name, content in certificates.make([_HOST]).items():
             (folder / name).write_bytes(content)
             os.environ[name] = str(folder / name)

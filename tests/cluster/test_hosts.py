@@ -417,11 +417,17 @@ def test_a_launcher_without_network_says_that_the_job_will_end(
 
 
 READ_STATUS = """
-import json, sys, time, urllib.request
+import json, pathlib, re, sys, time, urllib.error, urllib.request
+(link,) = re.findall(r"page is at (\\S+)", pathlib.Path(sys.argv[2]).read_text())
+try:
+    urllib.request.urlopen("http://127.0.0.1:8080/status.json", timeout=20)
+    sys.exit("the page opens without its link")
+except urllib.error.HTTPError as error:
+    assert error.code == 401
 deadline = time.monotonic() + 50
 while time.monotonic() < deadline:
     try:
-        status = json.load(urllib.request.urlopen("http://127.0.0.1:8080/status.json", timeout=20))
+        status = json.load(urllib.request.urlopen(link + "status.json", timeout=20))
         if status.get("shard") == 0 and status["rounds"] == int(sys.argv[1]):
             sys.exit(0)
     except OSError as error:
@@ -436,15 +442,16 @@ def test_the_status_page_follows_a_failover(hosts: SshHosts, tmp_path: Path) -> 
     job = Job(tmp_path, hosts, PROGRAM)
     process = job.launch("--status_port=8080")
     job.wait_until(lambda: job.has_caught_up(0, 1, 2))
-    hosts.run(0, sys.executable, "-c", READ_STATUS, str(job.allowed))
+    hosts.run(0, sys.executable, "-c", READ_STATUS, str(job.allowed), str(job.log))
     job.inject(FAULTS["first_host_lost"])
     job.allow(5)
     job.wait_until(lambda: job.has_caught_up(1, 2))
-    hosts.run(0, sys.executable, "-c", READ_STATUS, str(job.allowed))
+    hosts.run(0, sys.executable, "-c", READ_STATUS, str(job.allowed), str(job.log))
     job.finish_with([1, 2])
     assert process.wait(_SECONDS) == 0
     output = job.log.read_text()
-    assert re.findall(r"page is at (\S+)", output) == ["http://127.0.0.1:8080/"]
+    (link,) = re.findall(r"page is at (\S+)", output)
+    assert re.fullmatch(r"http://127.0.0.1:8080/\w+/", link)
 
 
 RUN = """

@@ -176,6 +176,7 @@ def test_nobody_waits_for_a_worker_that_will_never_join(launch: Launch) -> None:
         from tf_syncdist import cutoff
         from tf_syncdist.errors import WaitTimeoutError
         from tf_syncdist.transport.session.session import Session, SessionConfig
+        from tf_syncdist.transport.wire.credentials import Credentials
         config = json.loads(os.environ["TF_CONFIG"])
         index, workers = config["task"]["index"], tuple(config["cluster"]["worker"])
         if index == 1:
@@ -185,6 +186,7 @@ def test_nobody_waits_for_a_worker_that_will_never_join(launch: Launch) -> None:
         policy = cutoff.serialize(cutoff.FullSync())
         config = SessionConfig(tuple(config["cluster"]["ps"]), index, 2, policy)
         config = config._replace(address=workers[index], workers=workers, detection_seconds=30.0)
+        config = config._replace(credentials=Credentials.from_environment())
         session = Session(config, lambda text: None)
         open("up", "w").close()
         try:
@@ -223,7 +225,53 @@ def test_the_page_is_that_of_the_first_service(launch: Launch) -> None:
     with reserve_ports(1) as (page,):
         job = launch(script, "--num_workers=2", f"--status_port={page}", "script.py")
         assert job.wait() == 0
-    assert sorted(job.lines) == [f"[worker 0] port {page}", "[worker 1] port 0"]
+    link, *ports = sorted(job.lines)
+    assert re.fullmatch(rf"\[launcher\] the status page is at http://127.0.0.1:{page}/\w+/", link)
+    assert ports == [f"[worker 0] port {page}", "[worker 1] port 0"]
+
+
+READ_DASHBOARD = """
+    import os, pathlib, time, urllib.request
+    token, link = os.environ["TF_SYNCDIST_TOKEN"], os.environ["TF_SYNCDIST_STATUS_LINK"]
+    pathlib.Path("token").write_text(token)
+    plain = link.rsplit("/", 2)[0] + "/"
+
+    def status(url, **headers):
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        while True:
+            try:
+                return opener.open(urllib.request.Request(url, headers=headers), timeout=30).status
+            except urllib.error.HTTPError as error:
+                return error.code
+            except OSError:
+                time.sleep(0.05)
+
+    found = [status(url) for url in (link, link + "status.json", plain, plain + "healthz")]
+    print(link, *found, status(plain, Authorization=f"Bearer {token}"))
+    for path in pathlib.Path("/proc").glob("[0-9]*/cmdline"):
+        try:
+            assert token.encode() not in path.read_bytes()
+        except OSError:
+            pass
+"""
+
+
+def test_every_job_has_a_token_that_is_never_printed(
+    launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, tokens = os.urandom(8).hex(), []
+    for given in ("", "", own):
+        monkeypatch.setenv("TF_SYNCDIST_TOKEN", given)
+        with reserve_ports(1) as (page,):
+            flags = ("--num_workers=1", "--num_ps=1", f"--status_port={page}", "--grace_seconds=0")
+            job = launch(READ_DASHBOARD, *flags, "script.py")
+            job.wait()
+        tokens.append((tmp_path / "token").read_text())
+        output = "\n".join(job.lines)
+        (link,) = re.findall(r"page is at (\S+)", output)
+        assert f"[worker 0] {link} 200 200 401 200 200" in job.lines
+        assert "Traceback" not in output and tokens[-1] not in output
+    assert len(tokens[0]) == 64 and tokens[0] != tokens[1] and tokens[2] == own
 
 
 def test_a_page_whose_port_is_taken_ends_the_job_before_it_begins(launch: Launch) -> None:

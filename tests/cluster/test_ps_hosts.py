@@ -97,7 +97,7 @@ def start(hosts: SshHosts, directory: Path, *flags: str) -> tuple[Job, subproces
 @pytest.mark.parametrize("restarts", [0, 1])
 def test_a_job_survives_a_killed_ps_host(hosts: SshHosts, tmp_path: Path, restarts: int) -> None:
     job, process = start(hosts, tmp_path, f"--max_restarts={restarts}", "--status_port=8080")
-    hosts.run(0, sys.executable, "-c", READ_STATUS, str(job.allowed))
+    hosts.run(0, sys.executable, "-c", READ_STATUS, str(job.allowed), str(job.log))
     if not restarts:
         hosts.hosts.cut(3)
     hosts.kill_started_processes(3)
@@ -105,7 +105,7 @@ def test_a_job_survives_a_killed_ps_host(hosts: SshHosts, tmp_path: Path, restar
     job.wait_until(lambda: "ps 0 was " in job.log.read_text())
     job.wait_until(lambda: job.log.read_text().count("aggregator listening") == 1 + restarts)
     job.wait_until(lambda: job.has_caught_up(*WORKERS))
-    hosts.run(0, sys.executable, "-c", READ_STATUS, str(job.allowed))
+    hosts.run(0, sys.executable, "-c", READ_STATUS, str(job.allowed), str(job.log))
     job.finish_with(list(WORKERS))
     assert process.wait(_SECONDS) == 0, job.log.read_text()
     assert ("job finished with 3 of 3 workers" in job.log.read_text()) == (not restarts)

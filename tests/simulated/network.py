@@ -140,6 +140,9 @@ class Network:
             self.world.sleep(seconds)
         return not self.are_apart(here, there)
 
+    def check_server(self, address: str) -> None:
+        """Stands for `Credentials.check_server`; simulated hosts have one account."""
+
     def channel(self, address: str, *_: object, **__: object) -> "Channel":
         """Stands for `Credentials.channel`."""
         return Channel(self, address)

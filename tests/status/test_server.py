@@ -17,6 +17,8 @@ from tf_syncdist.status.server import Answer, Page, StatusServer
 from tf_syncdist.transport.wire.call_guard import Refusals
 from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials
 
+from ..other_account import OTHER_USER, PortForwarder, needs_root
+
 CERTIFICATES = Path(__file__).parents[1] / "certificates"
 PAGES = {
     "/": Page(lambda: Answer(b"the job")),
@@ -36,9 +38,9 @@ def serve(refusals: Refusals) -> Iterator[Serve]:
     started = []
 
     def start(
-        credentials: Credentials = NO_CREDENTIALS, pages: Mapping[str, Page] = PAGES
+        credentials: Credentials = NO_CREDENTIALS, pages: Mapping[str, Page] = PAGES, key: str = ""
     ) -> StatusServer:
-        started.append(StatusServer("127.0.0.1", 0, credentials, pages, refusals))
+        started.append(StatusServer("127.0.0.1", 0, credentials, pages, refusals, key))
         return started[-1]
 
     yield start
@@ -48,7 +50,11 @@ def serve(refusals: Refusals) -> Iterator[Serve]:
 
 
 def get(
-    server: StatusServer, path: str, tls: ssl.SSLContext | None = None, method: str = "GET", **kw
+    server: StatusServer | PortForwarder,
+    path: str,
+    tls: ssl.SSLContext | None = None,
+    method: str = "GET",
+    **kw,
 ) -> tuple[int, str]:
     if tls is None:
         connection = http.client.HTTPConnection("127.0.0.1", server.port, timeout=60)
@@ -64,6 +70,27 @@ def send(server: StatusServer, data: bytes) -> bytes:
     with socket.create_connection(("127.0.0.1", server.port), timeout=60) as connection:
         connection.sendall(data)
         return b"".join(iter(lambda: connection.recv(4096), b""))
+
+
+def test_the_link_opens_the_pages_for_the_owner(serve: Serve) -> None:
+    server = serve(Credentials(token="secret"), key="k3y")
+    assert server.url == f"http://127.0.0.1:{server.port}/k3y/"
+    assert get(server, "/k3y/") == (200, "the job")
+    assert get(server, "/k3y/healthz") == (200, "ok\n")
+    for path in ("/", "//", "/k3y", "/k3/", "/k3yy/", "/x/k3y/"):
+        assert get(server, path)[0] == 401
+    assert get(server, "/", headers={"Authorization": "Bearer k3y"})[0] == 401
+
+
+@needs_root
+@pytest.mark.parametrize(("token", "refusal"), [("", 403), ("secret", 401)])
+def test_another_account_needs_the_token(serve: Serve, token: str, refusal: int) -> None:
+    server = serve(Credentials(token=token), key="k3y")
+    with PortForwarder(f":{server.port}", client=OTHER_USER) as other:
+        assert get(other, "/")[0] == get(other, "/k3y/")[0] == refusal
+        assert get(other, "/healthz")[0] == 200
+        with_token = get(other, "/", headers={"Authorization": f"Bearer {token}"})
+        assert with_token[0] == (200 if token else refusal)
 
 
 def test_pages_are_found_by_their_paths(serve: Serve) -> None:

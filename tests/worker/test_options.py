@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from tf_syncdist.cluster.launcher.output import TERMINAL_VARIABLE
 from tf_syncdist.cluster.ports import reserve_ports
 from tf_syncdist.cluster.roles import SINGLE_WORKER, ClusterRole, role_in
+from tf_syncdist.transport.wire.credentials import Credentials
 from tf_syncdist.worker import options
 from tf_syncdist.worker.joining import _answer_probes, join_or_serve
 from tf_syncdist.worker.options import (
@@ -47,6 +49,25 @@ def connection(port: int) -> ConnectionOptions:
             "status_port": port,
         }
     )
+
+
+def test_insecure_does_not_expose_the_token_of_a_job_on_localhost() -> None:
+    given = connection(0)._replace(credentials=Credentials(token="secret", insecure=True))
+    assert b"secret" not in given.session(ROLE)["credentials"].metadata[0][1]
+    remote = ROLE._replace(workers=("10.0.0.1:5000", "10.0.0.2:5000"))
+    assert given.session(remote)["credentials"] == given.credentials
+
+
+def test_the_token_of_the_script_applies_unless_the_launcher_runs_ps_tasks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    given = connection(0)._replace(credentials=Credentials(token="script"))
+    with_ps = ROLE._replace(aggregators=("127.0.0.1:5002",))
+    monkeypatch.setenv("TF_SYNCDIST_TOKEN", "launcher")
+    assert given.session(with_ps)["credentials"].token == "script"
+    monkeypatch.setenv(TERMINAL_VARIABLE, "0")
+    assert given.session(ROLE)["credentials"].token == "script"
+    assert given.session(with_ps)["credentials"].token == "launcher"
 
 
 def test_a_single_worker_answers_probes() -> None:

@@ -14,13 +14,14 @@ from typing import Any
 from tf_syncdist.aggregation.job import Job
 from tf_syncdist.aggregation.server import AggregatorServer
 from tf_syncdist.aggregation.watched_job import JobView, view_of
+from tf_syncdist.cluster.job_secrets import link_key
 from tf_syncdist.cluster.ports import HOST
 from tf_syncdist.simulation.speed_verdict import SpeedVerdict, verdict_of
 from tf_syncdist.status import summary
 from tf_syncdist.status.server import Answer, Page, StatusServer
 from tf_syncdist.status.summary import Alternative, alternatives
 from tf_syncdist.transport.wire.call_guard import Refusals
-from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials
+from tf_syncdist.transport.wire.credentials import Credentials
 
 
 def answer(status: Mapping[str, Any]) -> Answer:
@@ -191,14 +192,18 @@ def serve(
         "/metrics": Page(lambda: answer(page.status())),
         "/healthz": Page(health, is_open=True),
     }
-    return StatusServer(host, port, credentials, pages, aggregator.refusals).url
+    return StatusServer(host, port, credentials, pages, aggregator.refusals, link_key()).url
 
 
-def serve_for_another_machine(port: int, ask: Callable[[str], tuple[str, str, int]]) -> str:
+def serve_for_another_machine(
+    port: int, token: str, key: str, ask: Callable[[str], tuple[str, str, int]]
+) -> str:
     """Serves a remote job's status page on localhost; returns its URL.
 
     Args:
         port: Local port to listen on.
+        token: The job's token.
+        key: The key of the returned link; see `StatusServer`.
         ask: Fetches a path from the remote job; returns the body, content type and HTTP status.
     """
 
@@ -207,12 +212,13 @@ def serve_for_another_machine(port: int, ask: Callable[[str], tuple[str, str, in
             text, content_type, status = ask(path)
             return Answer(text.encode(), content_type, status)
 
-        return Page(answer)
+        return Page(answer, is_open=path == "/healthz")
 
     shown = html()
     pages = {path: page(path) for path in ("/status.json", "/metrics", "/healthz")}
     pages["/"] = Page(lambda: shown)
-    return StatusServer(HOST, port, NO_CREDENTIALS, pages, Refusals(lambda _: None)).url
+    refusals = Refusals(lambda _: None)
+    return StatusServer(HOST, port, Credentials(token=token), pages, refusals, key).url
 
 
 def html() -> Answer:

@@ -2,6 +2,7 @@
 
 import base64
 import binascii
+import hmac
 import http.client
 import http.server
 import io
@@ -17,9 +18,11 @@ import time
 from collections.abc import Callable, Container, Mapping
 from typing import Any, NamedTuple
 
+from tf_syncdist.cluster.job_secrets import status_link
 from tf_syncdist.cluster.ports import ANY_HOST, is_loopback, listen
-from tf_syncdist.transport.wire.call_guard import Refusals
-from tf_syncdist.transport.wire.credentials import TOKEN_KEY, Credentials
+from tf_syncdist.cluster.socket_owners import ROOT, owner_of_client
+from tf_syncdist.transport.wire.call_guard import OTHER_ACCOUNT, Refusals
+from tf_syncdist.transport.wire.credentials import Credentials
 
 # Limits on concurrent requests, on the time to read or answer a request, and on its size.
 _MOST_REQUESTS = 32
@@ -57,7 +60,11 @@ class StatusServer(http.server.ThreadingHTTPServer):
 
     If the job has a token, clients must send it as a bearer token or as the Basic authentication
     password (with any user name). With a CA and no token, they must present a certificate. On
-    loopback, the server rejects unknown `Host` headers to prevent DNS rebinding.
+    loopback, a server with neither admits only the job's owner, and every server rejects unknown
+    `Host` headers to prevent DNS rebinding.
+
+    For the job's owner, a path that begins with `link_key` replaces the token. Root counts as the
+    owner: it can read the token anyway, and runs the port forwarders of containers and of WSL.
     """
 
     # Neither the server nor open requests may delay the exit of the process.
@@ -71,9 +78,12 @@ class StatusServer(http.server.ThreadingHTTPServer):
         credentials: Credentials,
         pages: Mapping[str, Page],
         refusals: Refusals,
+        link_key: str = "",
     ) -> None:
         credentials.check_host(host)
         self.credentials = credentials
+        self.link_key = link_key
+        self.admits_only_owner = credentials.admits_only_owner(host)
         self.pages = pages
         self.refusals = refusals
         self.tls = credentials.tls_context(serves=True)
@@ -99,7 +109,7 @@ class StatusServer(http.server.ThreadingHTTPServer):
         name = f"[{host}]" if ":" in host else host
         if host in (ANY_HOST, "::"):
             name = socket.gethostname()
-        self.url = f"{'http' if self.tls is None else 'https'}://{name}:{self.port}/"
+        self.url = status_link(name, self.port, link_key, self.tls is not None)
         threading.Thread(target=self.serve_forever, name="tf_syncdist_status", daemon=True).start()
 
     def process_request(self, request: Any, client_address: Any) -> None:
@@ -182,9 +192,12 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def _page(self) -> Answer:
         path = self.path.partition("?")[0]
-        page = self.server.pages.get(path)
+        key, slash, rest = path[1:].partition("/")
+        link_key = self.server.link_key.encode()
+        has_key = bool(link_key and slash) and hmac.compare_digest(key.encode(), link_key)
+        page = self.server.pages.get(slash + rest if has_key else path)
         if page is None or not page.is_open:
-            refusal = self._refusal()
+            refusal = self._refusal(has_key)
             if refusal is not None:
                 return refusal
         if page is None:
@@ -193,7 +206,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             return Answer(text.encode(), status=404)
         return page.answer()
 
-    def _refusal(self) -> Answer | None:
+    def _refusal(self, has_key: bool) -> Answer | None:
         """Returns the HTTP error for an unauthorized request, or `None` if it is allowed."""
         names, credentials = self.server.names, self.server.credentials
         if names is not None and not _is_for(self.headers.get("Host"), names):
@@ -202,11 +215,18 @@ class _Handler(http.server.BaseHTTPRequestHandler):
                 f"listed in the aggregator's environment variable {NAMES_VARIABLE}."
             )
             return self._refuse(403, OTHER_NAME, f"{expected} Received: another name")
+        if (has_key or self.server.admits_only_owner) and self._is_from_owner():
+            return None
+        if self.server.admits_only_owner:
+            expected = "Expected a request from the account that has started the job."
+            return self._refuse(403, OTHER_ACCOUNT, f"{expected} Received: one from another")
         if credentials.token:
-            shown = _shown_token(self.headers.get("Authorization", ""))
-            if credentials.accepts([(TOKEN_KEY, shown)]):
+            if credentials.is_token(_shown_token(self.headers.get("Authorization", ""))):
                 return None
-            expected = "Expected the job's token, as the password of any user or as a bearer token."
+            expected = (
+                "Expected the job's token, as the password of any user or as a bearer token. The "
+                "account that has launched the job can open the launcher's link instead."
+            )
             answer = self._refuse(401, NO_TOKEN, f"{expected} Received: a wrong token, or none")
             login = {"WWW-Authenticate": 'Basic realm="job", charset="UTF-8"'}
             return answer._replace(headers=login)
@@ -215,6 +235,10 @@ class _Handler(http.server.BaseHTTPRequestHandler):
                 expected = "Expected a certificate that the job's CA has signed."
                 return self._refuse(403, NO_CERTIFICATE, f"{expected} Received: none")
         return None
+
+    def _is_from_owner(self) -> bool:
+        ends = self.client_address[:2], self.connection.getsockname()[:2]
+        return owner_of_client(*ends) in (os.geteuid(), ROOT)
 
     def _refuse(self, status: int, reason: str, text: str) -> Answer:
         self.server.refusals.add(reason, f"{text}, from {self.client_address[0]}.")

@@ -186,7 +186,8 @@ class SyncReplicasStrategy(KerasStrategy):
         tls_ca: Path of the CA certificate (PEM) that signed the certificates of all tasks. Default:
             `TF_SYNCDIST_TLS_CA`.
         token: A shared secret that every task must have to join the job. Default:
-            `TF_SYNCDIST_TOKEN`, if it is set.
+            `TF_SYNCDIST_TOKEN`, which the launcher sets. Without credentials, a job on localhost
+            admits only this account.
         print_report: Whether the chief (normally worker 0) prints the straggler report when the
             script ends; see `report()`. Default: `True`.
         status_port: Port of the status page, or 0 to disable it. See docs/monitoring.md. Default:

@@ -75,7 +75,7 @@ def resolve(
     _complete_environment()
     with _ended_by_sigterm():
         wait = connection.connect_timeout_seconds
-        found = request_worker_slot(addresses, connection.credentials, wait)
+        found = request_worker_slot(addresses, connection.credentials_for(addresses), wait)
     workers, ps = tuple(found.workers), tuple(found.ps)
     return ClusterRole("worker", found.worker_slot, workers, ps, found.num_workers)
 

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from tf_syncdist.cluster import departures, failed_tasks, hung_process, terminal
 from tf_syncdist.cluster.interrupts import InterruptWatcher, exit_now
+from tf_syncdist.cluster.job_secrets import is_printed, link_key, status_link
 from tf_syncdist.cluster.ports import STATUS_PORT_VARIABLE, STATUS_PROXY_VARIABLE, machine_of
 from tf_syncdist.cluster.roles import ClusterRole, mark_as_worker
 from tf_syncdist.cluster.service_process import ChildAggregator
@@ -139,9 +140,10 @@ class Membership:
             if not role.aggregators and role.task_index == 0:
                 self._child = self._start_first_service()
                 if status_port and STATUS_PROXY_VARIABLE not in os.environ:
-                    scheme = "https" if config.credentials.uses_tls else "http"
                     host = role.address.rpartition(":")[0]
-                    say(f"the status page is at {scheme}://{host}:{status_port}/")
+                    link = status_link(host, status_port, link_key(), config.credentials.uses_tls)
+                    if not is_printed(link):
+                        say(f"the status page is at {link}")
             elif role.address in (standby.address for standby in config.standbys):
                 self._standby = threading.Thread(
                     target=self._stand_by, name="tf_syncdist_standby", daemon=True

@@ -1,5 +1,6 @@
 """Validates the arguments of the strategies. `option_table.py` has their conflicts."""
 
+import dataclasses
 import math
 import os
 from collections.abc import Collection, Mapping
@@ -8,7 +9,9 @@ from typing import Any, NamedTuple
 
 import tensorflow as tf
 
-from tf_syncdist.cluster.ports import port_of_page
+from tf_syncdist.cluster.job_secrets import TOKEN_VARIABLE
+from tf_syncdist.cluster.launcher.output import TERMINAL_VARIABLE
+from tf_syncdist.cluster.ports import machine_of, port_of_page
 from tf_syncdist.cluster.roles import ClusterRole
 from tf_syncdist.cutoff import BackupWorkers, CutoffPolicy, FullSync, serialize
 from tf_syncdist.observability.timeline import Timeline, task_path
@@ -196,6 +199,12 @@ class ConnectionOptions(NamedTuple):
         """Returns the session settings that are common to all strategies; see `SessionConfig`."""
         told = self._asdict()
         del told["print_report"], told["status_port"]
+        credentials = self.credentials_for(role.addresses)
+        if role.aggregators and TERMINAL_VARIABLE in os.environ:
+            # The launcher's `ps` tasks do not run the script, so they never see its `token`.
+            token = os.environ.get(TOKEN_VARIABLE, credentials.token)
+            credentials = dataclasses.replace(credentials, token=token)
+        told["credentials"] = credentials
         return {
             "addresses": role.service_addresses,
             "worker": role.task_index,
@@ -206,6 +215,15 @@ class ConnectionOptions(NamedTuple):
             "served_by": role.served_by,
             **told,
         }
+
+    def credentials_for(self, addresses: Collection[str]) -> Credentials:
+        """Returns the credentials for a job's addresses; on localhost, without `insecure`.
+
+        A script that trusts its network does not thereby trust this machine's other accounts.
+        """
+        if set(map(machine_of, addresses)) == {"localhost"}:
+            return dataclasses.replace(self.credentials, insecure=False)
+        return self.credentials
 
 
 def _least_connect_timeout() -> float:

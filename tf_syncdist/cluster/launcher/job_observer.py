@@ -13,12 +13,12 @@ class RunningJob(NamedTuple):
 
     Attributes:
         tasks: The job's tasks; an elastic job appends to the list.
-        page_port: The local port of the status page, or 0.
+        link: The link that opens the status page, or an empty string.
         fetch: For a job over ssh, `StatusProxy.fetch`.
     """
 
     tasks: Sequence[Task]
-    page_port: int
+    link: str
     fetch: Callable[[str], tuple[str, str, int]] | None = None
 
 

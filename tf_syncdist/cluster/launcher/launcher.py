@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from absl import flags
 
-from tf_syncdist.cluster import failed_tasks, result_list, terminal
+from tf_syncdist.cluster import failed_tasks, job_secrets, result_list, terminal
 from tf_syncdist.cluster.child_process import Watchdog, guard
 from tf_syncdist.cluster.common_seed import SEED_VARIABLE
 from tf_syncdist.cluster.launcher import backup_cleanup, call_files, remedies, verdict
@@ -66,6 +66,11 @@ def launch(command: Sequence[str], options: flags.FlagValues, observer: JobObser
     env, warning = shared_environment(os.environ)
     if num_workers > 1:
         env[SEED_VARIABLE] = env.get(SEED_VARIABLE) or secrets.token_hex(8)
+    key = job_secrets.new_link_key()
+    uses_tls = bool(env.get("TF_SYNCDIST_TLS_CERT"))
+    link = job_secrets.status_link(HOST, page_port, key, uses_tls) if page_port else ""
+    env[job_secrets.TOKEN_VARIABLE] = job_secrets.job_token()
+    env[job_secrets.LINK_KEY_VARIABLE], env[job_secrets.PRINTED_LINK_VARIABLE] = key, link
     # `tf_syncdist.run` kills its launcher in order to end the workers at once.
     orphan_seconds = 0.0 if call_files.CALL_VARIABLE in env else seconds_to_save(options)
     with (
@@ -84,8 +89,10 @@ def launch(command: Sequence[str], options: flags.FlagValues, observer: JobObser
         )
         for line in filter(None, (warning, *gpus.lines)):
             relay.say(line)
+        if link:
+            relay.say(f"the status page is at {link}")
         job = LaunchedJob(tasks, relay, watchdog, options, first_workers, on_end=observer.on_end)
-        observer.on_start(RunningJob(job.tasks, page_port), relay.console)
+        observer.on_start(RunningJob(job.tasks, link), relay.console)
         return job.run()
 
 

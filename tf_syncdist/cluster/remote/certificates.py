@@ -1,10 +1,9 @@
-"""Certificates and a token for a single job, made by the system's `openssl`.
+"""Certificates for a single job, made by the system's `openssl`.
 
 The private key is in a temporary directory only while it is generated.
 """
 
 import re
-import secrets
 import shutil
 import subprocess
 import tempfile
@@ -102,8 +101,3 @@ def _openssl(command: str, folder: Path | None = None) -> str:
         f"The launcher could not make the job's certificates: `openssl {command}` failed "
         f"({reason}). Check that OpenSSL 1.1.1 or newer is installed and works."
     )
-
-
-def token() -> str:
-    """Returns a new secret for a job."""
-    return secrets.token_hex(32)

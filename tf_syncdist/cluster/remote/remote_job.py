@@ -11,6 +11,7 @@ from absl import flags
 
 from tf_syncdist.cluster.child_process import guard
 from tf_syncdist.cluster.common_seed import SEED_VARIABLE
+from tf_syncdist.cluster.job_secrets import TOKEN_VARIABLE, job_token, new_link_key
 from tf_syncdist.cluster.launcher import call_files
 from tf_syncdist.cluster.launcher.arguments import LaunchError, check_arguments, workers
 from tf_syncdist.cluster.launcher.job_observer import JobObserver, RunningJob
@@ -36,8 +37,9 @@ NOT_STARTED_STATUS = 2
 
 _MAX_TIMEOUT_SECONDS = 7 * 24 * 3600
 
-ServePage = Callable[[int, Callable[[str], tuple[str, str, int]]], str]
-"""Serves the status page on a local port, given a function that fetches a path; returns its URL."""
+ServePage = Callable[[int, str, str, Callable[[str], tuple[str, str, int]]], str]
+"""Serves the status page, given its port, the token, the link's key and a function that fetches a
+path; returns its link."""
 
 
 def launch(
@@ -83,7 +85,7 @@ def launch(
             return NOT_STARTED_STATUS
         files = certificates.make(host.address for host in hosts) | call_files.shared_files()
         shared = {
-            "TF_SYNCDIST_TOKEN": certificates.token(),
+            TOKEN_VARIABLE: job_token(),
             SEED_VARIABLE: os.environ.get(SEED_VARIABLE) or secrets.token_hex(8),
             STATUS_PROXY_VARIABLE: "1",
         }
@@ -99,8 +101,10 @@ def launch(
                 f"--env={VISIBLE_VARIABLE} if it should be"
             )
         proxy = StatusProxy(hosts)
+        link = ""
         if page_port:
-            relay.say(f"the status page is at {serve_page(page_port, proxy.fetch)}")
+            link = serve_page(page_port, shared[TOKEN_VARIABLE], new_link_key(), proxy.fetch)
+            relay.say(f"the status page is at {link}")
         additions = Additions(functools.partial(_read_hosts, options), preflight, hosts, relay.say)
         monitor = HostMonitor(hosts, options.host_timeout_seconds)
 
@@ -116,7 +120,7 @@ def launch(
 
         job = LaunchedJob(tasks, relay, watchdog, options, first_workers, on_end=observer.on_end)
         job.news, job.look_for_more = poll_hosts, additions.connect
-        observer.on_start(RunningJob(job.tasks, page_port, proxy.fetch), relay.console)
+        observer.on_start(RunningJob(job.tasks, link, proxy.fetch), relay.console)
         return job.run()
 
 

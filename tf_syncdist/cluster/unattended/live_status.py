@@ -3,12 +3,11 @@
 import contextlib
 import http.client
 import json
-import os
+import urllib.parse
 from collections.abc import Iterator
 
 from tf_syncdist.cluster.launcher.job_observer import RunningJob
 from tf_syncdist.cluster.launcher.task import Task
-from tf_syncdist.cluster.ports import HOST
 
 _FETCH_SECONDS = 5.0
 
@@ -18,10 +17,10 @@ def describe(job: RunningJob) -> Iterator[str]:
     with contextlib.suppress(OSError, ValueError, http.client.HTTPException):
         if job.fetch is not None:
             yield from _describe_training(job.fetch("/status.json")[0])
-        elif job.page_port:
-            yield from _describe_training(_fetch_local_status(job.page_port))
-    if job.page_port:
-        yield f"dashboard: port {job.page_port}"
+        elif job.link:
+            yield from _describe_training(_fetch_local_status(job.link))
+    if job.link:
+        yield f"dashboard: {job.link}"
     for task in list(job.tasks):
         yield f"{_describe_task(task)} (host {task.host}, restarts: {task.restarts})"
 
@@ -43,9 +42,10 @@ def _describe_task(task: Task) -> str:
     return ending if task.restart_at is None else f"{ending}, and will be restarted"
 
 
-def _fetch_local_status(port: int) -> str:
-    connection = http.client.HTTPConnection(HOST, port, timeout=_FETCH_SECONDS)
+def _fetch_local_status(link: str) -> str:
+    # Not the token, because another account may have taken the port.
+    url = urllib.parse.urlsplit(link)
+    connection = http.client.HTTPConnection(url.netloc, timeout=_FETCH_SECONDS)
     with contextlib.closing(connection):
-        headers = {"Authorization": f"Bearer {os.environ.get('TF_SYNCDIST_TOKEN', '')}"}
-        connection.request("GET", "/status.json", headers=headers)
+        connection.request("GET", f"{url.path}status.json")
         return connection.getresponse().read().decode()

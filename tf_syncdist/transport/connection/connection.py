@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import grpc
 
 from tf_syncdist.cluster.ports import host_of, is_loopback
+from tf_syncdist.cluster.socket_owners import ForeignPortError
 from tf_syncdist.errors import CredentialsError, ServiceError
 from tf_syncdist.propagation.queue import Acknowledging, CreditQueue, Urgency
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -257,7 +258,10 @@ class Connection:
         return self._call_once(messages.REPORT, request, pb.ReportReply)
 
     def abort(self, request: pb.AbortRequest) -> None:
-        self._call_once(messages.ABORT, request, pb.AbortReply)
+        # An error's text is private, and gRPC may have reconnected since the stream began.
+        with contextlib.suppress(OSError):
+            self._config.credentials.check_server(self.address)
+            self._call_once(messages.ABORT, request, pb.AbortReply)
 
     def _call_once(self, method: str, request: Any, reply_type: Any) -> Any:
         """Makes a unary call, which works even after the stream has ended."""
@@ -354,12 +358,19 @@ class Connection:
 
     def _choose(self) -> None:
         """Connects to where the service listens for sockets, if it can be reached there."""
-        if self._config.transport == "grpc":
-            return
         offered = dict(self._call.initial_metadata() or ()).get(SOCKET_OFFER)
         self._is_answered = True
-        if offered is None:
-            # The stream has ended already.
+        try:
+            # The stream is now bound to one connection, and has sent no message yet.
+            self._config.credentials.check_server(self.address)
+        except OSError as e:
+            self._call.cancel()
+            if isinstance(e, ForeignPortError):
+                raise
+            self._warn_once("owner", f"reconnects, because it cannot check a port's owner: {e}")
+            return
+        # Without an offer, the stream has ended already.
+        if offered is None or self._config.transport == "grpc":
             return
         offer = pb.SocketOffer.FromString(offered)
         host, port = host_of(self.address), offer.port
@@ -464,6 +475,9 @@ class Connection:
             error = service_error(self.address, e)
             # The error is the call itself, so its traceback is another reference cycle.
             e.__traceback__ = None
+        except ForeignPortError as e:
+            code = grpc.StatusCode.PERMISSION_DENIED
+            error = ServiceError(f"Will not connect to the aggregator at {self.address}. {e}")
         except Exception as e:  # noqa: BLE001 - this thread's errors belong to the training thread
             code = None
             error = ServiceError(f"{type(e).__name__} while reading from {self.address}: {e}")

@@ -8,6 +8,7 @@ from concurrent import futures
 import grpc
 
 from tf_syncdist.cluster.ports import addresses_of, host_of
+from tf_syncdist.cluster.socket_owners import ForeignPortError
 from tf_syncdist.errors import AggregatorUnreachableError, CredentialsError, ServiceError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.connection.heartbeat import beat
@@ -16,7 +17,6 @@ from tf_syncdist.transport.wire.credentials import Credentials
 _ANSWER_SECONDS = 3.0
 _PAUSE_SECONDS = 0.5
 _MOST_CALLS = 16
-_REFUSED = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 
 # Retry jitter must not use the global generator, which is seeded identically on all workers.
 _DICE = random.SystemRandom()
@@ -33,7 +33,7 @@ def request_worker_slot(
 
     Raises:
         AggregatorUnreachableError: If no job offers a slot in time.
-        CredentialsError: If the job rejects this worker's token.
+        CredentialsError: If the job rejects this worker's token, or belongs to another account.
         ServiceError: If the job has ended or is not elastic.
     """
     deadline = time.monotonic() + timeout_seconds
@@ -116,11 +116,19 @@ def _ask(
     """
     try:
         with credentials.channel(machine, name=host_of(address)) as channel:
-            return beat(channel, credentials, request, _ANSWER_SECONDS)
+            reply = beat(channel, credentials, request, _ANSWER_SECONDS)
+            # The reply decides where this worker will send its gradients.
+            credentials.check_server(machine)
+            return reply
+    except ForeignPortError as e:
+        raise CredentialsError(f"Cannot join the job at {address}. {e}") from None
     except grpc.RpcError as e:
-        if e.code() in _REFUSED:
+        if e.code() == grpc.StatusCode.PERMISSION_DENIED:
+            raise CredentialsError(f"Cannot join the job at {address}. {e.details()}") from None
+        if e.code() == grpc.StatusCode.UNAUTHENTICATED:
             raise CredentialsError(
                 f"The job at {address} rejected this worker because its token is missing or wrong. "
-                "Set TF_SYNCDIST_TOKEN to the same value as on the other workers."
+                "Set TF_SYNCDIST_TOKEN to the same value as on the other workers. For a job of the "
+                "launcher, set it before you launch the job."
             ) from None
         return None

@@ -124,9 +124,9 @@ class Partners:
                 # The peer may have closed the idle connection just as it was reused.
                 return self._ask(worker, action, pushed, patience)
             if not self._ended.is_set():
-                # A peer rejects a wrong token by closing the connection.
+                # A peer rejects a wrong token or another account by closing the connection.
                 is_refused = isinstance(e, ConnectionResetError | BrokenPipeError)
-                hint = "; every task of the job needs the same token" if is_refused else ""
+                hint = "; all tasks need the same token and account" if is_refused else ""
                 self._give_up(worker, address, (str(e) or type(e).__name__) + hint)
             return False, None
 

@@ -56,7 +56,9 @@ class PeerServer:
         # Ordered from least to most recently used.
         self._connections: dict[MessageSocket, None] = {}
         tls = credentials.tls_context(serves=True)
-        self._sockets = SocketPort(host, tls, self._refusals, port)
+        # Without a token, the peers' greeting is no secret.
+        only_owner = credentials.admits_only_owner(host)
+        self._sockets = SocketPort(host, tls, self._refusals, port, only_owner)
         self.port = self._sockets.port
         self._sockets.serve(credentials.partner_key(), self._serve)
 

@@ -7,22 +7,25 @@ import hmac
 import os
 import re
 import ssl
-from collections.abc import Sequence
 
 import grpc
 
+from tf_syncdist.cluster import socket_owners
+from tf_syncdist.cluster.job_secrets import TOKEN_VARIABLE
 from tf_syncdist.cluster.ports import host_of, is_loopback
 from tf_syncdist.errors import CredentialsError
 from tf_syncdist.transport.wire.grpc_options import channel_options
 
 # A key that ends in -bin carries any bytes, so a token may have any characters.
 TOKEN_KEY = "tf-syncdist-token-bin"
+# Stands for the token on loopback: a user ID, and its signature by the token.
+_USER_PROOF = re.compile(rb"(\d{1,10}):[0-9a-f]{64}")
 
 _VARIABLES = {
     "tls_cert": "TF_SYNCDIST_TLS_CERT",
     "tls_key": "TF_SYNCDIST_TLS_KEY",
     "tls_ca": "TF_SYNCDIST_TLS_CA",
-    "token": "TF_SYNCDIST_TOKEN",
+    "token": TOKEN_VARIABLE,
 }
 # Everything is sent in the headers of each call, which gRPC limits to 8 KiB.
 _MOST_TOKEN_BYTES = 1024
@@ -83,8 +86,15 @@ class Credentials:
 
     @property
     def metadata(self) -> tuple[tuple[str, bytes], ...]:
-        """What each call sends besides its messages: the job's token."""
-        return ((TOKEN_KEY, self._token()),) if self.token else ()
+        """What each call sends besides its messages: the job's token, or a proof of it.
+
+        Without TLS and `insecure`, calls stay on this machine, where gRPC may reconnect to a port
+        that another account has taken. They then carry a proof that works only for this user.
+        """
+        if not self.token:
+            return ()
+        sends_token = self.uses_tls or self.insecure
+        return ((TOKEN_KEY, self._token() if sends_token else self._user_proof(os.geteuid())),)
 
     def channel(self, address: str, name: str = "") -> grpc.Channel:
         """Makes a channel to "host:port" that shows and demands what it should.
@@ -135,6 +145,11 @@ class Credentials:
                 "trust."
             )
 
+    def check_server(self, address: str) -> None:
+        """Raises a `ForeignPortError` if a channel without TLS may lead to another account."""
+        if not self.uses_tls:
+            socket_owners.check_server(host_of(address), int(address.rpartition(":")[2]))
+
     def partner_key(self) -> bytes:
         """Returns what workers of a job begin with on sockets to one another, as long as a key."""
         return hashlib.sha256(b"tf_syncdist partner" + self._token()).digest() + b"p"
@@ -162,14 +177,20 @@ class Credentials:
             context.num_tickets = 0
         return context
 
-    def accepts(self, metadata: Sequence[tuple[str, str | bytes]] | None) -> bool:
-        """Returns whether a call's metadata have the job's token, if there is one."""
-        if not self.token:
-            return True
-        shown = [value for key, value in metadata or () if key == TOKEN_KEY]
-        value = shown[0] if len(shown) == 1 else b""
-        value = value.encode() if isinstance(value, str) else value
-        return hmac.compare_digest(value, self._token())
+    def admits_only_owner(self, host: str) -> bool:
+        """Returns whether a server at `host` has only the user ID by which to judge its clients."""
+        return not (self.token or self.tls_ca) and is_loopback(host)
+
+    def is_token(self, shown: bytes) -> bool:
+        """Returns whether a client has sent the job's token itself."""
+        return hmac.compare_digest(shown, self._token())
+
+    def proven_user(self, shown: bytes) -> int | None:
+        """Returns the user ID for which `shown` is a proof of the job's token, or `None`."""
+        found = _USER_PROOF.fullmatch(shown)
+        if found and hmac.compare_digest(shown, self._user_proof(int(found[1]))):
+            return int(found[1])
+        return None
 
     def check(self, *, serves: bool = False, connects: bool = False) -> None:
         """Reads all files, so that what is wrong with them for some purposes is said early."""
@@ -178,6 +199,10 @@ class Credentials:
             self._files(serves, connects)
 
     # How.
+
+    def _user_proof(self, user: int) -> bytes:
+        signature = hmac.digest(self._token(), b"tf_syncdist user %d" % user, "sha256")
+        return b"%d:%s" % (user, binascii.hexlify(signature))
 
     def _token(self) -> bytes:
         token = self.token.encode(errors="surrogateescape")
@@ -242,7 +267,7 @@ class Credentials:
 
 
 NO_CREDENTIALS = Credentials()
-"""Neither TLS nor a token, for the same machine only."""
+"""Neither TLS nor a token, for the same user on the same machine only."""
 
 
 def read_token(path: str) -> str:

@@ -11,6 +11,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from tf_syncdist.cluster.linux_constants import TCP_NOTSENT_LOWAT, TCP_USER_TIMEOUT
+from tf_syncdist.cluster.socket_owners import check_server
 from tf_syncdist.transport.wire import messages, tcp_info
 from tf_syncdist.transport.wire.connection_count import TcpState
 from tf_syncdist.transport.wire.frame_reader import FrameReader, skip
@@ -99,7 +100,9 @@ class MessageSocket(FrameReader):
         plain.settimeout(timeout_seconds)
         connected: socket.socket | TlsSocket = plain
         try:
-            if tls is not None:
+            if tls is None:
+                check_server(*plain.getpeername()[:2])
+            else:
                 connected = TlsSocket(plain, tls, host)
             made = cls(connected)
             made.send(greeting)

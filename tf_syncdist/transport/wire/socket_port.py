@@ -4,6 +4,7 @@ import contextlib
 import errno
 import functools
 import hmac
+import os
 import secrets
 import socket
 import ssl
@@ -12,7 +13,8 @@ import time
 from collections.abc import Callable
 
 from tf_syncdist.cluster.ports import listen
-from tf_syncdist.transport.wire.call_guard import Refusals
+from tf_syncdist.cluster.socket_owners import owner_of_client
+from tf_syncdist.transport.wire.call_guard import OTHER_ACCOUNT, Refusals
 from tf_syncdist.transport.wire.message_socket import (
     DIRECTIONS,
     FURTHER_DIRECTIONS,
@@ -40,15 +42,22 @@ class SocketPort:
     """Listens for the sockets of calls.
 
     Each call has a key of its own, which gRPC has told its worker. It lets in one socket for each
-    direction, once, and while a striped stream lasts, its further connections.
+    direction, once, and while a striped stream lasts, its further connections. With
+    `only_owner`, it closes the connections of other users at once.
 
     Raises:
         OSError: If the address cannot be had.
     """
 
     def __init__(
-        self, host: str, tls: ssl.SSLContext | None, refusals: Refusals, port: int = 0
+        self,
+        host: str,
+        tls: ssl.SSLContext | None,
+        refusals: Refusals,
+        port: int = 0,
+        only_owner: bool = False,
     ) -> None:
+        self._only_owner = only_owner
         self._listener = listen(host, port, _MOST_GREETINGS)
         self.port: int = self._listener.getsockname()[1]
         self._tls = tls
@@ -106,6 +115,10 @@ class SocketPort:
                     return
                 # Too many files are open, say. Who wants to come waits meanwhile.
                 time.sleep(_PAUSE_SECONDS)
+                continue
+            if self._only_owner and not _is_own(connected):
+                connected.close()
+                self._refusals.add(OTHER_ACCOUNT, f"Client: {address[0]}.")
                 continue
             if not self._greetings.acquire(blocking=False):
                 self._refuse(
@@ -173,3 +186,12 @@ class SocketPort:
             "A data connection must present the key that the worker obtained over gRPC. "
             f"Received: {why}.",
         )
+
+
+def _is_own(connected: socket.socket) -> bool:
+    try:
+        ends = connected.getpeername()[:2], connected.getsockname()[:2]
+        return owner_of_client(*ends) == os.geteuid()
+    except OSError:
+        # The client has gone, or too many files are open.
+        return False
