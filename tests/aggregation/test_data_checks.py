@@ -94,7 +94,10 @@ def test_workers_with_the_same_batches_get_an_error(first, second, has_turns, is
         return pb.FirstBatch(tensors=tensors, summary={"has_turns": has_turns})
 
     repeated = RepeatedBatches()
-    texts = [repeated.add(2, 1, own(a), 0, own(b)) for a, b in zip(first, second, strict=True)]
+    texts = []
+    for one, other in zip(first, second, strict=True):
+        repeated.count(0), repeated.count(1)
+        texts += [found.text] if (found := repeated.compare(1, own(one), 0, own(other))) else []
     assert any("remove `whole_batches`" in text for text in texts) == is_error
 
 

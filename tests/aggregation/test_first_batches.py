@@ -84,7 +84,7 @@ def test_it_is_said_once_and_each_input_is_compared_with_itself() -> None:
     "common, differing, cause",
     [
         ({}, {"seeds": 1, "sources": 1}, "different seeds"),
-        ({}, {"arguments": 1}, "different arguments"),
+        ({"is_endless": True}, {"arguments": 1}, "different arguments"),
         ({"has_cache": True}, {"sources": 1}, "arrays or lists of files differ"),
         ({"has_cache": True}, {}, "`cache` was filled"),
         ({"calls_python": True}, {}, "Python code"),
@@ -106,11 +106,11 @@ def test_pipelines_are_compared_if_augmentation_changes_every_tensor(sources):
 
 
 @pytest.mark.parametrize("other, warns", [(words(1), True), (words(2), False)])
-def test_workers_with_data_of_their_own_must_differ(other, warns):
+def test_the_arguments_of_a_custom_step_must_differ(other, warns):
     batches, own = Batches(), {"is_per_worker": True}
     batches.compare(0, pb.FirstBatch(tensors=[words(1)], summary=own))
     said = batches.compare(1, pb.FirstBatch(tensors=[other], summary=own))
-    assert ("read identical batches" in said) if warns else said is None
+    assert ("pass the same batch" in said) if warns else said is None
 
 
 @pytest.mark.parametrize("sources", [0, 1])

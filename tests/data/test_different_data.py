@@ -15,9 +15,8 @@ def test_a_difference_is_said_unless_it_is_wanted(tmp_path: Path) -> None:
 
     # The first worker names each cause once, and no sooner than there is something to tell.
     lines = [i for i in job.logs["worker 0"].splitlines() if i.startswith("tf_syncdist: ")]
-    coverage, before, said, said_later, of_arrays, after = lines[:6]
+    before, said, said_later, of_arrays, after = lines[:5]
     assert "floating-point values differ" in of_arrays
-    assert "an epoch covers 1/2 of each worker's dataset" in coverage
     assert "now the same words have other numbers" in before
     assert "workers 0 and 1 prepare the same examples differently" in said
     assert "workers 0 and 1 read different data" in said_later

@@ -54,17 +54,11 @@ def test_an_epoch_of_unknown_length_is_one_pass(jobs: Jobs, backup_workers: int)
     assert sum(job.common("unknown", "seen")) == rounds
 
 
-def test_uneven_shares_end_when_a_worker_has_no_input_left(jobs: Jobs) -> None:
+def test_uneven_shares_end_with_the_longest(jobs: Jobs) -> None:
     job = jobs["backup_0"]
-    seen = job.common("own_shares", "seen")
-    assert sum(seen) == job.common("own_shares", "rounds")
-    # Of 5 and 7 batches; who has begun the next round when the first worker is out takes it to
-    # its end.
-    assert all(5 <= n <= 6 for n in seen)
-    # A loop in a graph reads ahead of the run in progress, perhaps beyond the common end.
-    rounds = job.common("own_shares", "looped_rounds")
-    assert 5 <= rounds <= 6
-    assert all(looped - rounds in (0, 1) for looped in job.each("own_shares", "looped"))
+    assert job.common("own_shares", "seen") == [7, 7, 7]
+    assert job.common("own_shares", "rounds") == 21
+    assert job.common("own_shares", "looped") == job.common("own_shares", "looped_rounds") == 7
 
 
 def test_every_worker_reads_its_own_files(jobs: Jobs) -> None:
@@ -76,11 +70,11 @@ def test_every_worker_reads_its_own_files(jobs: Jobs) -> None:
     assert sorted(map(len, files)) == [3, 3]
 
 
-def test_what_is_not_sharded_is_read_by_every_worker(jobs: Jobs) -> None:
+def test_each_worker_reads_all_of_its_unsharded_dataset(jobs: Jobs) -> None:
     piece = 12 // N
-    for result in jobs["backup_1"].each("off"):
+    for worker, result in enumerate(jobs["backup_1"].each("off")):
         # All examples, but for those of its replays.
-        missing = set(range(60)) - set(result["distinct"])
+        missing = set(range(60 * worker, 60 * worker + 60)) - set(result["distinct"])
         assert len(missing) <= piece * (result["rounds"] - result["contributed"])
 
 

@@ -99,8 +99,8 @@ def test_saving_a_distributed_iterator_is_refused_with_an_alternative(job):
 
 
 @pytest.mark.parametrize("name", ["workers", "averaging"])
-def test_different_orders_are_reported_once_with_their_cause(jobs, name):
+def test_different_orders_fail_with_their_cause(jobs, name):
     message = jobs[name].results[0]["different_seeds"]
-    assert message.count("workers 0 and 1 read different data") == 1
+    assert "different orders of the same data on workers 0 and 1" in message
     assert "different seeds to `shuffle`" in message
     assert "workers 0 and 1" not in jobs[name].logs["worker 0"]

@@ -65,7 +65,9 @@ def test_only_batches_that_are_known_ahead_are_skipped_or_prefetched(found, repl
 
 
 @pytest.mark.parametrize("is_unsharded", [False, True])
-def test_own_datasets_warn_unless_the_script_sets_the_length_of_an_epoch(is_unsharded):
+def test_own_datasets_are_read_to_their_ends_except_by_legacy_keras(is_unsharded):
     data = DatasetFacts(7, is_per_worker=True, is_unsharded=is_unsharded)
-    assert plan_input(data, FIT, GPU).warning
+    plan = plan_input(data, FIT, GPU)
+    assert plan.is_open_ended and not plan.warning
+    assert plan_input(data, FitInput(is_legacy=True), GPU).warning
     assert not plan_input(data, FitInput(steps_per_epoch=3), GPU).warning

@@ -135,7 +135,7 @@ def test_input_without_labels_stays_a_tuple_of_one() -> None:
     for made in (rows.split(given, 2), sharding.group(given, 2)):
         ((one, other),) = next(iter(made))
         assert len(one.values) == len(other.values) == 2
-    assert int(sharding.group(given, 3).cardinality()) == 1
+    assert int(sharding.group(given, 3).cardinality()) == 2
     passes = types.SimpleNamespace(begin_pass=lambda run: run)
     controller = types.SimpleNamespace(run=0, replays=lambda run: False, input=passes)
     watched = SkippingInput(None, controller, ends=False, alike=True, skips=True).watch(given)

@@ -32,6 +32,7 @@ class Job:
         self.end = 2**62
         self.run = 0
         passes = types.SimpleNamespace(begin_pass=lambda run: run, has_read=lambda *_: None)
+        passes.record_own_end = passes.close_pass = lambda *_: None
         controller = types.SimpleNamespace(input=passes, replays=lambda run: run < runs_over)
         controller.settle = controller.end_input = lambda: None
         self.controller = controller
@@ -53,7 +54,7 @@ class Job:
         """Returns whether a run is part of a pass."""
         return run < self.end
 
-    def enter_pass(self, input_pass: int, end: int, is_common: bool) -> None:
+    def enter_pass(self, input_pass: int, end: int, is_common: bool, **_: bool) -> None:
         """Takes note of where this worker says that its input ends."""
         assert is_common
         self.said.append(end)

@@ -1,18 +1,21 @@
 """The input of one call of `fit`, `evaluate` or `predict`, in any form that Keras accepts."""
 
 import dataclasses
+import functools
 import math
 import types
 from typing import Any
 
 import keras
+import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.cluster.common_seed import PythonGenerator
 from tf_syncdist.data import sharding
+from tf_syncdist.data.batches import example_hashes
 from tf_syncdist.data.input_plan import FitInput, InputStart
 from tf_syncdist.data.iterators import WorkerDataset
-from tf_syncdist.data.order import own_generators
+from tf_syncdist.data.order import own_generators, reordering
 from tf_syncdist.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.data.order.outline import Outline, outline_of
 from tf_syncdist.data.peeking import first_without_caches, read_first
@@ -21,10 +24,12 @@ from tf_syncdist.data.py_datasets import Window as Window
 from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted, has_generator_source
 from tf_syncdist.data.sources.batch_turns import Turns
 from tf_syncdist.data.sources.torch_loaders import is_loader, is_shuffled
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.grain_datasets import GrainShuffles, is_grain
 
 LOOPING_METHODS = ("fit", "evaluate", "predict")
+_ARRAYS = ("x", "y", "sample_weight")
 
 EMPTY_INPUT = (
     "`fit` needs at least one batch. Received: an input `x` with no batches. With "
@@ -49,8 +54,9 @@ class CallInput:
         whole_batches: Whether the training input is to be divided at its source, if it has one.
         has_own_batches: Whether it has been.
         has_own_shapes: Whether each worker's labels may then have another shape.
+        has_replica_batches: Whether `fit` distributes the result of a dataset function again.
         turns: This worker's batches, if such an input has numbered ones.
-        data: The argument `x` as the program passed it, but see `keras_hooks/job_files.py`.
+        data: The argument `x` as the program passed it, unless `replace_data` has changed it.
         first_epoch: The `initial_epoch` of a `fit`.
         has_input: Whether the training input has been distributed.
         batch_size: The batch size if the input is arrays; otherwise `None`.
@@ -68,6 +74,7 @@ class CallInput:
     whole_batches: bool = False
     has_own_batches: bool = False
     has_own_shapes: bool = False
+    has_replica_batches: bool = False
     turns: Turns | None = None
 
     def __post_init__(self) -> None:
@@ -126,19 +133,59 @@ class CallInput:
                 "dataset that the strategy has distributed. Pass the original dataset."
             )
 
-    def inputs(self) -> Inputs:
-        """Returns the training and validation data sources of this `fit` call."""
-        given = [self.data, self.arguments.get("validation_data")]
+    def unwrap_own_data(self) -> None:
+        """Replaces the result of `distribute_datasets_from_function` by its form for `fit`."""
+        if isinstance(self.data, WorkerDataset) and self.data.for_fit is not None:
+            self.arguments["x"] = own = self.data.for_fit(self)
+            self.has_replica_batches = isinstance(own, tf.data.Dataset)
+            self.has_input = not self.has_replica_batches
+
+    def replace_data(self, arguments: dict[str, Any]) -> None:
+        """Makes Keras read other values of `x`, and possibly of `y` and `sample_weight`."""
+        self.arguments.update(arguments)
+        self.data = arguments["x"]
+        vars(self).pop("sketch", None)
+
+    def _tables(self) -> list[example_hashes.Columns]:
+        """Returns the training examples or file names that are in memory."""
+        if isinstance(self.data, tf.data.Dataset):
+            return _tables_of(self.data)
+        arrays = keras.tree.flatten([self.arguments.get(name) for name in _ARRAYS])
+        given = [array for array in arrays if array is not None and self.examples]
+        columns = example_hashes.columns_of_arrays(given)
+        return [columns] if columns else []
+
+    @functools.cached_property
+    def sketch(self) -> pb.ExampleSketch:
+        return example_hashes.sketch_of_tables(self._tables())
+
+    def exact_hashes(self) -> list[np.ndarray]:
+        return [example_hashes.of_columns(table, is_exact=True) for table in self._tables()]
+
+    def in_order_of(self, hashes: list[np.ndarray]) -> dict[str, Any] | None:
+        """Returns the data arguments in the order of another worker's `exact_hashes`, or `None`."""
+        if isinstance(self.data, tf.data.Dataset):
+            dataset = reordering.reordered_pipeline(self.data, hashes)
+            return None if dataset is None else {"x": dataset}
+        names = [name for name in _ARRAYS if self.arguments.get(name) is not None]
+        arrays = reordering.reordered_arrays([self.arguments[name] for name in names], hashes[0])
+        return None if arrays is None else dict(zip(names, arrays, strict=True))
+
+    def inputs(self, is_compared: bool) -> Inputs:
+        """Returns the data sources of this `fit` call. `is_compared` is false for a lone worker."""
+        training = self.arguments["x"] if self.has_replica_batches else self.data
+        is_per_worker = isinstance(training, tf.data.Dataset) and sharding.is_per_worker(training)
+        given = [training, self.arguments.get("validation_data")]
         in_python = list(filter(_is_python_source, given))
         shuffles = GrainShuffles(self.data) if is_grain(self.data) else None
         return Inputs(
             [x for x in given if isinstance(x, tf.data.Dataset)],
             has_python_source=bool(in_python) or (self.whole_batches and is_grain(self.data)),
             has_python_threads=any(getattr(x, "workers", 1) > 1 for x in in_python),
-            is_per_worker=isinstance(self.data, tf.data.Dataset)
-            and sharding.is_per_worker(self.data),
+            is_per_worker=is_per_worker,
             may_divide_caches=True,
             outline=None if self.has_input else self.outline,
+            sketch=self.sketch if is_compared and not is_per_worker else None,
             own_generators=_own_generators(self.data),
             grain_shuffles=shuffles,
             is_shuffled=bool(shuffles) or self._is_shuffled,
@@ -157,7 +204,8 @@ class CallInput:
     def fit_input(self) -> FitInput:
         """Returns the input settings of this `fit`, such as batch count and `steps_per_epoch`."""
         data, ordered = self.arguments.get("x"), self.py_dataset
-        is_python = self.batch_size is None and not isinstance(self.data, tf.data.Dataset)
+        is_pipeline = self.has_replica_batches or isinstance(self.data, tf.data.Dataset)
+        is_python = self.batch_size is None and not is_pipeline
         return FitInput(
             array_batches=None if self.batch_size is None else self.batches,
             python_batches=None if ordered is None else ordered.total_batches,
@@ -169,6 +217,7 @@ class CallInput:
             steps_per_epoch=self.arguments.get("steps_per_epoch"),
             steps_per_execution=1 if self.is_legacy else int(self.model.steps_per_execution),
             is_legacy=self.is_legacy,
+            has_replica_batches=self.has_replica_batches,
             is_real=FitInput.is_real if ordered is None else ordered.batches.is_real,
             py_batches=None if ordered is None else ordered.batches,
         )
@@ -225,9 +274,14 @@ class CallInput:
 
 
 def loop_inputs(dataset: tf.data.Dataset) -> Inputs:
-    """Returns the counterpart of `CallInput.inputs` for a custom loop with checkpoints."""
-    outline = outline_of(dataset)
-    return Inputs([dataset], is_per_worker=sharding.is_per_worker(dataset), outline=outline)
+    """Returns the counterpart of `CallInput.inputs` for a custom loop."""
+    is_own = sharding.is_per_worker(dataset)
+    sketch = None if is_own else example_hashes.sketch_of_tables(_tables_of(dataset))
+    return Inputs([dataset], is_per_worker=is_own, outline=outline_of(dataset), sketch=sketch)
+
+
+def _tables_of(dataset: tf.data.Dataset) -> list[example_hashes.Columns]:
+    return list(map(example_hashes.columns_of_table, example_hashes.tables_of(dataset)))
 
 
 def _is_python_source(data: Any) -> bool:
@@ -242,7 +296,7 @@ def _own_generators(data: Any) -> list[PythonGenerator]:
 
 def _batching_of(arguments: dict[str, Any]) -> tuple[int | None, int | None]:
     """Returns the size of the batches into which Keras slices arrays, and their total rows."""
-    given = tuple(arguments.get(name) for name in ("x", "y", "sample_weight"))
+    given = tuple(arguments.get(name) for name in _ARRAYS)
     if not adapter.can_convert_arrays(given):
         return None, None
     shapes = [array.shape for array in keras.tree.flatten(given) if array is not None]

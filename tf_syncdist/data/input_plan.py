@@ -32,6 +32,7 @@ class FitInput:
         steps_per_epoch: The argument of `fit`.
         steps_per_execution: The argument of `compile`.
         is_legacy: Whether the model belongs to legacy Keras.
+        has_replica_batches: Whether a dataset function has batched the input for single replicas.
         is_real: Returns whether the batch with a number is the job's, and not a placeholder.
         py_batches: Creates the batches, if the input is a `PyDataset` of known length.
     """
@@ -45,6 +46,7 @@ class FitInput:
     steps_per_epoch: int | None = None
     steps_per_execution: int = 1
     is_legacy: bool = False
+    has_replica_batches: bool = False
     is_real: Callable[[int], bool] = lambda number: True
     py_batches: EpochBatches | None = None
 
@@ -158,7 +160,7 @@ class Reading:
         parts: The number of batches in a step, which are combined into per-replica values.
         part_size: Their size, if one element of the dataset holds all of them, stacked.
         batches_per_epoch: The number of steps that Keras announces, if it differs from the length
-            of the script's dataset.
+            of the script's dataset. It may be `UNKNOWN_LENGTH`.
         batches_per_step: The number of the script's batches in one step of all workers.
         prefetch_devices: The devices to which batches are copied before they are needed.
         why_not_prefetched: Why a worker with GPUs has no such devices in `fit`.
@@ -228,9 +230,10 @@ def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) 
     """Returns the plan for a dataset. `fit` is `None` in a custom loop."""
     division = _division(data, fit, layout)
     has_own_batches = data.is_per_worker or division is Division.OWN_SOURCE
+    length = UNKNOWN_LENGTH if _ends_with_longest(data, fit, division) else data.length
     if fit is None:
         return InputPlan(
-            data.length,
+            length,
             division,
             has_own_batches,
             with_shares=division is Division.LOOP_SLICE,
@@ -239,7 +242,7 @@ def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) 
             warning="",
         )
     known = fit.turns.total if fit.turns else fit.array_batches
-    batches = data.length if known is None else known
+    batches = length if known is None else known
     # A generator has one pass, and a `PyDataset` makes up for skipped batches after the epoch.
     keeps_draws = has_own_batches or fit.is_generator or fit.python_batches is not None
     plan = InputPlan(
@@ -252,7 +255,11 @@ def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) 
         warning=_warning(data, fit, layout, batches),
         loses_skipped_draws=batches == UNKNOWN_LENGTH and not keeps_draws,
     )
-    if division is Division.OWN_SOURCE and can_agree_on_sizes(fit, layout):
+    has_own_end = division is Division.OWN_BATCHES and batches == UNKNOWN_LENGTH
+    if has_own_end:
+        reading = dataclasses.replace(plan.reading, batches_per_epoch=UNKNOWN_LENGTH)
+        plan = dataclasses.replace(plan, reading=reading)
+    if (division is Division.OWN_SOURCE or has_own_end) and can_agree_on_sizes(fit, layout):
         return _with_agreed_sizes(plan, fit, layout)
     if division is Division.SCHEDULED_SLICE:
         # Python selects the rows of each step, also within one execution.
@@ -261,6 +268,16 @@ def plan_input(data: DatasetFacts, fit: FitInput | None, layout: ReplicaLayout) 
         )
         return dataclasses.replace(plan, reading=reading)
     return plan
+
+
+def _ends_with_longest(data: DatasetFacts, fit: FitInput | None, division: Division) -> bool:
+    """Returns whether a pass lasts until the longest of the workers' own datasets has ended."""
+    if division is not Division.OWN_BATCHES or data.length < 0:
+        return False
+    if fit is None or fit.has_replica_batches:
+        return True
+    # Otherwise Keras relies on the dataset's length, so a worker repeats its shard.
+    return not (fit.steps_per_epoch or fit.is_legacy)
 
 
 def can_agree_on_sizes(fit: FitInput | None, layout: ReplicaLayout) -> bool:
@@ -343,7 +360,7 @@ def _why_not_prefetched(fit: FitInput, layout: ReplicaLayout, batches: int) -> s
 
 
 def _warning(data: DatasetFacts, fit: FitInput, layout: ReplicaLayout, batches: int) -> str:
-    """Returns a warning if the epochs of a `fit` cannot follow the workers' own datasets."""
+    """Returns a warning if the epochs of legacy Keras cannot follow the workers' own datasets."""
     if fit.steps_per_epoch or batches < 0 or layout.is_elastic:
         return ""
     if data.is_unsharded:

@@ -77,6 +77,13 @@ def empty_part(worker: int) -> str:
     )
 
 
+def no_own_batches(worker: int) -> str:
+    return (
+        "Each worker needs at least one batch of its own data. Received: an input without batches "
+        f"on worker {worker}. Check its files and shards, or use fewer workers."
+    )
+
+
 OWN_REMAINDERS = (
     "with `whole_batches=True`, `drop_remainder` drops the short last batch of each worker's part, "
     "so a pass may lack more examples than in one process. To use all examples, remove "

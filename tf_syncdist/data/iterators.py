@@ -49,6 +49,7 @@ class WorkerDataset(_KnownToKeras):
         on_wait: Called with the seconds that `fit` has waited for each batch.
         shorten_pass: Tells Keras how many batches of the current pass it will not see.
         on_end: Called when `fit` has read all batches. It may set `successor`.
+        for_fit: If a dataset function has created the input, returns what a `fit` call reads.
         successor: If set, `fit` reads the rest of the epoch from this iterator instead.
     """
 
@@ -64,6 +65,7 @@ class WorkerDataset(_KnownToKeras):
     on_wait: Callable[[float], None] = lambda seconds: None
     shorten_pass: Callable[[int], None] = lambda batches: None
     on_end: Callable[[], None] = lambda: None
+    for_fit: Callable[[Any], Any] | None = None
     successor: Iterator[Any] | None = None
 
     def __post_init__(self) -> None:
@@ -177,8 +179,12 @@ class WorkerDataset(_KnownToKeras):
         iterator = iter(self)
 
         def body(batch: Any, state: Any) -> tuple:
+            graph = tf.compat.v1.get_default_graph()
+            known = len(graph.get_operations())
             state = reduce_func(state, batch.get_value())
-            return iterator.get_next_as_optional(), state
+            # At its end, the input must know whether the loop takes steps with its batches.
+            with tf.control_dependencies(graph.get_operations()[known:]):
+                return iterator.get_next_as_optional(), state
 
         _, state = tf.while_loop(
             lambda batch, state: batch.has_value(),

@@ -1,10 +1,12 @@
 """Connects the inputs of a worker to its job: their common order, their checks and their ends."""
 
+import collections
 import contextlib
 import dataclasses
 import functools
 import itertools
 import logging
+import secrets
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -12,23 +14,33 @@ import tensorflow as tf
 
 from tf_syncdist.data import input_warnings, sharding
 from tf_syncdist.data.batches.fingerprints import InputCheck
-from tf_syncdist.data.batches.fingerprints import describe as describe
+from tf_syncdist.data.batches.fingerprints import describe_own as describe_own
 from tf_syncdist.data.batches.rotation import Rotation
+from tf_syncdist.data.batches.tally import ExampleTally
 from tf_syncdist.data.division.rules import Rules
 from tf_syncdist.data.division.streams import RandomStreams
 from tf_syncdist.data.order.agreement import OrderAgreement as OrderAgreement
 from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.data.order.ordered_pipeline import OrderedPipeline
 from tf_syncdist.data.order.python_code import derive_seed
-from tf_syncdist.data.order.state_journal import END, PASS, StateJournal
+from tf_syncdist.data.order.state_journal import KINDS, Boundary, StateJournal, States
 from tf_syncdist.data.order.summary import summarize
 from tf_syncdist.data.passes import Passes
 from tf_syncdist.data.skipping import SkippingInput
 from tf_syncdist.data.sources import source_plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.tf_internals.datasets import nodes
+from tf_syncdist.transport.collectives.description import Collective, Yields
 from tf_syncdist.transport.session.session import Session
 
 _log = logging.getLogger("tf_syncdist")
+
+# Any worker's states keep the order common, but only the chief's include all draws of one process.
+# A chief that is catching up may wait for a peer's states instead, so the wait for it is limited.
+_OF_LOWEST = Collective("random states", pb.WAIT_FOR_CUTOFF, Yields.FIRST)
+_OF_CHIEF = dataclasses.replace(_OF_LOWEST, wait=pb.WAIT_FOR_ALL, among=[0], patience_seconds=10.0)
+# The coordinator answers it after all earlier messages of the same worker.
+_RECEIPT = Collective("receipt for a pass", pb.WAIT_FOR_NONE)
 
 
 class JobInputs:
@@ -37,13 +49,14 @@ class JobInputs:
     Args:
         session: The worker's session.
         controller: The strategy's step controller.
+        check_input: Raises the error that the coordinator has found in an input, if any.
 
     Attributes:
         on_uneven_batch: Called when a custom loop gets a batch that does not divide evenly.
     """
 
-    def __init__(self, session: Session, controller: Any) -> None:
-        self.session = session
+    def __init__(self, session: Session, controller: Any, check_input: Callable[[], None]) -> None:
+        self.session, self._check_input = session, check_input
         self.controller = controller
         self.on_uneven_batch: Callable[[], None] = lambda: None
         self._numbers = itertools.count()
@@ -56,8 +69,12 @@ class JobInputs:
         spare_iterators: int = 0,
         source: source_plan.SourcePlan | None = None,
         has_turns: bool = False,
+        is_sample: bool = True,
     ) -> "OpenInput":
-        """Sets up the sharding of a dataset, and the order in which all workers read it."""
+        """Sets up the sharding of a dataset, and the order in which all workers read it.
+
+        `is_sample` says whether an epoch need not use each example of a worker's own data once.
+        """
         dataset = sharding.in_order(dataset)
         pipeline = OrderedPipeline(
             order, dataset, spare_iterators, whole_batches=source is not None
@@ -74,10 +91,29 @@ class JobInputs:
             if not order.is_finished:
                 self.session.input_reports.send_batch(batch)
 
-        check = InputCheck(order.key, send, summary, steps_per_epoch)
+        tally = None
+        needs_tally = not is_sample if summary.is_per_worker else _has_python_order(dataset, order)
+        if needs_tally:
+            tally = self._tally(order, summary.is_per_worker, steps_per_epoch)
+        check = InputCheck(order.key, send, summary, steps_per_epoch, tally)
         rules = Rules(dataset, pipeline.randomness, defers_python=order.may_divide_python)
         streams = RandomStreams(order.worker, next(self._numbers))
         return OpenInput(pipeline, rules, streams, check, self.count_steps)
+
+    def _tally(self, order: InputOrder, is_own: bool, batches: int | None) -> ExampleTally:
+        def send(number: int, examples: pb.ExampleSketch) -> None:
+            summary = pb.PassSummary(
+                key=order.key, input_pass=number, is_own=is_own, examples=examples
+            )
+            if not order.is_finished:
+                self.session.input_reports.send_pass(summary)
+
+        return ExampleTally(send, batches)
+
+    def checked(self, own_batches: tf.data.Dataset, key: int) -> tf.data.Dataset:
+        """Returns the result of a dataset function, and compares it with other workers' batches."""
+        send, summary = self.session.input_reports.send_batch, pb.InputSummary(is_per_worker=True)
+        return InputCheck(key, send, summary).of_own_batches(own_batches)
 
     def passes_over(
         self, dataset: tf.data.Dataset, order: InputOrder, can_checkpoint: bool
@@ -91,13 +127,35 @@ class JobInputs:
         """Returns a context in which a worker that skips batches gets a peer's random states."""
         transfer, controller = self.session.fit_results, self.controller
         journal.fetch = functools.partial(transfer.fetch, fit)
+        journal.broadcast = self._broadcaster(fit)
         journal.has_cutoff = not self.session.config.waits_for_all
         journal.is_behind = lambda: controller.is_ahead or self.is_replayed(self.count_steps())
         with contextlib.ExitStack() as stack:
-            for kind in (PASS, END):
+            for kind in KINDS:
                 read = functools.partial(journal.read, kind)
                 stack.enter_context(transfer.serving(fit, kind, read))
             yield
+
+    def _broadcaster(self, fit: int) -> Callable[[Boundary, States | None], States | None]:
+        collective = _OF_CHIEF if self.session.config.waits_for_all else _OF_LOWEST
+        # Keras reaches some boundaries twice, with callbacks in between.
+        visits: collections.Counter[tuple] = collections.Counter()
+
+        def broadcast(boundary: Boundary, states: States | None) -> Any:
+            # A collective may name only a step that this worker has reported as complete.
+            self.controller.settle()
+            step = self.count_steps()
+            visits[boundary, step] += 1
+            index = derive_seed(boundary, step, visits[boundary, step])
+            return self.session.collectives.broadcast(collective.at(step, fit, index), states)
+
+        return broadcast
+
+    def check_pass(self) -> None:
+        """Waits for the coordinator's verdict on a pass, after which a loop may take no step."""
+        receipt = _RECEIPT.at(None, self.session.config.worker, secrets.randbits(63))
+        self.session.collectives.barrier(receipt)
+        self._check_input()
 
     def count_steps(self) -> int:
         return int(self.controller.run)
@@ -123,14 +181,16 @@ class JobInputs:
     def warn_of_padding(self) -> None:
         self.controller.say_once(input_warnings.REPEATED_EXAMPLES, is_common=False)
 
+    def warn_of_unweighted_batches(self) -> None:
+        self.controller.say_once(input_warnings.UNWEIGHTED_BATCHES, is_common=False)
+
     def watch(
         self,
         dataset: tf.data.Dataset,
         ends: bool,
         is_common: bool = False,
         skips: bool = False,
-        is_short: Callable[[], bool] = bool,
-        must_read: Callable[[int], bool] = lambda index: False,
+        **options: Any,
     ) -> tf.data.Dataset:
         """Lets workers agree on the end of an input, and skip the input of replayed steps.
 
@@ -139,15 +199,19 @@ class JobInputs:
             ends: Whether the input ends at a step that is not known in advance.
             is_common: Whether it has the same length on all workers.
             skips: Whether a worker that is behind skips batches.
-            is_short: See `BatchChooser`.
-            must_read: See `BatchChooser`.
+            **options: Further arguments of `BatchChooser`.
         """
         if not (ends or skips):
             return dataset
-        chooser = SkippingInput(
-            self.session, self.controller, ends, is_common, skips, is_short, must_read
-        )
+        chooser = SkippingInput(self.session, self.controller, ends, is_common, skips, **options)
         return chooser.watch(dataset)
+
+
+def _has_python_order(dataset: tf.data.Dataset, order: InputOrder) -> bool:
+    """Returns whether Python code may order the examples, and they can be compared as a whole."""
+    # One branch of a `zip` may be shuffled on purpose, as for random negatives.
+    has_branches = any(nodes.kind(node) == "Zip" for node in nodes.walk(dataset))
+    return order.has_python_code and not order.may_divide_python and not has_branches
 
 
 @dataclasses.dataclass(frozen=True)

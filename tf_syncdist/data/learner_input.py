@@ -6,7 +6,7 @@ import tensorflow as tf
 
 from tf_syncdist.data import sharding
 from tf_syncdist.data.batches.assignment import Assignment
-from tf_syncdist.data.division.divider import DivisionRequest
+from tf_syncdist.data.division.divider import DivisionRequest, divide
 from tf_syncdist.data.job_inputs import OpenInput
 from tf_syncdist.data.passes import Passes
 from tf_syncdist.tf_internals import adapter
@@ -68,10 +68,15 @@ def learner_batches(
         dataset = dataset.repeat() if count >= 0 else dataset
     else:
         assignment = Assignment(1, opened.pipeline.order.worker, num_workers)
-        probe = opened.check if is_checked else None
-        request = DivisionRequest(assignment, opened.streams, repeats=count >= 0, probe=probe)
-        own = sharding.own_batches(opened.rules, request)
-        dataset, passes = own.dataset, opened.passes(can_checkpoint=not (is_checked or ends))
+        if sharding.is_per_worker(dataset):
+            dataset = sharding.own_shard(opened.rules.dataset, assignment)
+            dataset = dataset.repeat() if count >= 0 else dataset
+            dataset = opened.check.of_own_batches(dataset) if is_checked else dataset
+        else:
+            probe = opened.check if is_checked else None
+            request = DivisionRequest(assignment, opened.streams, repeats=count >= 0, probe=probe)
+            dataset = divide(opened.rules, request).dataset
+        passes = opened.passes(can_checkpoint=not (is_checked or ends))
     size = None
     if learners > 1 and batch_size and not ends and _can_stack(dataset.element_spec, batch_size):
         # One element for each step is faster to read than one for each learner.

@@ -41,6 +41,7 @@ class Passes:
     Attributes:
         order: The common order.
         number: The number of the current pass.
+        on_exhausted: Called when Python code has read a pass to its end.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Passes:
         self._creates_own = creates_own
         self._why_no_checkpoint = "" if can_checkpoint else _NO_CHECKPOINT
         self.number = 0
+        self.on_exhausted: Callable[[], None] = lambda: None
         # Identifies the latest iterator; the step at which it was created; whether it has ended.
         self._token = 0
         self._first_step: int | None = None
@@ -151,11 +153,19 @@ class Passes:
             self._why_no_checkpoint,
         )
 
+    def report_pass(self) -> None:
+        """Lets the coordinator compare the current pass, of which no more batches will be read."""
+        if self._check is not None:
+            self._check.end_pass()
+
     def _on_end(self, token: int, is_exhausted: bool) -> None:
         if token == self._token:
             if is_exhausted:
                 self._is_exhausted, self._last_read = True, self._opened
+                self.report_pass()
             self.order.end_python_pass()
+            if is_exhausted:
+                self.on_exhausted()
 
     def emit_next_pass(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
         """Adds graph ops that start a new data pass whenever a `tf.function` iterates."""

@@ -43,6 +43,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
             continues into the next epoch, which tf.data would do by a different number of batches
             on each worker.
         is_replayed: See `EpochBatches`.
+        align_random_state: Called with the epoch before an `on_epoch_begin` of the dataset's own.
         share_random_state: Called with the epoch and its skipped batches before the dataset's
             `on_epoch_end`, which often shuffles with the global generators.
         separate_random_state: Called with the epoch after the dataset's `on_epoch_begin`, if this
@@ -62,6 +63,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
         turns: Turns | None = None,
         window: Window | None = None,
         is_replayed: Callable[[int], bool] | None = None,
+        align_random_state: Callable[[int], None] = lambda epoch: None,
         share_random_state: Callable[[int, SkippedBatches | None], None] = lambda *_: None,
         separate_random_state: Callable[[int], None] = lambda epoch: None,
         compare: Callable[[Any], None] | None = None,
@@ -71,7 +73,7 @@ class OrderedPyDataset(keras.utils.PyDataset):
         self._dataset = dataset
         self._seed = seed
         self.shuffles = shuffles
-        self._share_random_state = share_random_state
+        self._align_random_state, self._share_random_state = align_random_state, share_random_state
         self._separate_random_state, self._compare = separate_random_state, compare
         # Keras calls `on_epoch_end` once before the first epoch.
         self._epoch = -1
@@ -199,7 +201,10 @@ class OrderedPyDataset(keras.utils.PyDataset):
         self._share_random_state(self._epoch, self._end_reading())
 
     def on_epoch_begin(self) -> None:
+        has_hook = type(self._dataset).on_epoch_begin is not keras.utils.PyDataset.on_epoch_begin
         with self.batches.paused():
+            if has_hook and self.has_own_reader:
+                self._align_random_state(self._epoch)
             self._dataset.on_epoch_begin()
             if self.turns is not None:
                 self._separate_random_state(self._epoch)

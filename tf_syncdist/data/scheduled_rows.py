@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.data.batches import fingerprints, rows
+from tf_syncdist.data.batches import fingerprints, rows, tally
 from tf_syncdist.data.batches.assignment import Assignment
 from tf_syncdist.data.batches.elements import after
 from tf_syncdist.data.batches.fingerprints import Probe
@@ -118,7 +118,8 @@ class ScheduledRows:
             if self._preparer
             else self._rules.unshared_leaves(self._raw)
         )
-        return probe(number, functools.partial(fingerprints.shared_tensors, raw, is_random))
+        sampler = functools.partial(fingerprints.shared_tensors, raw, is_random)
+        return probe(number, sampler, hasher=functools.partial(tally.hashes_of_batch, raw))
 
     def _part(self, raw: Any, number: tf.Tensor, portion: tf.Tensor, site: CallSite) -> Part:
         part = rows.portion_of(raw, portion, number)

@@ -19,10 +19,10 @@ from tf_syncdist.data.batches.elements import (
     no_autograph,
     reporting,
 )
+from tf_syncdist.data.batches.ratios import with_ratio
 from tf_syncdist.data.division import divider
 from tf_syncdist.data.division.divider import Divided, DivisionRequest
 from tf_syncdist.data.division.rules import Rules
-from tf_syncdist.data.sources.batch_pieces import BatchSplitter
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.datasets import nodes
 
@@ -78,11 +78,9 @@ def pieces_of_batches(rules: Rules, request: DivisionRequest) -> Divided:
     if assignment.parts > 1:
         rows.check_static_rows(adapter.zipped(dataset))
     if is_per_worker(dataset):
-        own = own_batches(rules, dataclasses.replace(request, repeats=count != _UNKNOWN))
-        # Workers' shares may differ in length, but an epoch has the announced number of steps.
-        limit = -1 if request.repeats or count < 0 else count
-        splitter = BatchSplitter(assignment.parts, on_padding=request.on_padding)
-        return Divided(splitter.split(own.dataset).take(limit))
+        # An elastic job, in which each worker slices its whole batches itself.
+        own = own_shard(dataset, assignment)
+        return Divided(own.repeat() if request.repeats else own)
     repeats = count != _UNKNOWN and (request.repeats or assignment.skips_batches)
     own = divider.divide(rules, dataclasses.replace(request, repeats=repeats))
     if repeats and count >= 0 and not request.repeats:
@@ -90,16 +88,20 @@ def pieces_of_batches(rules: Rules, request: DivisionRequest) -> Divided:
     return own
 
 
-def own_batches(rules: Rules, request: DivisionRequest) -> Divided:
-    """Returns the whole batches that one worker reads, by the dataset's auto-shard policy."""
-    dataset, assignment = rules.dataset, request.assignment._replace(parts=1)
-    request = dataclasses.replace(request, with_shares=False, skip_control=None)
-    if not is_per_worker(dataset):
-        return divider.divide(rules, dataclasses.replace(request, assignment=assignment))
+def own_shard(dataset: tf.data.Dataset, assignment: Assignment) -> tf.data.Dataset:
+    """Returns the batches that the auto-shard policy OFF, FILE or HINT gives this worker."""
     if is_unsharded(dataset):
-        return divider.divide(rules, dataclasses.replace(request, assignment=Assignment(1, 0, 1)))
-    dataset = adapter.shard_by_files(dataset, assignment.num_workers, assignment.worker)
-    return Divided(dataset.repeat() if request.repeats else dataset)
+        return dataset
+    return adapter.shard_by_files(dataset, assignment.num_workers, assignment.worker)
+
+
+def as_per_worker(dataset: tf.data.Dataset) -> tf.data.Dataset:
+    """Marks the result of a dataset function as this worker's own data."""
+    if is_unsharded(dataset):
+        return dataset
+    options = tf.data.Options()
+    options.experimental_distribute.auto_shard_policy = _Policy.OFF
+    return dataset.with_options(options)
 
 
 def reporting_size_changes(dataset: tf.data.Dataset, report: Callable[[], None]) -> tf.data.Dataset:
@@ -141,11 +143,36 @@ def without_optionals(dataset: tf.data.Dataset) -> tf.data.Dataset:
     return map_elements(dataset, without)
 
 
-def group(dataset: tf.data.Dataset, devices: int) -> tf.data.Dataset:
-    """Groups consecutive batches into per-replica values; an incomplete last group is dropped."""
+def unchanged(batch: Any) -> Any:
+    return batch
+
+
+def emptied(batch: Any) -> Any:
+    """Returns what `tf.distribute` gives a replica without examples in a custom loop."""
+    zero = tf.constant(0, tf.int64)
+
+    def empty(leaf: Any) -> Any:
+        if isinstance(leaf, tf.distribute.DistributedValues):
+            return adapter.per_replica(list(map(empty, leaf.values)))
+        return rows.between(leaf, zero, zero)
+
+    return tf.nest.map_structure(empty, batch)
+
+
+def group(
+    dataset: tf.data.Dataset, devices: int, pad: Callable[[Any], Any] = unchanged
+) -> tf.data.Dataset:
+    """Groups consecutive batches into per-replica values.
+
+    Args:
+        dataset: The batches.
+        devices: The size of a group.
+        pad: Turns a batch of an incomplete last group into the batch of a remaining device.
+    """
     if devices == 1:
         return dataset
-    spec = dataset.element_spec
+    spec, count = dataset.element_spec, int(dataset.cardinality())
+    may_be_incomplete = count == _UNKNOWN or (count > 0 and count % devices > 0)
     # `window` cannot hold `None`.
     is_present = [not nodes.has_none(leaf) for leaf in tf.nest.flatten(spec)]
 
@@ -157,14 +184,20 @@ def group(dataset: tf.data.Dataset, devices: int) -> tf.data.Dataset:
         leaves = [adapter.per_replica(next(columns)) if each else None for each in is_present]
         return tf.nest.pack_sequence_as(spec, leaves)
 
+    def padded(*leaves: Any) -> tuple:
+        remaining = iter(leaves)
+        flat = [next(remaining) if each else None for each in is_present]
+        return present_leaves(pad(tf.nest.pack_sequence_as(spec, flat)))
+
     def grouped(*windows: tf.data.Dataset) -> tf.data.Dataset:
         batches = tf.data.Dataset.zip(windows)
+        if may_be_incomplete:
+            batches = batches.concatenate(batches.map(no_autograph(padded)).repeat())
         singles = tuple(batches.skip(i).take(1) for i in range(devices))
         return tf.data.Dataset.zip(singles).map(no_autograph(join))
 
-    windows = map_elements(dataset, present_leaves).window(devices, drop_remainder=True)
-    groups = windows.flat_map(no_autograph(grouped))
-    count = int(dataset.cardinality())
+    windows = map_elements(dataset, present_leaves).window(devices)
+    groups = with_ratio(windows.flat_map(no_autograph(grouped)), 1, 1)
     if count < 0:
         return groups
-    return groups.apply(tf.data.experimental.assert_cardinality(count // devices))
+    return groups.apply(tf.data.experimental.assert_cardinality(-(-count // devices)))

@@ -8,6 +8,7 @@ import tensorflow as tf
 
 from tf_syncdist.data import sharding
 from tf_syncdist.data.batch_chooser import BatchChooser, Choice
+from tf_syncdist.data.batches import rows
 from tf_syncdist.data.batches.elements import (
     after,
     map_elements,
@@ -31,16 +32,21 @@ class SkippingInput(BatchChooser):
         spec, endless = dataset.element_spec, tf.data.Dataset.counter()
 
         def remember(batch: Any) -> Any:
-            return after(batch, python_int(self._remember, *tensors_of(batch)))
+            size = rows.row_count(batch.extent) if isinstance(batch, rows.Part) else tf.constant(0)
+            return after(batch, python_int(self._remember, size, *tensors_of(batch)))
 
         def previous(_: Any) -> Any:
             # Before the first batch, this yields empty tensors.
             return graph_effects.remembered(spec, lambda: self._previous)
 
-        def previous_while(condition: Callable[[], bool]) -> tf.data.Dataset:
+        def padding(_: Any) -> Any:
+            # tf.data would prefetch for a separate `map`, which has no Python call.
+            return sharding.emptied(previous(_)) if self.pads_with_empty else previous(_)
+
+        def pad_while(condition: Callable[[], bool]) -> tf.data.Dataset:
             answers = map_elements(endless, lambda _: python_int(lambda: np.int64(condition())))
             positive = answers.take_while(no_autograph(lambda answer: answer > 0))
-            return map_elements(positive, previous)
+            return map_elements(positive, padding)
 
         def choices(_: tf.Tensor) -> tf.data.Dataset:
             first_step = python_int(lambda: np.int64(self.begin_pass()))
@@ -48,11 +54,11 @@ class SkippingInput(BatchChooser):
             return chosen.take_while(no_autograph(lambda choice: choice != Choice.END))
 
         if self.ends:
-            dataset = dataset.concatenate(previous_while(self._report_end))
+            dataset = dataset.concatenate(pad_while(self._report_end))
         # The data may be prefetched, but the decisions may not.
         fresh = map_elements(dataset.prefetch(1), remember)
         if self.ends:
-            fresh = fresh.concatenate(previous_while(self._continues))
+            fresh = fresh.concatenate(pad_while(self._continues))
         watched = sharding.choose(
             [fresh, map_elements(endless, previous)],
             tf.data.Dataset.range(1).flat_map(no_autograph(choices)),
@@ -73,7 +79,8 @@ class SkippingInput(BatchChooser):
     def _choose(self, first_step: np.int64, index: np.int64) -> np.int64:
         return np.int64(self.choose(int(first_step), int(index), self._previous is not None))
 
-    def _remember(self, *arrays: np.ndarray) -> np.int64:
+    def _remember(self, size: np.int64, *arrays: np.ndarray) -> np.int64:
+        self.count(int(size))
         self.take()
         self._previous = list(arrays)
         return np.int64(0)

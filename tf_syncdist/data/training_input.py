@@ -21,6 +21,7 @@ from tf_syncdist.data.division.divider import Divided, DivisionRequest
 from tf_syncdist.data.division.skip_control import SkipControl
 from tf_syncdist.data.elastic_batches import preparer_of
 from tf_syncdist.data.input_plan import (
+    UNKNOWN_LENGTH,
     DatasetFacts,
     Division,
     FitInput,
@@ -32,6 +33,7 @@ from tf_syncdist.data.input_plan import (
 from tf_syncdist.data.iterators import WorkerDataset
 from tf_syncdist.data.job_inputs import JobInputs
 from tf_syncdist.data.order.input_order import InputOrder
+from tf_syncdist.data.per_worker_input import PerWorkerInput
 from tf_syncdist.data.reshuffling import has_fixed_parts as has_fixed_parts
 from tf_syncdist.data.reshuffling import moves_examples as moves_examples
 from tf_syncdist.data.scheduled_rows import ScheduledRows
@@ -56,10 +58,14 @@ class _LastStep:
         self._lacks_piece = False
 
     def __call__(
-        self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None
+        self,
+        number: tf.Tensor,
+        raw: Sampler,
+        prepared: Sampler | None = None,
+        hasher: Sampler | None = None,
     ) -> tf.Tensor:
         recorded = python_int(self._record, self._assignment.lacks_last_part(number))
-        return after(self._check(number, raw, prepared), recorded)
+        return after(self._check(number, raw, prepared, hasher), recorded)
 
     def _record(self, lacks_piece: np.bool_) -> np.int64:
         self._lacks_piece = bool(lacks_piece)
@@ -122,6 +128,7 @@ class ReplicaInput:
             spare_iterators=fit.spare_iterators(plan.batches) if fit else 0,
             source=equal,
             has_turns=bool(fit and fit.turns),
+            is_sample=bool(steps_per_epoch) or plan.batches != UNKNOWN_LENGTH,
         )
         if fit is not None:
             # With a cutoff, a rejoining worker continues at a position of its own.
@@ -146,7 +153,7 @@ class ReplicaInput:
             )
         if is_sliced and 0 < plan.batches * layout.pieces < assignment.num_workers:
             controller.say_once(input_warnings.TOO_FEW_BATCHES)
-        self._own: SourceInput | None = None
+        self._own: SourceInput | PerWorkerInput | None = None
         if plan.division is Division.OWN_SOURCE:
             self._own = SourceInput(
                 self._input,
@@ -158,6 +165,8 @@ class ReplicaInput:
                 len(layout.devices),
                 layout.changes_shares,
             )
+        elif plan.division is Division.OWN_BATCHES:
+            self._own = PerWorkerInput(self._input, plan, fit, job, assignment, len(layout.devices))
         self._divided = self._divide(assignment)
 
     def _plan_source(self, dataset: tf.data.Dataset) -> source_plan.SourcePlan | None:
@@ -212,7 +221,6 @@ class ReplicaInput:
             with_shares=plan.with_shares,
             probe=self._last_step or opened.check,
             skip_control=self._skip_control,
-            on_padding=self._job.warn_of_padding,
         )
         if self._fit is not None:
             request = dataclasses.replace(request, keeps_cache=self._order.is_filled)
@@ -238,6 +246,8 @@ class ReplicaInput:
         own = self._divided.dataset if self._own is None else self._own.pieces()
         creates_own = self._own is not None and self._own.divides_python
         passes = self._input.passes(creates_own, rotation=self._assignment.rotation)
+        if self._fit is None and plan.agrees_on_end:
+            passes.on_exhausted = self._job.check_pass
         seeker = None
         if start is not None:
             seeker = Seeker(
@@ -272,17 +282,22 @@ class ReplicaInput:
         plan, order = self.plan, self._order
         keeps_batches = plan.replayed is ReplayedInput.KEPT
         is_short = self._last_step.lacks_piece if self._last_step else bool
+        # With backup workers, the workers' numbers of pieces may differ.
+        has_equal_lengths = not (plan.has_own_batches or self._assignment.skips_batches)
         dataset = self._job.watch(
             dataset,
             plan.agrees_on_end,
-            not plan.has_own_batches,
-            keeps_batches,
-            is_short,
+            is_common=not plan.has_own_batches,
+            skips=keeps_batches,
+            is_short=is_short,
             must_read=lambda index: plan.loses_skipped_draws and order.needs_batch(index),
+            is_loop=self._fit is None,
+            pads_with_empty=plan.has_own_batches and self._fit is None,
+            key=order.key if has_equal_lengths else None,
         )
-        dataset = rows.split(
-            dataset, len(self._layout.devices), min_rows=int(self._fit is not None)
-        )
+        if not (self._fit and self._fit.has_replica_batches):
+            min_rows = int(self._fit is not None)
+            dataset = rows.split(dataset, len(self._layout.devices), min_rows)
         # The pipeline prepares the next window while the steps of this one run.
         return dataset.prefetch(WINDOW) if plan.agrees_on_sizes else dataset
 

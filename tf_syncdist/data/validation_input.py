@@ -64,7 +64,13 @@ class ValidationInput:
         request = divider.DivisionRequest(assignment, streams, probe=self._probe)
         return pipeline, divider.divide(rules, request).dataset.prefetch(1)
 
-    def _probe(self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None) -> tf.Tensor:
+    def _probe(
+        self,
+        number: tf.Tensor,
+        raw: Sampler,
+        prepared: Sampler | None = None,
+        hasher: Sampler | None = None,
+    ) -> tf.Tensor:
         """Adds graph ops that fingerprint the first batch, to compare it across workers."""
         sampler = prepared or raw
         return tf.cond(number == 0, lambda: python_int(self._record, *sampler()), lambda: number)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any, Protocol
 
 import keras
+import tensorflow as tf
 
 from tf_syncdist.checkpoints.checkpoint_team import SAVING, CheckpointTeam
 from tf_syncdist.checkpoints.fingerprints.call_fingerprint import record_call_without_backup
@@ -27,6 +28,7 @@ from tf_syncdist.keras_hooks import (
 )
 from tf_syncdist.keras_hooks.fit_position import FitPosition
 from tf_syncdist.keras_hooks.job_files import use_files_of_job
+from tf_syncdist.keras_hooks.job_order import use_order_of_job
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.keras_result import KerasResult, LegacyResult
 from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
@@ -222,8 +224,11 @@ class FitDriver:
             return
         if worker.has_rounds and self._fit.start.kind is not StartKind.COMPLETED:
             self._has_narrowed_input = use_files_of_job(call, worker.session, self._fit.number)
+            use_order_of_job(call, worker, self._fit.number, self._fit.start.is_late)
+        call.unwrap_own_data()
         call.whole_batches = hooks.divides_source and worker.member is not None
-        call.order = self._result.order = order = hooks.order_of(call.inputs(), self._fit, stored)
+        inputs = call.inputs(is_compared=worker.member is not None)
+        call.order = self._result.order = order = hooks.order_of(inputs, self._fit, stored)
         call.input_start.is_resumed = any(order.start or ())
         call.input_start.is_late = self._fit.start.is_late
         call.cleanup.callback(order.finish)
@@ -260,6 +265,7 @@ class FitDriver:
             turns=self._call.turns,
             window=window,
             is_replayed=worker.controller.replays if skips and worker.member else None,
+            align_random_state=order.begin_python_epoch,
             share_random_state=order.end_python_epoch,
             separate_random_state=order.begin_own_python_epoch,
             compare=compare,
@@ -355,6 +361,10 @@ class FitDriver:
         )
         if not (call.order and call.order.reads_own_data):
             own |= training_settings.of_columns([call.data, call.arguments.get("y")])
+        elif isinstance(data := call.arguments["x"], tf.data.Dataset):
+            # Only finite inputs exchange their sizes.
+            is_endless = int(data.cardinality()) == tf.data.INFINITE_CARDINALITY
+            own["whether the input is endless"] = is_endless
         if hooks.is_elastic:
             # A worker that joins with other data must not disturb the job.
             compares = fit.start.is_late or self._index == fit.leader
@@ -466,6 +476,7 @@ class FitDriver:
 
     def before_epoch_end(self, epoch: int, logs: dict | None) -> None:
         worker, callbacks = self._worker, self._result.callbacks
+        self._position.report_pass()
         if not worker.has_rounds:
             return
         worker.epochs.synchronize()

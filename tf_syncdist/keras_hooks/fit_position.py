@@ -40,7 +40,8 @@ class FitPosition:
             epoch_iterators.count_missed_epochs(call.epoch_iterator, completed)
         elif call.can_seek and not call.input_start.is_resumed and call.continues_generator:
             self._worker.say_once(input_warnings.ENDLESS_GENERATOR)
-        if call.has_own_batches and call.epoch_iterator is not None:
+        has_own_end = call.has_own_batches or (call.order and call.order.reads_own_data)
+        if has_own_end and call.epoch_iterator is not None:
             self._begin_own_batches(epoch)
         if is_first and self._discovers_length:
             self._marks.refresh()
@@ -56,6 +57,7 @@ class FitPosition:
             return
         end_epoch = epoch_iterators.read_until_told(call.epoch_iterator)
         has_length = isinstance(call.data, tf.data.Dataset) and not self._fit.start.is_late
+        has_length &= call.has_own_batches
         batches = int(call.data.cardinality()) if has_length else -1
         is_first = epoch == call.first_epoch
 
@@ -130,6 +132,13 @@ class FitPosition:
             data.batches.begin_step(batch, self._worker.controller.run)
         if self._call.epoch_iterator is not None:
             epoch_iterators.add_missed_steps(self._call.epoch_iterator)
+
+    def report_pass(self) -> None:
+        """Reports the examples of a pass that Keras has ended without reading past its end."""
+        iterator = self._call.epoch_iterator
+        passes = iterator and getattr(epoch_iterators.dataset_of(iterator), "passes", None)
+        if passes and not self._call.arguments.get("steps_per_epoch"):
+            passes.report_pass()
 
     def record_end_of_pass(self, epoch: int) -> None:
         """Records where a pass of unknown length has ended, for a resumed job or a late worker."""

@@ -6,6 +6,8 @@ that peer's. In any other case, the coordinator refuses the worker; see `late_wo
 
 import concurrent.futures
 import functools
+from collections.abc import Callable
+from typing import Any
 
 import tensorflow as tf
 
@@ -20,8 +22,6 @@ from tf_syncdist.transport.session.session import Session
 from tf_syncdist.worker.membership import say
 
 _FILES = "files"
-# If the workers start a `fit` together, the others describe its input within this time.
-_OUTLINE_SECONDS = 2.0
 
 
 def use_files_of_job(call: KerasCall, session: Session, fit: int) -> bool:
@@ -32,12 +32,23 @@ def use_files_of_job(call: KerasCall, session: Session, fit: int) -> bool:
     if not file_lists.lists_of_files(data):
         return False
     is_narrowed = session.wait_started().in_progress and _narrow(call, session, fit)
+    offer(call, session, fit, _FILES, _describe)
+    return is_narrowed
+
+
+def offer(
+    call: KerasCall, session: Session, fit: int, topic: str, describe: Callable[[KerasCall], Any]
+) -> None:
+    """Lets later workers `fetch` a description of the input, which is computed on request."""
+
+    def serialized() -> bytes:
+        return b"".join(value_trees.to_buffers(describe(call)))
 
     @functools.cache
     def description() -> concurrent.futures.Future[bytes]:
         # The thread that receives the request must not wait.
         pool = concurrent.futures.ThreadPoolExecutor(1)
-        future = pool.submit(_describe, call)
+        future = pool.submit(serialized)
         pool.shutdown(wait=False)
         return future
 
@@ -47,22 +58,26 @@ def use_files_of_job(call: KerasCall, session: Session, fit: int) -> bool:
             return b"", True
         return b"" if future.exception() else future.result(), False
 
-    call.cleanup.enter_context(session.fit_results.serving(fit, _FILES, read))
-    return is_narrowed
+    call.cleanup.enter_context(session.fit_results.serving(fit, topic, read))
+
+
+def fetch(session: Session, fit: int, topic: str) -> Any:
+    received = session.fit_results.fetch(fit, topic)
+    return None if received is None else value_trees.from_buffer(memoryview(received))
 
 
 def _narrow(call: KerasCall, session: Session, fit: int) -> bool:
-    of_job = session.input_reports.outline_of_job(key_of_fit(fit), _OUTLINE_SECONDS)
+    of_job = session.input_reports.outline_of_job(key_of_fit(fit))
     if of_job is None or call.outline.size <= of_job.size:
         return False
-    received = session.fit_results.fetch(fit, _FILES)
-    if received is None:
+    description = fetch(session, fit, _FILES)
+    if description is None:
         return False
-    digest, hashes = value_trees.from_buffer(memoryview(received))
+    digest, hashes = description
     data = file_lists.narrowed(call.data, hashes)
     if data is None or _digest(data, call) != digest:
         return False
-    call.data = call.arguments["x"] = data
+    call.replace_data({"x": data})
     say(
         f"worker {session.config.worker} leaves out the files that were added after the job had "
         "started, as the other workers do. To train on them, restart the whole job"
@@ -70,9 +85,8 @@ def _narrow(call: KerasCall, session: Session, fit: int) -> bool:
     return True
 
 
-def _describe(call: KerasCall) -> bytes:
-    description = _digest(call.data, call), file_lists.name_hashes(call.data)
-    return b"".join(value_trees.to_buffers(description))
+def _describe(call: KerasCall) -> tuple:
+    return _digest(call.data, call), file_lists.name_hashes(call.data)
 
 
 def _digest(data: tf.data.Dataset, call: KerasCall) -> str:

@@ -19,7 +19,6 @@ from tf_syncdist.checkpoints.fit_results import call_identity, log_replay
 from tf_syncdist.checkpoints.fit_results.training_result import TrainingResult
 from tf_syncdist.checkpoints.result_keeper import CallDescription
 from tf_syncdist.checkpoints.trainee import Setting, TrainingInput
-from tf_syncdist.data import sharding
 from tf_syncdist.data.order.input_order import StoredOrder
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.script_checks import training_settings
@@ -240,8 +239,7 @@ class ResumableFit(keras.callbacks.Callback):
             )
         assert call.order is not None and call.order.start is not None
         is_within_pass = bool(call.order.start[1] or call.arguments.get("steps_per_epoch"))
-        is_own = isinstance(call.data, tf.data.Dataset) and sharding.is_per_worker(call.data)
-        is_own |= call.has_own_batches and is_within_pass
+        is_own = call.order.reads_own_data or (call.has_own_batches and is_within_pass)
         if isinstance(call.data, types.GeneratorType):
             why = "the input is a generator, which may yield different batches after a restart"
         elif is_own and restored.num_workers != worker.role.num_workers:

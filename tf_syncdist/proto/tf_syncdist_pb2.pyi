@@ -146,7 +146,7 @@ SCRIPT_ERROR: Fault
 FAILING_EXIT: Fault
 
 class ToAggregator(_message.Message):
-    __slots__ = ("hello", "contribution", "late", "step_finished", "manifest", "state_chunk", "state_request", "goodbye", "collective_part", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_collective", "state_manifest", "ack", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack", "termination_grace", "fit_completed", "fit_result_request", "fit_result_chunk", "fit_label", "scattered_chunk", "input_outline", "layer_means", "compiling")
+    __slots__ = ("hello", "contribution", "late", "step_finished", "manifest", "state_chunk", "state_request", "goodbye", "collective_part", "stop_request", "enter_pass", "segment", "segment_answer", "epoch_begun", "resume", "stored_result", "stored_collective", "state_manifest", "ack", "first_batch", "offer", "local_result", "places", "state", "center_open", "center_request", "heard", "commit_request", "state_ack", "termination_grace", "fit_completed", "fit_result_request", "fit_result_chunk", "fit_label", "scattered_chunk", "input_outline", "layer_means", "pass_summary", "compiling")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTION_FIELD_NUMBER: _ClassVar[int]
     LATE_FIELD_NUMBER: _ClassVar[int]
@@ -184,6 +184,7 @@ class ToAggregator(_message.Message):
     SCATTERED_CHUNK_FIELD_NUMBER: _ClassVar[int]
     INPUT_OUTLINE_FIELD_NUMBER: _ClassVar[int]
     LAYER_MEANS_FIELD_NUMBER: _ClassVar[int]
+    PASS_SUMMARY_FIELD_NUMBER: _ClassVar[int]
     COMPILING_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     contribution: Contribution
@@ -222,8 +223,9 @@ class ToAggregator(_message.Message):
     scattered_chunk: ScatteredChunk
     input_outline: InputOutline
     layer_means: LayerMeans
+    pass_summary: PassSummary
     compiling: Compiling
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., step_finished: _Optional[_Union[StepFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., collective_part: _Optional[_Union[CollectivePart, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_collective: _Optional[_Union[CollectiveResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[StepOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ..., termination_grace: _Optional[_Union[TerminationGrace, _Mapping]] = ..., fit_completed: _Optional[_Union[FitCompleted, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ..., fit_label: _Optional[_Union[FitLabel, _Mapping]] = ..., scattered_chunk: _Optional[_Union[ScatteredChunk, _Mapping]] = ..., input_outline: _Optional[_Union[InputOutline, _Mapping]] = ..., layer_means: _Optional[_Union[LayerMeans, _Mapping]] = ..., compiling: _Optional[_Union[Compiling, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., contribution: _Optional[_Union[Contribution, _Mapping]] = ..., late: _Optional[_Union[LateContribution, _Mapping]] = ..., step_finished: _Optional[_Union[StepFinished, _Mapping]] = ..., manifest: _Optional[_Union[Manifest, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., collective_part: _Optional[_Union[CollectivePart, _Mapping]] = ..., stop_request: _Optional[_Union[StopRequest, _Mapping]] = ..., enter_pass: _Optional[_Union[EnterPass, _Mapping]] = ..., segment: _Optional[_Union[Segment, _Mapping]] = ..., segment_answer: _Optional[_Union[SegmentAnswer, _Mapping]] = ..., epoch_begun: _Optional[_Union[EpochBegun, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., stored_result: _Optional[_Union[Result, _Mapping]] = ..., stored_collective: _Optional[_Union[CollectiveResult, _Mapping]] = ..., state_manifest: _Optional[_Union[StateManifest, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., first_batch: _Optional[_Union[FirstBatch, _Mapping]] = ..., offer: _Optional[_Union[Contribution, _Mapping]] = ..., local_result: _Optional[_Union[LocalResult, _Mapping]] = ..., places: _Optional[_Union[Places, _Mapping]] = ..., state: _Optional[_Union[JobState, _Mapping]] = ..., center_open: _Optional[_Union[CenterOpen, _Mapping]] = ..., center_request: _Optional[_Union[CenterRequest, _Mapping]] = ..., heard: _Optional[_Union[StepOver, _Mapping]] = ..., commit_request: _Optional[_Union[CommitRequest, _Mapping]] = ..., state_ack: _Optional[_Union[StateId, _Mapping]] = ..., termination_grace: _Optional[_Union[TerminationGrace, _Mapping]] = ..., fit_completed: _Optional[_Union[FitCompleted, _Mapping]] = ..., fit_result_request: _Optional[_Union[FitResultRequest, _Mapping]] = ..., fit_result_chunk: _Optional[_Union[FitResultChunk, _Mapping]] = ..., fit_label: _Optional[_Union[FitLabel, _Mapping]] = ..., scattered_chunk: _Optional[_Union[ScatteredChunk, _Mapping]] = ..., input_outline: _Optional[_Union[InputOutline, _Mapping]] = ..., layer_means: _Optional[_Union[LayerMeans, _Mapping]] = ..., pass_summary: _Optional[_Union[PassSummary, _Mapping]] = ..., compiling: _Optional[_Union[Compiling, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
     __slots__ = ("welcome", "result", "step_over", "manifest_verdict", "state_chunk", "give_state", "history_gone", "all_gone", "notice", "collective_result", "segment", "segment_answer", "want_result", "state_manifest", "ack", "cutoff_plan", "local_sum", "state", "neighbours", "center_state", "center_value", "next_term", "commit_reply", "want_state", "scattered_chunk", "fit_result_request", "fit_result_chunk", "input_error")
@@ -680,16 +682,56 @@ class FirstBatch(_message.Message):
     def __init__(self, input: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[BatchTensor, _Mapping]]] = ..., input_pass: _Optional[int] = ..., batch: _Optional[int] = ..., summary: _Optional[_Union[InputSummary, _Mapping]] = ..., joined_at: _Optional[int] = ..., is_positioned: bool = ..., is_own: bool = ...) -> None: ...
 
 class InputOutline(_message.Message):
-    __slots__ = ("key", "size", "hash", "joined_at")
+    __slots__ = ("key", "size", "hash", "joined_at", "examples")
     KEY_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
     HASH_FIELD_NUMBER: _ClassVar[int]
     JOINED_AT_FIELD_NUMBER: _ClassVar[int]
+    EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     key: int
     size: int
     hash: int
     joined_at: int
-    def __init__(self, key: _Optional[int] = ..., size: _Optional[int] = ..., hash: _Optional[int] = ..., joined_at: _Optional[int] = ...) -> None: ...
+    examples: ExampleSketch
+    def __init__(self, key: _Optional[int] = ..., size: _Optional[int] = ..., hash: _Optional[int] = ..., joined_at: _Optional[int] = ..., examples: _Optional[_Union[ExampleSketch, _Mapping]] = ...) -> None: ...
+
+class ExampleSketch(_message.Message):
+    __slots__ = ("count", "sum", "sequence", "smallest", "positions")
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    SUM_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    SMALLEST_FIELD_NUMBER: _ClassVar[int]
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    sum: int
+    sequence: int
+    smallest: _containers.RepeatedScalarFieldContainer[int]
+    positions: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, count: _Optional[int] = ..., sum: _Optional[int] = ..., sequence: _Optional[int] = ..., smallest: _Optional[_Iterable[int]] = ..., positions: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class PassSummary(_message.Message):
+    __slots__ = ("key", "input_pass", "is_own", "length", "examples")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    INPUT_PASS_FIELD_NUMBER: _ClassVar[int]
+    IS_OWN_FIELD_NUMBER: _ClassVar[int]
+    LENGTH_FIELD_NUMBER: _ClassVar[int]
+    EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    key: int
+    input_pass: int
+    is_own: bool
+    length: PassLength
+    examples: ExampleSketch
+    def __init__(self, key: _Optional[int] = ..., input_pass: _Optional[int] = ..., is_own: bool = ..., length: _Optional[_Union[PassLength, _Mapping]] = ..., examples: _Optional[_Union[ExampleSketch, _Mapping]] = ...) -> None: ...
+
+class PassLength(_message.Message):
+    __slots__ = ("batches", "examples", "has_ended")
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    HAS_ENDED_FIELD_NUMBER: _ClassVar[int]
+    batches: int
+    examples: int
+    has_ended: bool
+    def __init__(self, batches: _Optional[int] = ..., examples: _Optional[int] = ..., has_ended: bool = ...) -> None: ...
 
 class InputRecord(_message.Message):
     __slots__ = ("outline", "worker", "outlines_differ", "batches_differ", "batches_agree")
@@ -737,7 +779,7 @@ class LayerMeans(_message.Message):
     def __init__(self, place: _Optional[_Iterable[int]] = ..., steps: _Optional[int] = ..., layers: _Optional[_Iterable[_Union[LayerMeans.Layer, _Mapping]]] = ...) -> None: ...
 
 class InputSummary(_message.Message):
-    __slots__ = ("seeds", "sources", "arguments", "has_cache", "calls_python", "is_per_worker", "owners", "has_turns", "has_threads")
+    __slots__ = ("seeds", "sources", "arguments", "has_cache", "calls_python", "is_per_worker", "owners", "has_turns", "has_threads", "is_endless")
     SEEDS_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -747,6 +789,7 @@ class InputSummary(_message.Message):
     OWNERS_FIELD_NUMBER: _ClassVar[int]
     HAS_TURNS_FIELD_NUMBER: _ClassVar[int]
     HAS_THREADS_FIELD_NUMBER: _ClassVar[int]
+    IS_ENDLESS_FIELD_NUMBER: _ClassVar[int]
     seeds: int
     sources: int
     arguments: int
@@ -756,7 +799,8 @@ class InputSummary(_message.Message):
     owners: int
     has_turns: bool
     has_threads: bool
-    def __init__(self, seeds: _Optional[int] = ..., sources: _Optional[int] = ..., arguments: _Optional[int] = ..., has_cache: bool = ..., calls_python: bool = ..., is_per_worker: bool = ..., owners: _Optional[int] = ..., has_turns: bool = ..., has_threads: bool = ...) -> None: ...
+    is_endless: bool
+    def __init__(self, seeds: _Optional[int] = ..., sources: _Optional[int] = ..., arguments: _Optional[int] = ..., has_cache: bool = ..., calls_python: bool = ..., is_per_worker: bool = ..., owners: _Optional[int] = ..., has_turns: bool = ..., has_threads: bool = ..., is_endless: bool = ...) -> None: ...
 
 class BatchTensor(_message.Message):
     __slots__ = ("hash", "is_float", "is_telling", "varies", "checksum")
@@ -1203,14 +1247,16 @@ class AbortReply(_message.Message):
     def __init__(self) -> None: ...
 
 class EnterPass(_message.Message):
-    __slots__ = ("input_pass", "end", "is_common")
+    __slots__ = ("input_pass", "end", "is_common", "counts_as_zeros")
     INPUT_PASS_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     IS_COMMON_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_AS_ZEROS_FIELD_NUMBER: _ClassVar[int]
     input_pass: int
     end: int
     is_common: bool
-    def __init__(self, input_pass: _Optional[int] = ..., end: _Optional[int] = ..., is_common: bool = ...) -> None: ...
+    counts_as_zeros: bool
+    def __init__(self, input_pass: _Optional[int] = ..., end: _Optional[int] = ..., is_common: bool = ..., counts_as_zeros: bool = ...) -> None: ...
 
 class VariableSpec(_message.Message):
     __slots__ = ("name", "dtype", "shape")

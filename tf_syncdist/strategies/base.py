@@ -12,10 +12,11 @@ from tf_syncdist.checkpoints.fit_results import private_copies
 from tf_syncdist.checkpoints.model_saving.writers import writers
 from tf_syncdist.cluster.roles import ClusterRole, resolver_of
 from tf_syncdist.data import sharding
+from tf_syncdist.data.call_input import loop_inputs
 from tf_syncdist.data.input_plan import Reading
 from tf_syncdist.data.iterators import WorkerDataset
 from tf_syncdist.data.lone_input import lone_input
-from tf_syncdist.data.order.input_order import InputOrder, Inputs
+from tf_syncdist.data.order.input_order import InputOrder, Inputs, key_of_fit
 from tf_syncdist.keras_hooks import keras_call, method_hooks, patches
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.keras_hooks.keras_call import KerasCall
@@ -307,9 +308,10 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
     ) -> Any:
         """Distributes the dataset that `dataset_fn` creates for this worker.
 
-        The workers' datasets may differ in length. A worker stops contributing at the end of its
-        dataset. In synchronous training, the input ends on all workers as soon as fewer workers
-        have batches left than an update needs.
+        The workers' datasets must have different examples, and may differ in length. In synchronous
+        training, a pass lasts until the longest one ends, and a worker that has finished
+        contributes nothing. A custom loop then gets empty batches, so the batch size of a finite
+        dataset is not static.
 
         Args:
             dataset_fn: Takes a `tf.distribute.InputContext` and returns a dataset that is batched
@@ -325,16 +327,32 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         place = (self.num_workers, self.worker_index, self.num_replicas_in_sync)
         dataset = dataset_fn(tf.distribute.InputContext(*() if self._hooks.is_elastic else place))
         ends = int(dataset.cardinality()) != tf.data.INFINITE_CARDINALITY
-        passes = None
+        passes, is_own = None, not self._hooks.is_elastic
         if self._member is not None:
             self._worker.recover()
-            dataset = sharding.in_order(dataset) if self._hooks.is_elastic else dataset
-            inputs = Inputs([dataset], is_per_worker=not self._hooks.is_elastic)
-            order = self._worker.orders.for_loop(inputs, exchanges=bool(self._hooks.is_elastic))
+            dataset = dataset if is_own else sharding.in_order(dataset)
+            inputs = Inputs([dataset], is_per_worker=is_own)
+            order = self._worker.orders.for_loop(inputs, exchanges=not is_own)
             can_checkpoint = not (ends and self._is_synchronous)
             passes = self._worker.inputs.passes_over(dataset, order, can_checkpoint)
-        dataset, parts = self._grouped(dataset, ends)
-        return WorkerDataset(dataset, Reading(parts=parts), self._begin_input, passes)
+            self._on_loop_input(order)
+
+        def distributed(batches: tf.data.Dataset, is_loop: bool) -> WorkerDataset:
+            batches, parts = self._grouped(batches, ends, is_loop)
+            return WorkerDataset(batches, Reading(parts=parts), self._begin_input, passes)
+
+        def for_fit(call: KerasCall) -> Any:
+            if self._slices_batches and not call.is_legacy:
+                return sharding.as_per_worker(dataset)
+            checked = self._worker.inputs.checked(dataset, key_of_fit(self._worker.fit))
+            return distributed(checked, is_loop=False)
+
+        share = distributed(dataset, is_loop=True)
+        share.for_fit = for_fit if is_own and self._member is not None else None
+        return share
+
+    def _on_loop_input(self, order: InputOrder) -> None:
+        """Hook that is called with the order of each input that the script distributes."""
 
     def _count_alone(self) -> int:
         return self._tracer.counted_alone()[0]
@@ -344,9 +362,9 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         if call is not None and call.order is not None:
             return call.order
         self._worker.recover()
-        return self._worker.orders.for_loop(
-            Inputs([dataset], is_per_worker=sharding.is_per_worker(dataset))
-        )
+        order = self._worker.orders.for_loop(loop_inputs(dataset))
+        self._on_loop_input(order)
+        return order
 
     @property
     def _is_alone(self) -> bool:
@@ -361,18 +379,21 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         """Returns this worker's shard of a dataset that is the same on all workers."""
         raise NotImplementedError
 
-    def _grouped(self, dataset: tf.data.Dataset, ends: bool) -> tuple[tf.data.Dataset, int]:
+    def _grouped(
+        self, dataset: tf.data.Dataset, ends: bool, is_loop: bool
+    ) -> tuple[tf.data.Dataset, int]:
         """Groups the batches of this worker's own dataset into steps.
 
         Returns:
             The input, and how many of its elements a step takes.
         """
-        grouped = sharding.group(dataset, len(self.extended.worker_devices))
-        return self._worker.inputs.watch(grouped, ends), 1
+        raise NotImplementedError
 
     def _begin_input(self) -> None:
         if self._worker.has_rounds:
-            self._controller.input.begin_input(self._controller.run)
+            passes = self._controller.input
+            begin = passes.begin_loop if keras_call.current() is None else passes.begin_input
+            begin(self._controller.run)
 
     # The job.
 

@@ -250,7 +250,7 @@ class MixingStrategy(KerasStrategy):
             batches=(call.batches or None) if call else None,
             batch_size=call.batch_size if call else None,
         )
-        found, parts = self._grouped(own.dataset, own.ends)
+        found, parts = self._grouped(own.dataset, own.ends, is_loop=call is None)
         if call is None and own.steps is not None:
             found = found.take(own.steps * (parts if own.size is None else 1))
         by_steps = call is not None and call.model.steps_per_execution == 1
@@ -266,7 +266,10 @@ class MixingStrategy(KerasStrategy):
         )
         return WorkerDataset(found, reading, self._begin_input, own.passes)
 
-    def _grouped(self, dataset: tf.data.Dataset, ends: bool) -> tuple[tf.data.Dataset, int]:
+    def _grouped(
+        self, dataset: tf.data.Dataset, ends: bool, is_loop: bool
+    ) -> tuple[tf.data.Dataset, int]:
         if not (ends and self._is_synchronous) or self._member is None:
             return dataset, self._learners.count
-        return self._worker.inputs.watch(sharding.group(dataset, self._learners.count), ends), 1
+        grouped = sharding.group(dataset, self._learners.count)
+        return self._worker.inputs.watch(grouped, ends, is_loop=is_loop), 1

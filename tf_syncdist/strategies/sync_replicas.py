@@ -8,7 +8,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.cutoff import CutoffPolicy, waits_for_all
-from tf_syncdist.data import input_warnings, sharding
+from tf_syncdist.data import sharding
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.input_plan import (
     InputStart,
@@ -488,8 +488,10 @@ class SyncReplicasStrategy(KerasStrategy):
         if call is None:
             self._loop_checks.begin_input()
         else:
-            call.global_batch_size = call.batch_size or adapter.static_batch_size(dataset)
-            call.static_batch_size = rows.static_size(dataset.element_spec)
+            sizes = adapter.static_batch_size(dataset), rows.static_size(dataset.element_spec)
+            parts = self._tracer.replicas_in_update if call.has_replica_batches else 1
+            batch_size, call.static_batch_size = (size and size * parts for size in sizes)
+            call.global_batch_size = call.batch_size or batch_size
             synchronizes = self._tracer.batch_statistics.synchronizes_all
             min_rows = 1 if synchronizes or not _normalizes_batches(call) else MIN_NORMALIZED_ROWS
             memory = MemoryGuard(self._worker) if self._hooks.changes_shares else None
@@ -499,7 +501,7 @@ class SyncReplicasStrategy(KerasStrategy):
                 "input_advice": InputAdvice(self._worker, call, found),
             }
             call.cleanup.enter_context(adapter.changed(self._hooks, of_fit))
-        if found.plan.has_own_batches:
+        if found.plan.has_own_batches and not (call and call.has_replica_batches):
             self._hooks.why_input_moves_rows = (
                 "the auto-shard option of the dataset gives each worker whole batches, which are "
                 "split over consecutive updates. Remove that option, use "
@@ -511,12 +513,24 @@ class SyncReplicasStrategy(KerasStrategy):
             call.cleanup.callback(share.close)
         return share
 
-    def _grouped(self, dataset: tf.data.Dataset, ends: bool) -> tuple[tf.data.Dataset, int]:
-        if not self._hooks.is_elastic:
+    def _grouped(
+        self, dataset: tf.data.Dataset, ends: bool, is_loop: bool
+    ) -> tuple[tf.data.Dataset, int]:
+        is_own = not self._hooks.is_elastic
+        if is_own:
             dataset = sharding.reporting_size_changes(dataset, self._warn_of_unweighted_batches)
         self._division.use_own_data()
         self._has_own_data = True
-        return super()._grouped(dataset, ends)
+        pad = sharding.emptied if is_loop else sharding.unchanged
+        grouped = sharding.group(dataset, len(self.extended.worker_devices), pad)
+        watched = self._worker.inputs.watch(
+            grouped, ends, not is_own, is_loop=is_loop, pads_with_empty=is_loop and is_own
+        )
+        return watched, 1
+
+    def _on_loop_input(self, order: InputOrder) -> None:
+        if order.reads_own_data and not self._hooks.is_elastic:
+            self._loop_batches.own_input = order.key
 
     def _begin_input(self) -> None:
         # The threads of the input pipeline cannot see the current call.
@@ -530,7 +544,7 @@ class SyncReplicasStrategy(KerasStrategy):
     def _warn_of_unweighted_batches(self) -> None:
         """Warns if `fit` reads input that the program has distributed, which carries no shares."""
         if self._is_input_for_fit:
-            self._controller.say_once(input_warnings.UNWEIGHTED_BATCHES, is_common=False)
+            self._worker.inputs.warn_of_unweighted_batches()
 
     # Values.
 

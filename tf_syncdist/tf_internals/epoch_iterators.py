@@ -220,6 +220,7 @@ def count_batches(original: Callable, iterator: Any, /, *args: Any, **kwargs: An
     if count is None and each > 1 and iterator._num_batches is not None:
         count = iterator._num_batches // each
     if count is not None:
+        count = None if count == tf.data.UNKNOWN_CARDINALITY else count
         iterator.data_adapter = CountedBatches(iterator.data_adapter, count)
         iterator._num_batches = count
     length, batches = iterator._num_batches, weakref.proxy(iterator)

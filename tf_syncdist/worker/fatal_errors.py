@@ -8,7 +8,7 @@ the program or its data. Continuing would train on a part of the data.
 import contextlib
 from typing import NamedTuple
 
-from tf_syncdist.cluster.departures import will_restart
+from tf_syncdist.cluster import departures
 from tf_syncdist.errors import (
     AggregatorUnreachableError,
     ModelMismatchError,
@@ -27,6 +27,10 @@ FIRST_STEPS = 10
 """An exception within this many steps from the start of the job or of a `fit` is fatal."""
 
 _CUT_OFF = (AggregatorUnreachableError, ResultUnavailableError, ServiceError, WaitTimeoutError)
+
+
+class WrongInputError(ValueError):
+    """The coordinator has proof that the workers do not train on the examples of one process."""
 
 
 class WorkerFailure(NamedTuple):
@@ -63,6 +67,7 @@ class ExitCause(NamedTuple):
             program.
         is_clean_exit: Whether it is the script's `sys.exit(0)`.
         is_mismatch: Whether the worker's code, data, settings or model differ from the job's.
+        is_wrong_input: Whether it is a `WrongInputError`, which no restart can repair.
         fault: What the other workers learn of it.
     """
 
@@ -72,6 +77,7 @@ class ExitCause(NamedTuple):
     is_cut_off: bool = False
     is_clean_exit: bool = False
     is_mismatch: bool = False
+    is_wrong_input: bool = False
     # Python 3.10 accepts only types here, which an enum of protobuf is not.
     fault: "pb.Fault" = pb.NO_FAULT
 
@@ -91,6 +97,7 @@ def cause_of(error: BaseException) -> ExitCause:
         is_of_program=not isinstance(error, SyncDistError),
         is_cut_off=is_cut_off,
         is_mismatch=isinstance(error, ModelMismatchError),
+        is_wrong_input=isinstance(error, WrongInputError),
         fault=pb.NO_FAULT if is_cut_off else pb.SCRIPT_ERROR,
     )
 
@@ -103,6 +110,8 @@ def report_if_fatal(session: Session, cause: ExitCause, steps: int) -> None:
         cause: The exception with which its script ends.
         steps: See `WorkerFailure`.
     """
+    if cause.is_wrong_input:
+        departures.record(refusal="a restart would read the same wrong input")
     # If the aggregator is unreachable, the job is ending anyway or has already evicted this worker.
     with contextlib.suppress(ServiceError):
         if is_fatal(session, cause, steps):
@@ -113,7 +122,9 @@ def is_fatal(session: Session, cause: ExitCause, steps: int) -> bool:
     """Returns whether an exit with `cause` ends the job; the arguments are as above."""
     if session.started is None or not (cause.is_rejection or cause.is_of_program):
         return False
-    is_restarted = will_restart() and cause.fault != pb.FAILING_EXIT
+    if cause.is_wrong_input:
+        return True
+    is_restarted = departures.will_restart() and cause.fault != pb.FAILING_EXIT
     failure = WorkerFailure(
         steps,
         cause.is_rejection,

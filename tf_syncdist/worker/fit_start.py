@@ -39,6 +39,9 @@ def agree(worker: Worker, terms: Sequence[Term], difference: str) -> list[Any]:
     has_mismatch, *results, _, _ = reduced.values
     if has_mismatch:
         first_difference = collectives.broadcast(_MISMATCH.at(*place), difference or None)
+        # Other data explains a different `steps_per_epoch` better than the setting does.
+        if (error := worker.session.input_reports.take_error()) and not error.refused:
+            raise ModelMismatchError(error.text)
         raise _mismatch_error(difference or first_difference or "a worker with other settings")
     if controller.run:
         source, diverged = weights.compare_with_majority(_START.at(*place), reduced)

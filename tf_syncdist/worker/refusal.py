@@ -9,6 +9,7 @@ from tf_syncdist.cluster.deferred_termination import DeferredTermination
 from tf_syncdist.errors import ModelMismatchError
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.worker import job_status
+from tf_syncdist.worker.fatal_errors import WrongInputError
 
 # An upper bound; the wait ends as soon as the other workers have left.
 _LAST_CHECKPOINT_SECONDS = 600.0
@@ -52,13 +53,13 @@ def check_input(session: Session) -> None:
 
     Raises:
         ModelMismatchError: If this worker has joined late, and reads other data than the job.
-        ValueError: If the workers' parts of a divided source yield the same batches.
+        WrongInputError: If the input is wrong for the whole job.
     """
     error = session.input_reports.take_error()
     if error is None:
         return
     if not error.refused:
-        raise ValueError(error.text)
+        raise WrongInputError(error.text) from None
     refuse_for_data(session, error.text)
 
 

@@ -301,7 +301,7 @@ class Worker:
 
     @functools.cached_property
     def inputs(self) -> JobInputs:
-        return JobInputs(self.session, self.controller)
+        return JobInputs(self.session, self.controller, self.check_input)
 
     @functools.cached_property
     def orders(self) -> OrderAgreement:

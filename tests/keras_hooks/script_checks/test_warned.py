@@ -30,8 +30,7 @@ WARNINGS = {
     "loop_values": CLIPPING,
     "numbering": "computes with the positions of the examples",
     "from_function_uneven": UNWEIGHTED,
-    "own_shard": "an epoch covers 1/2 of each worker's dataset",
-    "uneven_files": "worker 0 has run out of its own input",
+    "short_own_batch": "trained on several times",
     "reads_batch_logs": "LambdaCallback read the logs of a training batch",
     "loss_in_scope": "divided by the number of replicas",
 }
@@ -53,10 +52,6 @@ def test_a_difference_is_announced_once(jobs, case, phrase):
 
 def test_a_counter_of_traces_has_the_value_of_one_process(jobs, plain):
     comparison.assert_same_state(jobs["2"], "warming_up", plain["warming_up"])
-
-
-def test_examples_that_are_repeated_to_fill_a_step_are_announced(jobs):
-    assert "trained on several times" in jobs["2"].results[0]["uneven_files"]["messages"]
 
 
 def test_unequal_parts_of_a_dataset_that_was_distributed_before_fit_are_announced(jobs):

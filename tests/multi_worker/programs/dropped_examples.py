@@ -64,7 +64,7 @@ CASES = {
     "unknown": lambda: examples_of_updates(rows.filter(lambda *_: True).batch(6), epochs=3),
     "one_batch": lambda: examples_of_updates(X, Y, batch_size=COUNT),
     "own": lambda: examples_of_updates(
-        rows.batch(6).repeat().with_options(own), steps_per_epoch=40
+        rows.shard(3, strategy.worker_index).batch(2).repeat().with_options(own), steps_per_epoch=40
     ),
 }
 task.write(strategy.worker_index, {name: CASES[name]() for name in task.ARGUMENTS["cases"]})

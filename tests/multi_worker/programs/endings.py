@@ -32,7 +32,7 @@ def make(seconds: float = 0.0) -> keras.Model:
     return model
 
 
-def numbered(count: int) -> tf.data.Dataset:
+def numbered(count: int, first: int = 0) -> tf.data.Dataset:
     """Returns examples that note, where they are read, that they are."""
 
     def look(index: np.int64) -> np.ndarray:
@@ -43,7 +43,7 @@ def numbered(count: int) -> tf.data.Dataset:
         x = tf.ensure_shape(tf.numpy_function(look, [index], tf.float32), (FEATURES,))
         return x, x[:1]
 
-    return tf.data.Dataset.range(count).map(load)
+    return tf.data.Dataset.range(first, first + count).map(load)
 
 
 def unknown(count: int) -> tf.data.Dataset:
@@ -90,7 +90,7 @@ def own_shares() -> dict[str, Any]:
     def share(context: tf.distribute.InputContext) -> tf.data.Dataset:
         size = context.get_per_replica_batch_size(BATCH_SIZE)
         count = LENGTHS[context.input_pipeline_id] * size
-        return numbered(count).batch(size)
+        return numbered(count, first=100 * context.input_pipeline_id).batch(size)
 
     dataset = strategy.distribute_datasets_from_function(share)
 
@@ -196,7 +196,7 @@ def slow_to_read() -> tf.data.Dataset:
 
 def main() -> None:
     known = numbered(120).batch(BATCH_SIZE)
-    unshared = numbered(60).filter(lambda x, y: True).batch(BATCH_SIZE)
+    unshared = numbered(60, first=60 * worker).filter(lambda x, y: True).batch(BATCH_SIZE)
     cases: dict[str, Callable[[], dict[str, Any]]] = {
         "unknown": lambda: fit(make(pause), unknown(100)),
         "own_shares": own_shares,

@@ -215,19 +215,22 @@ def filter_behind_python_threads():
 
 
 def auto_shard_off():
-    return fit(own_data(batches(Data.range(64).shuffle(64))))
+    return fit(own_data(batches(Data.range(64).shuffle(64))), steps_per_epoch=8)
 
 
 def dataset_function():
     def shuffled(context):
-        return batches(Data.range(64).shuffle(64))
+        return batches(Data.range(64).shuffle(64)).repeat()
 
     def sharded(context):
         data = Data.range(64).shuffle(64)
         return batches(data.shard(context.num_input_pipelines, context.input_pipeline_id))
 
+    distribute = strategy.distribute_datasets_from_function
+    # Without `steps_per_epoch`, the same examples on all workers would be an error.
     return [
-        fit(strategy.distribute_datasets_from_function(f), epochs=2) for f in (shuffled, sharded)
+        fit(distribute(shuffled), epochs=2, steps_per_epoch=8),
+        fit(distribute(sharded), epochs=2),
     ]
 
 
@@ -240,11 +243,11 @@ def iterator_checkpoint():
 
 
 def different_seeds():
-    data = batches(Data.range(96).shuffle(96, seed=WORKER))
-    mixed = data.map(plain(lambda x, y: (x + x[::-1], y)))
-    with contextlib.redirect_stderr(io.StringIO()) as messages:
-        fit(mixed)
-    return messages.getvalue()
+    data = batches(Data.range(96).shuffle(96, seed=WORKER, reshuffle_each_iteration=False))
+    try:
+        fit(data.map(plain(lambda x, y: (x + x[::-1], y))), epochs=2)
+    except ValueError as error:
+        return str(error)
 
 
 warnings.simplefilter("ignore")

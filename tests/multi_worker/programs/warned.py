@@ -196,11 +196,6 @@ def with_policy(dataset, policy):
     return dataset.with_options(options)
 
 
-def own_shard():
-    shard = Dataset.from_tensor_slices((X, Y)).take(24).shard(2, STRATEGY.worker_index)
-    return fit(compiled(), with_policy(shard.batch(4), tf.data.experimental.AutoShardPolicy.OFF))
-
-
 def from_function(examples):
     def batches(context):
         data = Dataset.from_tensor_slices((X, Y)).take(examples)
@@ -217,13 +212,11 @@ def distributed_before_fit():
     return fit(compiled(), STRATEGY.experimental_distribute_dataset(batches), epochs=1)
 
 
-def uneven_files():
-    names = [f"{STRATEGY.worker_index}-{number}.txt" for number in range(2)]
-    for name, lines in zip(names, (5, 24), strict=True):
-        with open(name, "w") as file:
-            file.write("1\n" * lines)
-    lines = tf.data.TextLineDataset(names).map(lambda _: (X[0], Y[0])).batch(4)
-    return fit(compiled(), with_policy(lines, tf.data.experimental.AutoShardPolicy.FILE))
+def short_own_batch():
+    own = Dataset.from_tensor_slices((X, Y)).skip(8 * STRATEGY.worker_index)
+    batches = own.take(5 + 3 * STRATEGY.worker_index).batch(4).repeat()
+    data = with_policy(batches, tf.data.experimental.AutoShardPolicy.OFF)
+    return fit(compiled(), data, steps_per_epoch=4)
 
 
 def reads_batch_logs():
@@ -278,8 +271,7 @@ beside_plain.main(
         "from_function": lambda: from_function(24),
         "from_function_uneven": lambda: from_function(23),
         "distributed_before_fit": distributed_before_fit,
-        "own_shard": own_shard,
-        "uneven_files": uneven_files,
+        "short_own_batch": short_own_batch,
         "reads_batch_logs": reads_batch_logs,
         "loss_in_scope": loss_in_scope,
     }

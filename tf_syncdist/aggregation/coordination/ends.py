@@ -21,8 +21,8 @@ class Ends(JobPart):
     let them start that step.
 
     A worker reports the first step for which it has no input, usually while it is still computing
-    its last batch. The other workers continue as long as enough of them remain to close a round,
-    unless all workers read the same input.
+    its last batch. The other workers continue until the longest input ends, unless all workers
+    read the same input.
     """
 
     def __init__(self, shard: Shard) -> None:
@@ -90,7 +90,7 @@ class Ends(JobPart):
         if not message.HasField("end") or worker not in self._roster.expected:
             return ()
         if input_pass == self._pass:
-            self._rounds.do_without_input(worker, message.end)
+            self._rounds.do_without_input(worker, message.end, message.counts_as_zeros)
             self.decide()
         elif self._step_of(pb.PASS_ENDS, input_pass) is None:
             # The workers that are already in a newer pass did not execute this step.
@@ -103,7 +103,7 @@ class Ends(JobPart):
         return self._rounds.tick(self._clock())
 
     def decide(self) -> None:
-        """Chooses the step at which the input pass ends, once too few workers have input left.
+        """Chooses the step at which the input pass ends, once no worker has input left.
 
         After an event, the caller must call this before it closes any slice.
         """
@@ -122,7 +122,7 @@ class Ends(JobPart):
             last = max(rounds.runs_over, *(without_input.get(w, first) for w in counted))
             if end is None or last < end:
                 self._write(pb.PASS_ENDS, self._pass, last)
-        elif end is None and (is_common or len(left) < rounds.replicas_to_aggregate):
+        elif end is None and is_common:
             self._write(pb.PASS_ENDS, self._pass, rounds.end(first))
 
     def let_pass(self) -> None:

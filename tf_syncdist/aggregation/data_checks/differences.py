@@ -1,12 +1,11 @@
 """Names the likely cause if two workers' fingerprints of a batch differ. No I/O."""
 
+from tf_syncdist.aggregation.data_checks import example_sets
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.transport.wire.messages import LOOP_ARGUMENTS
 
 _DIFFERENT_DATA = (
-    "read different data, so some examples are trained on twice and others never. Likely cause: "
-    "{cause} If each worker is meant to read its own data, use "
-    "`strategy.distribute_datasets_from_function`."
+    "read different data, so some examples may be trained on twice and others never. Likely "
+    "cause: {cause} " + example_sets.OWN_DATA_ADVICE
 )
 _SEEDS = "they passed different seeds to `shuffle`. Use the same seed on all workers, or none."
 _SAME_PREPARATION = (
@@ -55,11 +54,6 @@ _DIFFERENT_VALUES = (
     f"worker. {_SAME_PREPARATION} (If the script only adds noise to its arrays, or the hosts round "
     "differently, training is correct.)"
 )
-_SAME_DATA = (
-    "read identical batches, although the dataset's auto_shard_policy lets each worker read its "
-    "own data. So they repeat each other's work. Remove that option, or give each worker other "
-    "data or another seed."
-)
 _SAME_ARGUMENTS = (
     "pass the same batch to `strategy.run`, so the loop is not data-parallel: each worker computes "
     "all examples, and their gradients are summed. Batch the dataset by the global batch size, and "
@@ -76,8 +70,7 @@ def problem_of(one: pb.FirstBatch, other: pb.FirstBatch, is_later: bool) -> str:
     has_same_count = len(one.tensors) == len(other.tensors)
     has_same_examples = any(a.hash == b.hash and a.is_telling for a, b in pairs)
     if one.summary.is_per_worker or other.summary.is_per_worker:
-        problem = _SAME_ARGUMENTS if one.input == LOOP_ARGUMENTS else _SAME_DATA
-        return problem if has_same_examples and has_same_count and not differing else ""
+        return _SAME_ARGUMENTS if has_same_examples and has_same_count and not differing else ""
     if has_same_examples:
         if is_later or (has_same_count and not differing):
             return ""
@@ -89,6 +82,20 @@ def problem_of(one: pb.FirstBatch, other: pb.FirstBatch, is_later: bool) -> str:
     # If augmentation changes every tensor, only the pipelines can be compared.
     is_equal = has_same_count and not differing if one.tensors else one.summary == other.summary
     return "" if is_equal else _DIFFERENT_DATA.format(cause=_cause(one.summary, other.summary))
+
+
+def proven_error(workers: tuple[int, int], one: pb.FirstBatch, other: pb.FirstBatch) -> str | None:
+    """Returns an error message if batches differ because the pipelines reorder equal sources."""
+    own, others = one.summary, other.summary
+    # An endless input that each worker shuffles by itself is a random sample.
+    if own.calls_python or own.is_endless or own.sources != others.sources:
+        return None
+    if own.seeds == others.seeds and own.arguments == others.arguments:
+        return None
+    cause = _cause(own, others)
+    if not one.tensors or problem_of(one, other, True) != _DIFFERENT_DATA.format(cause=cause):
+        return None
+    return example_sets.other_order(workers, f"The cause: {cause} {example_sets.OWN_DATA_ADVICE}")
 
 
 def _cause(one: pb.InputSummary, other: pb.InputSummary) -> str:

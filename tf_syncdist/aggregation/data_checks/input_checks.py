@@ -3,7 +3,12 @@
 from collections.abc import Callable, Hashable
 from typing import Generic, TypeVar
 
-from tf_syncdist.aggregation.data_checks import differences, late_workers, skewed_parts
+from tf_syncdist.aggregation.data_checks import (
+    differences,
+    example_sets,
+    late_workers,
+    skewed_parts,
+)
 from tf_syncdist.aggregation.data_checks.repeated_batches import RepeatedBatches
 from tf_syncdist.aggregation.workers.part import JobPart, Shard
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -11,7 +16,7 @@ from tf_syncdist.transport.wire.messages import INPUT_BRANCHES
 
 # How many reports are kept for workers that are behind.
 _MAX_BATCHES, _MAX_MEANS = 256, 4
-# How many inputs the job state describes.
+# How many inputs the job state describes, and the coordinator compares at a time.
 _MAX_RECORDS = 8
 # A worker is refused for this many different batches, because a stale report may cause one.
 _MISMATCHES = 2
@@ -39,13 +44,21 @@ class InputChecks(JobPart):
     def __init__(self, shard: Shard, tell: Callable[[str], None]) -> None:
         super().__init__(shard)
         shard.route(
-            first_batch=self._on_batch, input_outline=self._on_outline, layer_means=self._on_means
+            first_batch=self._on_batch,
+            input_outline=self._on_outline,
+            layer_means=self._on_means,
+            pass_summary=self._on_pass,
         )
         self._tell, self._traits = tell, shard.traits
+        self._outlines = _FirstReports[pb.InputOutline](_MAX_RECORDS)
+        self._passes = _FirstReports[list[tuple[int, pb.PassSummary]]](_MAX_RECORDS)
         self._batches = _FirstReports[pb.FirstBatch](_MAX_BATCHES)
-        self._own_batches = _FirstReports[pb.FirstBatch](_MAX_BATCHES)
+        # For each place, the first worker's batch with each tensor.
+        self._own_batches = _FirstReports[dict[Hashable, tuple[int, pb.FirstBatch]]](_MAX_BATCHES)
         self._means = _FirstReports[pb.LayerMeans](_MAX_MEANS)
-        self._repeated = RepeatedBatches()
+        self._repeated = _FirstReports[RepeatedBatches](_MAX_RECORDS)
+        # The inputs whose error has been sent.
+        self._failed: set[int] = set()
         # By worker, the places at which it has differed since it last agreed with another worker.
         self._mismatches: dict[int, set[Hashable]] = {}
         # By worker, the `joined_at` of its refused process, whose batches deserve no warning.
@@ -53,19 +66,47 @@ class InputChecks(JobPart):
         self._reported: set[str] = set()
 
     def _on_outline(self, worker: int, outline: pb.InputOutline, *_: object) -> None:
+        if not outline.joined_at:
+            other, first = self._outlines.add(outline.key, worker, outline)
+            self._fail(outline.key, example_sets.outline_error((other, worker), first, outline))
+        if outline.key % 2:
+            return  # A restarted custom loop need not distribute the same datasets.
         record, refusal = late_workers.check_outline(self._record(outline.key), worker, outline)
         self._store(record)
+        if outline.joined_at and outline.key in self._outlines.by_place:
+            of_job = self._outlines.by_place[outline.key][1]
+            refusal = refusal or late_workers.check_order(worker, outline, of_job)
         if refusal is not None:
             self._refuse(outline.key, refusal)
 
+    def _on_pass(self, worker: int, summary: pb.PassSummary, *_: object) -> None:
+        place = (summary.key, summary.input_pass, summary.WhichOneof("content"))
+        earlier = self._passes.add(place, worker, [])[1]
+        # Equality is transitive, but any two workers may be the ones that share their own data.
+        for other, of_other in earlier if summary.is_own else earlier[:_MAX_RECORDS]:
+            if other != worker:
+                self._fail(summary.key, example_sets.pass_error((other, worker), of_other, summary))
+        earlier[:] = [(w, one) for w, one in earlier if w != worker] + [(worker, summary)]
+
+    def _on_own_batch(self, key: int, place: Hashable, worker: int, batch: pb.FirstBatch) -> None:
+        by_tensor = self._own_batches.add(place, worker, {})[1]
+        repeated = self._repeated.add(key, worker, RepeatedBatches())[1]
+        repeated.count(worker)
+        tensors = enumerate(tensor.hash for tensor in batch.tensors)
+        candidates = dict(by_tensor.setdefault(tensor, (worker, batch)) for tensor in tensors)
+        for other, of_other in candidates.items():
+            finding = repeated.compare(worker, batch, other, of_other) if other != worker else None
+            if finding is not None and finding.is_proven:
+                self._fail(key, finding.text)
+            elif finding is not None:
+                self._warn(finding.text, worker, other, finding.text)
+
     def _on_batch(self, worker: int, batch: pb.FirstBatch, *_: object) -> None:
         place, key = (batch.input, batch.input_pass, batch.batch), batch.input // INPUT_BRANCHES
-        if self._refused.get(worker) == batch.joined_at:
+        if self._refused.get(worker) == batch.joined_at or key in self._failed:
             return
         if batch.is_own:
-            other, first = self._own_batches.add(place, worker, batch)
-            if other != worker and (text := self._repeated.add(key, worker, batch, other, first)):
-                self._streams.tell_all(pb.ToWorker(input_error=pb.InputError(key=key, text=text)))
+            self._on_own_batch(key, place, worker, batch)
             return
         known = (report for _, report in self._batches.by_place.values())
         is_later = any(
@@ -73,6 +114,10 @@ class InputChecks(JobPart):
         )
         other, first = self._batches.add(place, worker, batch)
         if (other, first.joined_at) == (worker, batch.joined_at):
+            return
+        started_together = not (batch.joined_at or first.joined_at)
+        if started_together and (error := differences.proven_error((other, worker), first, batch)):
+            self._fail(key, error)
             return
         problem = differences.problem_of(first, batch, is_later)
         if batch.joined_at < first.joined_at:
@@ -120,6 +165,12 @@ class InputChecks(JobPart):
             pair = f"workers {min(worker, other)} and {max(worker, other)}"
             self._tell(f"{pair if worker != other else f'two processes of worker {worker}'} {text}")
 
+    def _fail(self, key: int, error: str | None) -> None:
+        """Makes all workers raise `error`, unless it is `None` or the input has failed already."""
+        if error is not None and key not in self._failed:
+            self._failed.add(key)
+            self._streams.tell_all(pb.ToWorker(input_error=pb.InputError(key=key, text=error)))
+
     def _refuse(self, key: int, refusal: late_workers.Refusal) -> bool:
         """Refuses a worker, unless the job would lose its last copy of the training state."""
         if not self._roster.has_state - {refusal.worker}:
@@ -135,6 +186,9 @@ class InputChecks(JobPart):
 
     def _store(self, record: pb.InputRecord) -> None:
         key = record.outline.key
+        # Every worker gets each change of the job state, and needs only the sketch's totals.
+        for name in ("smallest", "positions"):
+            record.outline.examples.ClearField(name)
         records = {one.outline.key: one for one in self._quorum.state.message.inputs}
         if records.get(key) != record:
             self._quorum.write(inputs=[*(records | {key: record}).values()][-_MAX_RECORDS:])

@@ -9,6 +9,7 @@ import copy
 import math
 from typing import NamedTuple
 
+from tf_syncdist.aggregation.data_checks import example_sets
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # Two machines may round the same preprocessing differently.
@@ -54,6 +55,13 @@ def check_outline(
         change = "grown" if of_junior.size > of_senior.size else "shrunk"
         cause = f"its training data has {change} since the job started"
     return record, Refusal(junior, of_junior.joined_at, cause)
+
+
+def check_order(worker: int, outline: pb.InputOutline, of_job: pb.InputOutline) -> Refusal | None:
+    """Refuses a late worker that has most of the job's examples, but at other positions."""
+    if not example_sets.has_other_order(outline.examples, of_job.examples):
+        return None
+    return Refusal(worker, outline.joined_at, "its training data has another order than the job's")
 
 
 def check_batch(

@@ -78,7 +78,7 @@ class SliceSum:
             sums.scale(total, sum(shares[worker] for worker in contributors), sum(shares))
         else:
             weight = sum(self.weights.get(worker, 1.0) for worker in contributors)
-            sums.scale(total, weight, replicas_to_aggregate)
+            sums.scale(total, weight + self.closed.zeros, replicas_to_aggregate)
 
     def _header(self, nbytes: int, **more: Any) -> pb.ToWorker:
         more.update(aggregator=self._service, lineage=self.lineage, sum_seconds=self._sum_seconds)

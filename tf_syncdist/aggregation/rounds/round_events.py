@@ -44,6 +44,7 @@ class Closed(NamedTuple):
     contributors: tuple[int, ...]
     reason: str
     spec: SliceSpec
+    zeros: int = 0  # How many further workers count as zeros, because their input has ended.
 
 
 class Receipt(NamedTuple):

@@ -181,6 +181,8 @@ class RoundState:
         # The step after the last one that was abandoned, because a `fit` had failed.
         self._abandoned_until = 0
         self.without_input: dict[int, int] = {}
+        # Those of them that count as zeros in a sum.
+        self._counts_as_zeros: set[int] = set()
         # Changes whenever others can contribute than before, if the roster does not.
         self._version = 0
         self._positions = [0] * num_workers

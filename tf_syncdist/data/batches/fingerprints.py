@@ -15,7 +15,8 @@ from typing import Any, Protocol
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.data.batches.elements import Either, after, python_int, tensors_of
+from tf_syncdist.data.batches.elements import Either, after, map_elements, python_int, tensors_of
+from tf_syncdist.data.batches.tally import ExampleTally, Hasher, hashes_of_batch
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire.messages import INPUT_BRANCHES
 
@@ -37,7 +38,11 @@ class Probe(Protocol):
     """Fingerprints the batches of a pipeline."""
 
     def __call__(
-        self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None
+        self,
+        number: tf.Tensor,
+        raw: Sampler,
+        prepared: Sampler | None = None,
+        hasher: Hasher | None = None,
     ) -> tf.Tensor:
         """Adds graph ops that fingerprint a batch; returns a tensor that depends on them.
 
@@ -45,6 +50,7 @@ class Probe(Protocol):
             number: The position of the batch in its iterator.
             raw: Samples the rows as they are read.
             prepared: Samples the rows after the deterministic `map`s that were deferred.
+            hasher: Hashes all examples of the batch.
         """
 
 
@@ -116,6 +122,14 @@ def describe(value: np.ndarray) -> pb.BatchTensor:
     )
 
 
+def describe_own(value: np.ndarray) -> pb.BatchTensor:
+    """Like `describe`, for a batch that should differ from those of other workers."""
+    described = describe(value)
+    # A batch of a few examples is identified by their values, rather than by their order.
+    described.is_telling |= describe(np.ravel(value)[:_SAMPLED_VALUES]).is_telling
+    return described
+
+
 def _checksum(rows: np.ndarray) -> float:
     values = np.nan_to_num(np.abs(rows.ravel()).astype(np.float64), posinf=0.0)
     return float(np.sum(values * np.linspace(1, 2, len(values))))
@@ -145,6 +159,7 @@ class InputCheck:
         send: Sends a message without waiting.
         summary: Describes the pipeline, so that the aggregator can name the cause of a difference.
         steps_per_epoch: The length of an epoch, if it is known. Every epoch has a compared batch.
+        tally: Compares all examples of a pass, if single batches cannot prove a fault.
 
     Attributes:
         is_positioned: Whether the batches are comparable even if this worker has joined late.
@@ -157,8 +172,9 @@ class InputCheck:
         send: Callable[[pb.FirstBatch], None],
         summary: pb.InputSummary,
         steps_per_epoch: int | None = None,
+        tally: ExampleTally | None = None,
     ) -> None:
-        self._key = key
+        self._key, self._tally = key, tally
         self._send = send
         self._summary = summary
         self._interval = min(steps_per_epoch or _MAX_INTERVAL, _MAX_INTERVAL)
@@ -173,20 +189,47 @@ class InputCheck:
         """Starts fingerprinting a new pass over the data; call it before creating an iterator."""
         self._pass = number
         self._starts.clear()
+        if self._tally is not None:
+            self._tally.begin_pass(number)
+
+    def end_pass(self) -> None:
+        """Records that the iterator of the current pass has yielded all of its batches."""
+        if self._tally is not None:
+            self._tally.end_pass()
 
     def compare(self, *arrays: np.ndarray) -> None:
         """Reports values that all workers must share in this pass; by default, the summary."""
         self._report(INPUT_BRANCHES - 1, False, np.int64(0), *arrays)
 
     def __call__(
-        self, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None
+        self,
+        number: tf.Tensor,
+        raw: Sampler,
+        prepared: Sampler | None = None,
+        hasher: Hasher | None = None,
     ) -> tf.Tensor:
         """Adds graph ops that report batch fingerprints; each call is compared separately."""
-        return self._emit(False, number, raw, prepared)
+        return self._emit(False, self._tallied(number, hasher), raw, prepared)
 
     def of_own_part(self, number: tf.Tensor, batch: Any) -> Any:
         """Returns a batch that no other worker should get, after ops that report it."""
         return after(batch, self._emit(True, number, functools.partial(shared_tensors, batch)))
+
+    def of_own_batches(self, batches: tf.data.Dataset) -> tf.data.Dataset:
+        """Returns the batches that a script has chosen for this worker, and reports them."""
+
+        def check(pair: tuple[tf.Tensor, Any]) -> Any:
+            number, batch = pair
+            hasher = functools.partial(hashes_of_batch, batch)
+            return self.of_own_part(self._tallied(number, hasher), batch)
+
+        return map_elements(batches.enumerate(), check)
+
+    def _tallied(self, number: tf.Tensor, hasher: Hasher | None) -> tf.Tensor:
+        """Returns `number`, after ops that add the batch to the tally."""
+        if self._tally is None or hasher is None:
+            return number
+        return self._tally.emit(number, hasher, lambda position: self.is_real(position))
 
     def _emit(
         self, is_own: bool, number: tf.Tensor, raw: Sampler, prepared: Sampler | None = None
@@ -223,7 +266,7 @@ class InputCheck:
             input=self._key * INPUT_BRANCHES + branch,
             input_pass=self._pass,
             batch=int(number),
-            tensors=map(describe, tensors),
+            tensors=map(describe_own if self._summary.is_per_worker else describe, tensors),
             summary=self._summary,
             is_positioned=self.is_positioned,
             is_own=is_own,

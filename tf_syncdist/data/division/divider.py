@@ -8,7 +8,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.data.batches import fingerprints, rows
+from tf_syncdist.data.batches import fingerprints, rows, tally
 from tf_syncdist.data.batches.assignment import Assignment, bounds
 from tf_syncdist.data.batches.elements import (
     after,
@@ -45,7 +45,6 @@ class DivisionRequest:
         with_shares: Whether elements are `Part`s rather than plain batches.
         probe: Fingerprints batches, so that workers with different data are found.
         skip_control: Tells the pipeline which batches need not be prepared.
-        on_padding: Called if examples of a worker's own batch are repeated to fill its pieces.
         keeps_cache: Returns whether to read the script's `cache` instead of a private one.
     """
 
@@ -55,7 +54,6 @@ class DivisionRequest:
     with_shares: bool = False
     probe: Probe | None = None
     skip_control: SkipControl | None = None
-    on_padding: Callable[[], None] = lambda: None
     keeps_cache: Callable[[tf.data.Dataset], bool] = lambda cache: True
 
 
@@ -195,7 +193,8 @@ class _Divider:
                 rows.assert_equal_rows(batch, branches)
             if probe is not None:
                 sampler = functools.partial(fingerprints.shared_tensors, batch, is_random)
-                batch = after(batch, probe(number, sampler))
+                hasher = functools.partial(tally.hashes_of_batch, batch)
+                batch = after(batch, probe(number, sampler, hasher=hasher))
             return number, batch
 
         def own(number: tf.Tensor, batch: Any) -> Any:
@@ -308,8 +307,10 @@ def _on_example(stage: DeferredMap, pair: tuple) -> tuple:
     return pair[0], stage.apply(pair[1], CallSite.OWN_ROWS)
 
 
-def samplers(examples: tf.data.Dataset, deferred: Deferred) -> tuple[Sampler, Sampler | None]:
-    """Returns functions that sample a batch for fingerprinting, before and after preprocessing."""
+def samplers(
+    examples: tf.data.Dataset, deferred: Deferred
+) -> tuple[Sampler, Sampler | None, tally.Hasher]:
+    """Returns the arguments of a `Probe` for a batch that is never assembled."""
     prefix = deferred.deterministic_prefix()
 
     def sampled(prepare: Deferred | None) -> list[tf.Tensor]:
@@ -325,4 +326,5 @@ def samplers(examples: tf.data.Dataset, deferred: Deferred) -> tuple[Sampler, Sa
         return list(samples.batch(SAMPLED_ROWS).get_single_element()[1:])
 
     prepared = functools.partial(sampled, prefix) if prefix.functions else None
-    return functools.partial(sampled, None), prepared
+    hasher = functools.partial(tally.hashes_of_window, examples)
+    return functools.partial(sampled, None), prepared, hasher

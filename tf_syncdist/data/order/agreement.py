@@ -59,9 +59,7 @@ class OrderAgreement:
             stored: Set if it has checkpoints. Only worker 0's value counts.
         """
         order = self._create(inputs, key_of_fit(fit))
-        outline = None
-        if inputs.outline is not None and not (is_past or inputs.is_per_worker):
-            outline = pb.InputOutline(key=order.key, **inputs.outline._asdict())
+        outline = None if is_past else _outline_of(inputs, order.key)
         is_late = self._session.job_state.epoch.fit >= fit
         self._session.input_reports.begin_fit(order.key, outline, is_late)
         if stored is not None:
@@ -86,7 +84,7 @@ class OrderAgreement:
         key = 2 * derive_seed(place, self._occurrences[place]) + 1
         order = self._create(inputs, key)
         order.adopt(self._broadcast(order) if order.state and exchanges else {})
-        self._session.input_reports.begin_loop(key)
+        self._session.input_reports.begin_loop(key, _outline_of(inputs, key))
         return order
 
     def _create(self, inputs: Inputs, key: int) -> InputOrder:
@@ -99,4 +97,10 @@ class OrderAgreement:
             collective = _OF_WORKER_0.at(self._session.exchanges.finished, order.key)
         else:
             collective = _OF_FIRST_WORKER.at(None, order.key)
-        return self._session.collectives.broadcast(collective, order.state)
+        return self._session.collectives.broadcast(collective, order.proposal())
+
+
+def _outline_of(inputs: Inputs, key: int) -> pb.InputOutline | None:
+    if inputs.outline is None or inputs.is_per_worker:
+        return None
+    return pb.InputOutline(key=key, examples=inputs.sketch, **inputs.outline._asdict())

@@ -37,6 +37,7 @@ from tf_syncdist.data.order.shuffles import (
     usages,
 )
 from tf_syncdist.data.order.state_journal import Boundary, StateJournal, States
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals import subgraphs
 from tf_syncdist.tf_internals.datasets import eager_seeds, nodes, private_caches
 from tf_syncdist.tf_internals.grain_datasets import GrainShuffles
@@ -45,6 +46,8 @@ from tf_syncdist.tf_internals.grain_datasets import GrainShuffles
 OrderState = dict[int, list[int]]
 _SEED, _START, _MARKS = derive_seed("seed"), derive_seed("start"), derive_seed("marks")
 _PARTS, _PASS_END = derive_seed("parts"), derive_seed("pass end")
+# The key of `InputOrder.proposal` for the seeds in the script, which a checkpoint does not replace.
+_SCRIPT_SEEDS = "script seeds"
 
 
 def key_of_fit(fit: int) -> int:
@@ -63,6 +66,7 @@ class Inputs:
         is_per_worker: Whether each worker reads its own training data.
         may_divide_caches: Whether the workers must agree on `InputOrder.is_filled`.
         outline: The size and identity of the training input.
+        sketch: Its examples or file names, if they are in memory.
         own_generators: The random generators that belong to it.
         grain_shuffles: Its shuffles, if it is of Grain.
         is_shuffled: Whether it is not of tf.data, and is known to draw an order for each pass.
@@ -74,6 +78,7 @@ class Inputs:
     is_per_worker: bool = False
     may_divide_caches: bool = False
     outline: Outline | None = None
+    sketch: pb.ExampleSketch | None = None
     own_generators: Sequence[PythonGenerator] = ()
     grain_shuffles: GrainShuffles | None = None
     is_shuffled: bool = False
@@ -203,6 +208,15 @@ class InputOrder:
         for place, generator in enumerate(self._inputs.own_generators):
             self.state[derive_seed("own", place)] = [derive_seed(generator.get_state())]
 
+    def proposal(self) -> OrderState:
+        """Returns what the other workers `adopt` if this worker is the reference."""
+        shuffles = () if self.reads_own_data else enumerate(self._nodes)
+        return self.state | {
+            derive_seed(_SCRIPT_SEEDS, place): self._shuffles[id(node)].script_seeds
+            for place, node in shuffles
+            if id(node) in self._shuffles
+        }
+
     def make_resumable(self, stored: StoredOrder) -> None:
         """Restores the data order from a checkpoint, and records it for later checkpoints."""
         own = self.state | {_SEED: [self.seed]} | self._progress_state()
@@ -279,7 +293,8 @@ class InputOrder:
         for place, node in enumerate(self._nodes):
             if id(node) in self._shuffles:
                 agreed = ShuffleState(*state[derive_seed("shuffle", place)])
-                self._shuffles[id(node)].adopt(agreed, derive_seed(self.seed, place))
+                seeds = reference.get(derive_seed(_SCRIPT_SEEDS, place), ())
+                self._shuffles[id(node)].adopt(agreed, derive_seed(self.seed, place), seeds)
         for place, variable in enumerate(self.generator_states):
             values = np.array(state[derive_seed("variable", place)])
             if values.shape == variable.shape and np.any(values != variable.numpy()):
@@ -293,8 +308,17 @@ class InputOrder:
                 (generator, state[derive_seed("own", place)][0])
                 for place, generator in enumerate(self._inputs.own_generators)
             ]
+            # A script that seeds the input's own generators by worker has chosen their sequences.
+            is_common = all(derive_seed(each.get_state()) == first for each, first in own)
             self._generators = GlobalGenerators(
-                generators, states, self.seed, self.worker, self.has_threads, self.journal, own
+                generators,
+                states,
+                self.seed,
+                self.worker,
+                self.has_threads,
+                self.journal,
+                own,
+                is_common=is_common and not self.reads_own_data,
             )
             self._generators.adopt()
 
@@ -390,6 +414,11 @@ class InputOrder:
         """Puts the global random generators into the same state on all workers."""
         if self._generators is not None:
             self._generators.end_pass(key)
+
+    def begin_python_epoch(self, epoch: int) -> None:
+        """Gives all workers the same generators, before a `PyDataset`'s `on_epoch_begin`."""
+        if self._generators is not None:
+            self._generators.begin_epoch(epoch)
 
     def end_python_epoch(self, epoch: int, skipped: SkippedBatches | None) -> None:
         """Like `share_python_state`, before a `PyDataset` shuffles itself."""

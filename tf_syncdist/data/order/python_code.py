@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from tf_syncdist.cluster.common_seed import LIMIT, PythonGenerator
-from tf_syncdist.data.order.state_journal import END, PASS, StateJournal
+from tf_syncdist.data.order.state_journal import BEGIN, END, PASS, StateJournal
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.known_code.reachable import reachable
 
@@ -53,6 +53,7 @@ class GlobalGenerators:
         journal: Records the states of the generators that the program has seeded.
         own: The input's own generators, each with a common seed that derives from its first state.
             They keep their sequence, unless each worker runs the code on its part of the source.
+        is_common: Whether this worker takes the chief's states at each boundary.
     """
 
     def __init__(
@@ -64,7 +65,9 @@ class GlobalGenerators:
         has_threads: bool,
         journal: StateJournal,
         own: Sequence[tuple[PythonGenerator, int]] = (),
+        is_common: bool = True,
     ) -> None:
+        self._is_common = is_common
         self._entries = list(zip(generators, states, strict=True))
         self._seed = seed
         self._worker = worker
@@ -93,20 +96,23 @@ class GlobalGenerators:
         self, kind: str, number: int | str, asks_peers: bool, skipped: SkippedBatches | None = None
     ) -> None:
         # Threads cause only the global generators to be reseeded, and they rest between epochs.
-        continues_own = kind == END and self._own and not self._has_own_diverged
+        continues_own = kind != PASS and self._own and not self._has_own_diverged
         if not self._seeded or (self._has_diverged and not continues_own):
             self._journal.pass_over(kind, number)
             return
         states = self._journal.restored.get((kind, number))
         if asks_peers and isinstance(number, int):
-            states = self._journal.look_up(kind, number, skipped.seconds if skipped else None)
+            own = self._seeded_arrays() if self._is_common else None
+            states = self._journal.look_up(kind, number, own, skipped.seconds if skipped else None)
         if states is None and skipped is not None:
             # This leads to the state of a worker that has skipped nothing, as every peer's does.
             skipped.create()
         for generator, state in zip(self._seeded, states or (), strict=False):
             generator.set_state(state.tolist())
-        states = [np.array(state, np.uint32) for state in self._seeded_states()]
-        self._journal.record(kind, number, states)
+        self._journal.record(kind, number, self._seeded_arrays())
+
+    def _seeded_arrays(self) -> list[np.ndarray]:
+        return [np.array(state, np.uint32) for state in self._seeded_states()]
 
     def adopt(self) -> None:
         """Synchronizes the global random generators with those of the reference worker."""
@@ -155,6 +161,11 @@ class GlobalGenerators:
         self._reseed("end", key, includes_seeded=self._has_diverged)
         if self._has_own_diverged:
             self._reseed_own("end", key)
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Removes what callbacks have drawn on some workers only, before a `PyDataset` shuffles."""
+        self._at_boundary(BEGIN, epoch, asks_peers=True)
+        self._reseed("begin", epoch, includes_seeded=self._has_diverged)
 
     def end_epoch(self, epoch: int, skipped: SkippedBatches | None) -> None:
         """The same before a `PyDataset`'s `on_epoch_end`. The journal then counts in epochs."""

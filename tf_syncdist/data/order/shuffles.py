@@ -149,14 +149,22 @@ class SharedShuffle:
         is_ordered = usage.iterators == usage.starts_at_once and not usage.caches
         return self.reshuffles and usage.readers > 1 and not is_ordered
 
-    def adopt(self, state: ShuffleState, seed: int) -> None:
-        """Continues from the reference worker's state. An explicit `seed=` is kept.
+    @property
+    def script_seeds(self) -> list[int]:
+        """The seeds that the script has chosen for a shuffle that reshuffles; otherwise nothing."""
+        return list(self._seeds) if self._is_explicit and self.reshuffles else []
+
+    def adopt(self, state: ShuffleState, seed: int, script_seeds: Sequence[int] = ()) -> None:
+        """Continues from the reference worker's state. An explicit `seed=` replaces a checkpoint's.
 
         Args:
             state: The reference worker's `state`.
             seed: A seed that all workers share, for a shuffle whose state is unknown.
+            script_seeds: The reference worker's `script_seeds`, which replace this worker's.
         """
         seeds = self._seeds if self._is_explicit else (state.seed, state.seed2)
+        if script_seeds and self.reshuffles:
+            seeds = (script_seeds[0], script_seeds[1])
         self.has_other_seed = seeds != (state.seed, state.seed2)
         # A fixed order may be a split that other readers rely on, so it never gets new seeds.
         if self.reshuffles and (state.position < 0 or not any(seeds)):

@@ -25,7 +25,8 @@ def summarize(dataset: tf.data.Dataset, is_per_worker: bool) -> pb.InputSummary:
     `is_per_worker` says whether each worker reads its own data.
     """
     pipeline = list(nodes.walk(dataset))
-    shuffles = [node for node in pipeline if nodes.kind(node) in SHUFFLES]
+    # The other shuffles take the seeds of worker 0.
+    shuffles = [n for n in pipeline if nodes.kind(n) in SHUFFLES and not nodes.reshuffles(n)]
     data = [t for node in pipeline for t in nodes.source_tensors(node) if t.dtype != tf.variant]
     with tf.init_scope(), tf.device("/CPU:0"):
         samples = [(t.shape.as_list(), fingerprints.sample(t).numpy().tobytes()) for t in data]
@@ -41,4 +42,5 @@ def summarize(dataset: tf.data.Dataset, is_per_worker: bool) -> pb.InputSummary:
         has_cache=any(nodes.kind(node) in nodes.CACHES for node in pipeline),
         calls_python=any(f.python_calls for node in pipeline for f in nodes.functions(node)),
         is_per_worker=is_per_worker,
+        is_endless=int(dataset.cardinality()) == tf.data.INFINITE_CARDINALITY,
     )

@@ -149,6 +149,8 @@ class RunController:
                 self.retry.begin_step()
                 self._exchanges.reset()
                 step = self._handle(machine.Begin(site))
+            self.input.begin_step(step.number)
+            self.input.wait_for_others(step.number)
             is_past_input = self.input.is_past(step.number)
             if not is_past_input:
                 self.input.leave_ended(step.number)

@@ -74,22 +74,29 @@ class InputPasses:
 
     Attributes:
         is_ending: Whether this worker has found the end of a pass over input of unknown length.
+        interruption: Identifies an iterator that a custom loop has created in the middle of a
+            pass, until the next step shows which of the two it trains on.
         times: How long this worker waits for input.
     """
 
     def __init__(self, session: Session, reports: StepReports) -> None:
         self.is_ending = False
+        self.interruption: object | None = None
+        self._successor: object | None = None
+        self._is_closed = False
         self.times = InputTimes(reports)
         self._session = session
         self._pass: int | None = None
         self._before: int | None = None
         self._read_ahead: collections.deque[tuple[int, int]] = collections.deque()
+        # The pass in which this worker's own input has ended, and its first step without a batch.
+        self._own_end: tuple[int, int] | None = None
 
     def begin_input(self, run: int) -> None:
         """Is called where input is read anew; what was agreed about the last one has served."""
         self.times.pause()
         self._read_ahead.clear()
-        self.is_ending = False
+        self.is_ending, self.interruption = False, None
         if self._pass is not None and run > self._pass:
             self._session.enter_pass(self._pass + 1)
             self._before, self._pass = self._pass, None
@@ -97,7 +104,7 @@ class InputPasses:
     def restart(self, run: int) -> None:
         """Leaves all passes after a failed `fit`, in which workers may have entered other ones."""
         self._read_ahead.clear()
-        self.is_ending = False
+        self.is_ending, self.interruption = False, None
         self._before, self._pass = run, None
         self._session.enter_pass(run)
 
@@ -108,12 +115,55 @@ class InputPasses:
 
     def begin_pass(self, run: int) -> int:
         """Returns the run with which input of unknown length begins; it is the name of the pass."""
-        self._pass = self._session.begin_pass(self._before, run)
+        self._pass, self._own_end = self._session.begin_pass(self._before, run), None
+        self._is_closed = False
         return self._pass
+
+    def begin_loop(self, run: int) -> None:
+        """Like `begin_input` for a custom loop, which may only interrupt a pass to validate."""
+        if self._pass is None or self._is_closed or run <= self._pass:
+            self.begin_input(run)
+        else:
+            self.times.pause()
+            self.interruption = object()
+
+    def continue_pass(self, input_pass: int) -> None:
+        """Records that the loop reads from a pass, which the next step therefore belongs to."""
+        if input_pass == self._pass:
+            self.interruption = None
+
+    def close_pass(self, input_pass: int) -> None:
+        """Records that the iterator of a pass has ended."""
+        self._is_closed |= input_pass == self._pass
+
+    def begin_step(self, now: int) -> None:
+        """Leaves an interrupted pass, because the loop trains on its other input."""
+        if self.interruption is not None:
+            self._successor = self.interruption
+            self.begin_input(now)
+
+    def has_taken_over(self, interruption: object) -> bool:
+        """Returns whether a step has followed an `interruption`, and so has left the old pass."""
+        return interruption is self._successor
 
     def has_read(self, input_pass: int, run: int) -> None:
         """Is told of input for a run; where the pass ends may not be known yet."""
         self._read_ahead.append((input_pass, run))
+
+    def record_own_end(self, input_pass: int, step: int) -> None:
+        """Records that this worker has no batch from `step` on, although others may have."""
+        if self._own_end is None or self._own_end[0] != input_pass:
+            self._own_end = input_pass, step
+
+    def wait_for_others(self, now: int) -> None:
+        """Lets a round close if this worker has no batch for it, so that it contributes nothing.
+
+        The input cannot ensure that, because a custom loop may take several steps for a batch.
+        """
+        if self._own_end is not None:
+            input_pass, first_step = self._own_end
+            if input_pass == self._pass and now >= first_step:
+                self._session.wait_without_input(input_pass, now)
 
     def is_past(self, now: int) -> bool:
         """Returns whether input for this run was read ahead of where it ends for all workers."""

@@ -1,8 +1,8 @@
 """Detects a custom loop in which all workers pass the same batch to `strategy.run`.
 
 Workers send fingerprints of a few steps' arguments, without waiting. The aggregator compares them
-as it does those of input pipelines. Equal arguments cause a warning and not an error, because a
-step may select its own examples from them.
+as it does those of input pipelines. Equal arguments cause a warning, because a step may select its
+own examples from them. They are an error if the script has declared its input to be per-worker.
 """
 
 import contextlib
@@ -12,15 +12,14 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.data.job_inputs import describe
+from tf_syncdist.data.job_inputs import describe_own
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals import adapter
-from tf_syncdist.transport.wire.messages import LOOP_ARGUMENTS
+from tf_syncdist.transport.wire.messages import INPUT_BRANCHES, LOOP_ARGUMENTS
 
 # The first steps are compared, and then one in each interval, because another loop may follow.
-_FIRST_STEPS, _INTERVAL = 3, 128
+_FIRST_STEPS, _INTERVAL = 6, 128
 _MAX_TENSORS = 32
-_SAMPLED_VALUES = 256
 
 
 class LoopBatches:
@@ -29,12 +28,16 @@ class LoopBatches:
     Args:
         send: Sends a message to the aggregator.
         count_steps: Returns the number of completed steps of the job.
+
+    Attributes:
+        own_input: The key of the latest input that should give each worker other examples, if any.
     """
 
     def __init__(
         self, send: Callable[[pb.FirstBatch], None], count_steps: Callable[[], int]
     ) -> None:
         self._send, self._count_steps = send, count_steps
+        self.own_input: int | None = None
         self._eager_steps = 0
         self._has_update = False
         with tf.init_scope(), tf.device("/CPU:0"):
@@ -68,10 +71,11 @@ class LoopBatches:
 
     def _report(self, *arrays: np.ndarray) -> list[np.ndarray]:
         message = pb.FirstBatch(
-            input=LOOP_ARGUMENTS,
+            input=LOOP_ARGUMENTS if self.own_input is None else self.own_input * INPUT_BRANCHES,
             batch=self._count_steps(),
-            tensors=map(_describe, arrays),
+            tensors=map(describe_own, arrays),
             summary=pb.InputSummary(is_per_worker=True),
+            is_own=self.own_input is not None,
         )
         self._send(message)
         return []
@@ -92,10 +96,3 @@ def _arrays_in(arguments: Any) -> list[Any]:
         elif isinstance(leaf, np.ndarray) and leaf.dtype != object:
             arrays.append(leaf)
     return arrays[:_MAX_TENSORS]
-
-
-def _describe(array: np.ndarray) -> pb.BatchTensor:
-    described = describe(array)
-    # A batch of a few examples is identified by their values, rather than by their order.
-    described.is_telling |= describe(np.ravel(array)[:_SAMPLED_VALUES]).is_telling
-    return described

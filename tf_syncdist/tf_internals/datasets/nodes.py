@@ -179,6 +179,13 @@ def source_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
     return list(dataset._tensors) if kind(dataset) in ("TensorSlice", "Tensor") else []
 
 
+def sliced_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
+    """Returns the tensors whose rows are a source's elements, or the names of its CSV files."""
+    if kind(dataset) in ("CsvDatasetV2", "CsvDatasetV1"):
+        return [tf.reshape(dataset._filenames, [-1])]
+    return source_tensors(dataset) if kind(dataset) == "TensorSlice" else []
+
+
 def with_rows(sliced: tf.data.Dataset, rows: Sequence[int]) -> tf.data.Dataset:
     """Returns a `from_tensor_slices` node with some of the elements of another one."""
     with tf.device("/CPU:0"):

@@ -164,7 +164,7 @@ class EndsClient(SessionPart):
         with self._changed:
             what = (
                 f"the other workers to complete round {step} or run out of input (this worker has "
-                "no input left)"
+                "no input left; with inputs of unequal length, each batch needs a step of its own)"
             )
             # Serve state requests only between steps; during a step, its own thread serves them.
             self._link.wait(
