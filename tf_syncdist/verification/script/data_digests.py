@@ -29,7 +29,7 @@ def of_sources(data: Any) -> list[str]:
     return digests
 
 
-def of_shards(data: Any, has_fixed_steps: bool) -> list[str]:
+def of_shards(data: Any) -> list[str]:
     """Describes the part of a dataset that the script selects, as by `shard(workers, index)`.
 
     Plain Keras reads worker 0's part, so only a comparison of the workers reveals such sharding.
@@ -37,8 +37,7 @@ def of_shards(data: Any, has_fixed_steps: bool) -> list[str]:
     if not isinstance(data, tf.data.Dataset):
         return []
     policy = data.options().experimental_distribute.auto_shard_policy
-    # Without `steps_per_epoch`, an epoch covers only a part of each worker's own shard.
-    if policy is tf.data.experimental.AutoShardPolicy.OFF and has_fixed_steps:
+    if policy is tf.data.experimental.AutoShardPolicy.OFF:
         return []
     return [f"from {position}" for position in internals.start_positions(data)]
 

@@ -207,7 +207,7 @@ class FitInterceptor:
         record.settings |= {name: str(value) for name, value in known.items() if value}
         if not is_reference:
             record.data = data_digests.of_sources(data)
-            record.data += data_digests.of_shards(data[0], bool(arguments["steps_per_epoch"]))
+            record.data += data_digests.of_shards(data[0])
             if not (record.data or isinstance(data[0], tf.data.Dataset)):
                 record.python_batch = data_digests.of_sources(training.batches[:1])
             return
