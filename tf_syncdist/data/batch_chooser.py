@@ -139,7 +139,8 @@ class BatchChooser:
         """Returns whether one more read must show that the input ends where the job's pass does."""
         if self.key is None or self._length.has_ended or self._is_behind:
             return False
-        return self.session.job_state.step_of(pb.PASS_ENDS, begin) == step
+        is_at_end = self.session.job_state.step_of(pb.PASS_ENDS, begin) == step
+        return is_at_end and self.session.input_reports.compares_passes
 
     def _report_length(self) -> None:
         if self.key is not None and self.ends:

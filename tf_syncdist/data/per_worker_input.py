@@ -73,7 +73,7 @@ class PerWorkerInput:
         replicas = self.assignment.parts * self.devices
 
         def with_size(batch: Any) -> rows.Part:
-            size = rows.batch_size(batch)
+            size = _count_examples(batch)
             return rows.Part(batch, tf.cast(size, tf.float32), 0, rows.extent_of(size * replicas))
 
         def without_examples(part: rows.Part) -> rows.Part:
@@ -103,3 +103,10 @@ class PerWorkerInput:
             has_static_size=rows.static_size(self.opened.rules.dataset.element_spec) is not None,
             steps_per_execution=self.fit.steps_per_execution,
         )
+
+
+def _count_examples(batch: Any) -> tf.Tensor:
+    """Prefers the rows of the labels, because the inputs may have one for each node of a graph."""
+    labels = batch[1:2] if isinstance(batch, tuple) else ()
+    leaves = filter(rows.has_batch_axis, tf.nest.flatten([labels, batch]))
+    return next(map(rows.row_count, leaves), tf.constant(1, tf.int64))

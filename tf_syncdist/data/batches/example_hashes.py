@@ -66,8 +66,11 @@ def of_columns(columns: Columns, is_exact: bool) -> np.ndarray:
 
 
 def _sampled(chunk: Any, width: int, stride: int) -> tf.Tensor:
-    reshape = tf.reshape if tf.is_tensor(chunk) else np.reshape
-    return tf.convert_to_tensor(reshape(chunk, (len(chunk), width))[:, ::stride])
+    if tf.is_tensor(chunk):
+        return tf.reshape(chunk, [len(chunk), width])[:, ::stride]
+    values = np.ascontiguousarray(np.asarray(chunk).reshape(len(chunk), width)[:, ::stride])
+    # TensorFlow lacks some of NumPy's numbers, such as big-endian ones.
+    return tf.convert_to_tensor(values if values.dtype.kind in "OSU" else values.view(np.uint8))
 
 
 def _names(tensor: tf.Tensor) -> tf.Tensor:

@@ -28,7 +28,8 @@ Hasher = Callable[[], list[tf.Tensor]]
 
 def hashes_of_batch(batch: Any) -> list[tf.Tensor]:
     leaves = [leaf for leaf in tf.nest.flatten(batch) if rows.has_batch_axis(leaf)]
-    if not all(isinstance(leaf, tf.Tensor) and leaf.dtype != tf.variant for leaf in leaves):
+    is_dense = all(isinstance(leaf, tf.Tensor) and leaf.dtype != tf.variant for leaf in leaves)
+    if not (is_dense and all(leaf.shape.rank for leaf in leaves)):
         return []
     return [example_hashes.of_tensors([leaf], _VALUES_OF_EXAMPLE) for leaf in leaves]
 

@@ -181,7 +181,7 @@ def source_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
 
 def sliced_tensors(dataset: tf.data.Dataset) -> list[tf.Tensor]:
     """Returns the tensors whose rows are a source's elements, or the names of its CSV files."""
-    if kind(dataset) in ("CsvDatasetV2", "CsvDatasetV1"):
+    if kind(dataset) == "CsvDatasetV2":
         return [tf.reshape(dataset._filenames, [-1])]
     return source_tensors(dataset) if kind(dataset) == "TensorSlice" else []
 

@@ -74,6 +74,11 @@ class InputReports(SessionPart):
                 self._latest.append(batch)
             self._send_batch(batch)
 
+    @property
+    def compares_passes(self) -> bool:
+        """False for a late worker, which has not read all batches and must not fail the job."""
+        return not (self._is_late and self._link.joined_at)
+
     def send_pass(self, summary: pb.PassSummary) -> None:
         with self._changed:
             self._passes.append(summary)
@@ -107,8 +112,7 @@ class InputReports(SessionPart):
             self._link.first.send(pb.ToAggregator(first_batch=batch))
 
     def _send_pass(self, summary: pb.PassSummary) -> None:
-        # A late worker has read only a part of its first pass, and must not fail the job.
-        if self._has_started and not (self._is_late and self._link.joined_at):
+        if self._has_started and self.compares_passes:
             self._link.first.send(pb.ToAggregator(pass_summary=summary))
 
     def _send_all(self) -> None:
