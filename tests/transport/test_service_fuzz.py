@@ -83,7 +83,10 @@ def anything(field: object, near: tuple[int, ...]) -> st.SearchStrategy:
     """Likewise, for fields with several values, too."""
     one = numbers(field, near)
     many = st.lists(one, max_size=3) | one.map(many_copies)
-    return many if field.is_repeated else one
+    # protobuf 7 has dropped `label`, and protobuf 5 lacks its replacement.
+    has_label = not hasattr(field, "is_repeated")
+    is_repeated = field.label == field.LABEL_REPEATED if has_label else field.is_repeated
+    return many if is_repeated else one
 
 
 def bodies(descriptor: object, near: tuple[int, ...]) -> st.SearchStrategy:

@@ -32,6 +32,14 @@ def custom(*values):
     return values[-1]
 
 
+class Regularizer(keras.Regularizer):
+    __call__ = custom
+
+
+class Constraint(keras.constraints.Constraint):
+    __call__ = custom
+
+
 @pytest.mark.parametrize("module", [layers, optimizers, keras.losses, keras.metrics])
 def test_no_class_of_keras_counts_as_modified(module):
     bases = (keras.Layer, keras.Optimizer, keras.Loss, keras.Metric)
@@ -58,8 +66,8 @@ CUSTOM_STEPS = {
     "operation": lambda: model_with(subclass(keras.Operation, call=custom)()),
     "activation": lambda: model_with(layers.LSTM(2, recurrent_activation=custom)),
     "disguised": lambda: model_with(layers.Dense(2, functools.wraps(ops.relu)(lambda x: x))),
-    "regularizer": lambda: model_with(layers.Dense(2, kernel_regularizer=custom)),
-    "constraint": lambda: model_with(layers.Dense(2, bias_constraint=custom)),
+    "regularizer": lambda: model_with(layers.Dense(2, kernel_regularizer=Regularizer())),
+    "constraint": lambda: model_with(layers.Dense(2, bias_constraint=Constraint())),
     "assigned_method": lambda: assigned(model_with(), "compute_loss", custom),
     "loss": lambda: model_with(loss=[custom]),
     "metric": lambda: model_with(metrics=[keras.metrics.MeanMetricWrapper(custom)]),
