@@ -107,6 +107,7 @@ def test_what_a_worker_says_that_is_taken_for_silent_counts() -> None:
     shard.say(2, enter_pass=pb.EnterPass(end=0))
     shard.pass_time(1.0, {0, 1, 2})
     shard.say(1, enter_pass=pb.EnterPass(end=0))
+    shard.say(0, enter_pass=pb.EnterPass(end=1))
     assert list(shard.told(0, "state")[-1].decided) == [pb.StepDecision(kind=pb.PASS_ENDS, step=1)]
 
 

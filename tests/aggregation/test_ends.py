@@ -41,7 +41,7 @@ class Job:
 
 def test_who_computes_with_its_last_batch_ends_the_pass_before_the_next_run() -> None:
     job = Job(3, needed=3)
-    job.lack(1, 6)
+    job.lack(1, 6, is_common=True)
     assert job.ended == {0: 6}
     for worker in range(3):
         closed = send(job.rounds, worker, run=5).closed
@@ -51,9 +51,9 @@ def test_who_computes_with_its_last_batch_ends_the_pass_before_the_next_run() ->
 def test_where_the_end_is_found_late_the_run_that_others_may_be_in_is_the_last_one() -> None:
     job = Job(3, needed=3)
     send(job.rounds, 1, run=5)
-    job.lack(0, 5)
+    job.lack(0, 5, is_common=True)
     assert job.ended == {0: 6}
-    assert job.lack(2, 5) == 1, "the round waits for nobody else"
+    assert job.lack(2, 5, is_common=True) == 1, "the round waits for nobody else"
     assert job.ended == {0: 6}
 
 
@@ -64,13 +64,25 @@ def test_a_run_for_which_nobody_has_input_does_not_take_place() -> None:
     assert job.ended == {0: 5}
 
 
-def test_as_long_as_enough_have_input_they_go_on() -> None:
-    job = Job(4, needed=2)
-    job.lack(3, 5)
-    job.lack(0, 6)
+def test_own_inputs_end_with_the_longest() -> None:
+    job = Job(4, needed=4)
+    for worker, end in [(3, 5), (0, 6), (1, 6)]:
+        job.lack(worker, end)
     assert not job.ended
-    job.lack(1, 6)
-    assert job.ended == {0: 6}
+    job.lack(2, 9)
+    assert job.ended == {0: 9}
+
+
+@pytest.mark.parametrize(("needed", "zeros"), [(4, 2), (3, 1), (2, 0)])
+def test_finished_workers_of_a_custom_loop_count_as_zeros(needed: int, zeros: int) -> None:
+    job = Job(4, needed)
+    for worker in (0, 1):
+        job.ends._on_enter_pass(worker, pb.EnterPass(end=5, counts_as_zeros=True))
+    send(job.rounds, 2, run=5)
+    assert [closed.zeros for closed in send(job.rounds, 3, run=5).closed] == [zeros]
+    # A finished worker may compute the closed step, as to trace it. It still has no input.
+    send(job.rounds, 0, run=5)
+    assert job.rounds.to_come(6) == {2, 3}
 
 
 def test_where_all_read_the_same_the_first_end_is_that_of_all() -> None:
@@ -83,12 +95,12 @@ def test_where_all_read_the_same_the_first_end_is_that_of_all() -> None:
     assert job.ended == {0: 6}
 
 
-def test_workers_that_leave_make_too_few() -> None:
+def test_a_pass_ends_when_the_last_worker_with_input_leaves() -> None:
     job = Job(4, needed=2)
     job.lack(0, 5)
     job.lack(1, 5)
     job.leave(2)
-    assert job.ended == {0: 6}
+    assert not job.ended
     job.leave(3)
     assert job.ended == {0: 5}, "whoever had input for run 5 is gone"
     assert job.lack(3, 5) == 0

@@ -34,6 +34,7 @@ class Job:
         passes = types.SimpleNamespace(begin_pass=lambda run: run, has_read=lambda *_: None)
         passes.record_own_end = passes.close_pass = lambda *_: None
         controller = types.SimpleNamespace(input=passes, replays=lambda run: run < runs_over)
+        controller.is_running = False
         controller.settle = controller.end_input = lambda: None
         self.controller = controller
         self.has_found_end = threading.Event()

@@ -239,3 +239,25 @@ def test_workers_that_accumulate_gradients_stop_after_the_same_step(seed, askers
     job = AccumulatingJob(seed, Settings(()), on_batch_end)
     assert not job.run().wrong
     assert [host.outcomes for host in job.hosts] == [[last_step, STEPS, STEPS]] * 4
+
+
+@pytest.mark.parametrize(("seed", "ps"), [(0, 0), (1, 2)])
+def test_a_pass_over_own_data_lasts_until_the_longest_input_ends(seed, ps):
+    lengths, used = (2, 9, 5, 1), {}
+
+    def ran(host, program):
+        if program.result is not None:
+            used[program.controller.run - 1] = set(program.contributors(len(lengths)))
+        check(host, program)
+
+    job = Job(seed, Settings((), unknown_length=True, ps=ps))
+    job.has_common_input, check, job.ran = False, job.ran, ran
+    job.read_input = lambda host, program: program.read_batch(
+        lambda _: lengths[host.index], job.later
+    )
+    job.faults = Script(job, [(12.0, lambda job: None)])
+    assert not job.run().wrong
+    assert len(used) > 2 * max(lengths)
+    for step, contributors in used.items():
+        with_input = (w for w, length in enumerate(lengths) if step % max(lengths) < length)
+        assert contributors == {"".join(map(str, with_input))}
