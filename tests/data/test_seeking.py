@@ -109,8 +109,11 @@ class QuietJob(JobInputs):
             say_once=lambda *_, **__: None,
             expected=lambda: (0, 1, 2),
         )
-        reports = types.SimpleNamespace(send_batch=id)
-        super().__init__(types.SimpleNamespace(input_reports=reports), controller)
+        reports = types.SimpleNamespace(send_batch=id, send_pass=id)
+        super().__init__(types.SimpleNamespace(input_reports=reports), controller, lambda: None)
+
+    def check_pass(self):
+        pass
 
     def watch(self, dataset, *_, **__):
         return dataset
