@@ -43,7 +43,9 @@ def test_sampling_proves_nothing(population, count):
 
     for _ in range(30):
         pair = sketches(sample)
-        assert not (example_sets.has_other_order(*pair) or example_sets.has_same_examples(*pair))
+        for is_own in (False, True):
+            passes = [pb.PassSummary(is_own=is_own, examples=sketch) for sketch in pair]
+            assert example_sets.pass_error((0, 1), *passes) is None
 
 
 @pytest.mark.parametrize("size", SIZES)

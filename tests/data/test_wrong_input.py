@@ -10,13 +10,15 @@ pytestmark = pytest.mark.timeout(560)
 BATCH, COUNT = 24, 240
 LENGTHS, ORDER = "must read the same training data", "different orders of the same data"
 WRONG = {
-    "one example less": (LENGTHS, "239 files, examples or batches on worker 1"),
-    "fewer steps": (LENGTHS, "190 files, examples or batches on worker 1"),
-    "missing file": (LENGTHS, "3 files, examples or batches on worker 1", "missing"),
-    "truncated file": (LENGTHS, "9 batches on worker 1"),
-    "one record less": (LENGTHS, "238 examples on worker 1"),
+    "one example less": (LENGTHS, "sources of length 239 on worker 1"),
+    "fewer steps": (LENGTHS, "sources of length 190 on worker 1"),
+    "missing file": (LENGTHS, "sources of length 3 on worker 1", "missing"),
+    "truncated file": (LENGTHS,),
+    "truncated file, endless": (LENGTHS, "bytes on worker 1"),
+    "one record less": (LENGTHS, "on worker 1"),
     "shorter generator": (LENGTHS, "9 batches on worker 0"),
     "unsorted files": (ORDER, "Sort"),
+    "one example less, generator": (LENGTHS, "239 examples on worker 1"),
     "unseeded split": (ORDER, "same seed"),
     "own shuffle, PyDataset": (ORDER,),
     "own shuffle, generator": (ORDER,),
@@ -25,6 +27,7 @@ WRONG = {
     "distributed": (ORDER,),
     "same data": ("workers 0 and 1 the same batches", "input_pipeline_id"),
     "same data, shuffled": ("workers 0 and 1 the same examples",),
+    "same data, augmented": ("workers 0 and 1 the same examples",),
     "same data, OFF": ("workers 0 and 1 the same",),
 }
 REPAIRED = [
@@ -37,7 +40,8 @@ REPAIRED = [
     "samples, on_epoch_begin",
 ]
 CORRECT = ["augmented", "sampled", "sampled, finite", "sampled, own data", "synthetic", "constant"]
-JOBS = {"all": {"workers": 2, "arguments": {"cases": [*REPAIRED, *WRONG, *CORRECT]}}}
+CASES = [*REPAIRED, "samples between splits", *WRONG, *CORRECT]
+JOBS = {"all": {"workers": 2, "arguments": {"cases": CASES}}}
 
 
 def batches(job, case):
@@ -61,8 +65,16 @@ def test_the_order_is_that_of_one_process_which_draws_the_samples(jobs):
     generator, expected = np.random.RandomState(0), []
     for _ in range(2):
         expected += np.sort(generator.permutation(COUNT).reshape(-1, BATCH)).tolist()
-        generator.rand(7)
+        generator.rand(700)
     assert batches(jobs["all"], "samples between fits") == expected
+
+
+def test_a_split_is_that_of_one_process_which_draws_the_samples(jobs):
+    generator, expected = np.random.RandomState(0), []
+    for _ in range(2):
+        expected += np.sort(generator.permutation(COUNT)[: 2 * BATCH].reshape(-1, BATCH)).tolist()
+        generator.rand(700)
+    assert batches(jobs["all"], "samples between splits") == expected
 
 
 def test_a_repaired_input_gets_no_warning(jobs):

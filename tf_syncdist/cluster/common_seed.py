@@ -43,6 +43,27 @@ def _normal_in(state: Sequence[int]) -> float | None:
     return struct.unpack("<d", struct.pack("<2I", *words))[0] if words else None
 
 
+def _reaches(twister: random.Random, state: Sequence[int]) -> bool:
+    words = tuple(state[:_BLOCK])
+    for _ in range(_MAX_BLOCKS):
+        if twister.getstate()[1][:_BLOCK] == words:
+            return True
+        twister.getrandbits(32 * _BLOCK)
+    return False
+
+
+def are_apart(one: Sequence[int], other: Sequence[int]) -> bool:
+    """Returns whether two states of a Mersenne Twister are different places in one sequence."""
+    first, second = (tuple(map(int, state[: _BLOCK + 1])) for state in (one, other))
+
+    def precedes(earlier: tuple[int, ...], later: tuple[int, ...]) -> bool:
+        twister = random.Random()
+        twister.setstate((random.Random.VERSION, earlier, None))
+        return _reaches(twister, later)
+
+    return first != second and (precedes(first, second) or precedes(second, first))
+
+
 class PythonGenerator:
     """The generator of `random`, from which Keras takes the seeds of layers and initializers.
 
@@ -82,12 +103,7 @@ class PythonGenerator:
 
     def follows(self, twin: random.Random) -> bool:
         """Returns whether `twin` reaches the generator's state by drawing numbers."""
-        words = tuple(self.get_state()[:_BLOCK])
-        for _ in range(_MAX_BLOCKS):
-            if twin.getstate()[1][:_BLOCK] == words:
-                return True
-            twin.getrandbits(32 * _BLOCK)
-        return False
+        return _reaches(twin, self.get_state())
 
     def _twin(self, seed: int) -> random.Random:
         """Returns a separate generator in the state that `seed` leads to."""
@@ -214,6 +230,11 @@ class CommonSeed:
     def generators(self) -> list[PythonGenerator]:
         """The generators of all modules that have been imported."""
         return [self._generator(name) for name in self.factories if sys.modules.get(name)]
+
+    @property
+    def twisters(self) -> list[PythonGenerator]:
+        """The generators of Python and NumPy, whose states `are_apart` can compare."""
+        return [self._generator(name) for name in ("random", "numpy")]
 
     def begin(self, environment: Mapping[str, str]) -> None:
         """Seeds the generators of a worker, each one as soon as its module is imported."""

@@ -15,7 +15,7 @@ from tf_syncdist.data import sharding
 from tf_syncdist.data.batches import example_hashes
 from tf_syncdist.data.input_plan import FitInput, InputStart
 from tf_syncdist.data.iterators import WorkerDataset
-from tf_syncdist.data.order import own_generators, reordering
+from tf_syncdist.data.order import own_data, own_generators, reordering
 from tf_syncdist.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.data.order.outline import Outline, outline_of
 from tf_syncdist.data.peeking import first_without_caches, read_first
@@ -140,8 +140,23 @@ class CallInput:
             self.has_replica_batches = isinstance(own, tf.data.Dataset)
             self.has_input = not self.has_replica_batches
 
+    @property
+    def is_per_worker(self) -> bool:
+        """Whether Keras is given a tf.data pipeline with this worker's own data."""
+        data = self.arguments.get("x")
+        return isinstance(data, tf.data.Dataset) and sharding.is_per_worker(data)
+
+    def sketch_of_own_pass(self) -> pb.ExampleSketch | None:
+        """Describes per-worker data of which each epoch uses every example in memory; or `None`."""
+        data = self.arguments["x"]
+        if self.arguments.get("steps_per_epoch") or not own_data.is_whole_pass(data):
+            return None
+        sketch = example_hashes.sketch_of_tables(_tables_of(data))
+        # Synthetic data may be constant.
+        return sketch if len(set(sketch.smallest)) > 1 and sharding.is_unsharded(data) else None
+
     def replace_data(self, arguments: dict[str, Any]) -> None:
-        """Makes Keras read other values of `x`, and possibly of `y` and `sample_weight`."""
+        """Makes Keras read other values of `x`, and possibly of the other data arguments."""
         self.arguments.update(arguments)
         self.data = arguments["x"]
         vars(self).pop("sketch", None)
@@ -174,7 +189,6 @@ class CallInput:
     def inputs(self, is_compared: bool) -> Inputs:
         """Returns the data sources of this `fit` call. `is_compared` is false for a lone worker."""
         training = self.arguments["x"] if self.has_replica_batches else self.data
-        is_per_worker = isinstance(training, tf.data.Dataset) and sharding.is_per_worker(training)
         given = [training, self.arguments.get("validation_data")]
         in_python = list(filter(_is_python_source, given))
         shuffles = GrainShuffles(self.data) if is_grain(self.data) else None
@@ -182,10 +196,10 @@ class CallInput:
             [x for x in given if isinstance(x, tf.data.Dataset)],
             has_python_source=bool(in_python) or (self.whole_batches and is_grain(self.data)),
             has_python_threads=any(getattr(x, "workers", 1) > 1 for x in in_python),
-            is_per_worker=is_per_worker,
+            is_per_worker=self.is_per_worker,
             may_divide_caches=True,
             outline=None if self.has_input else self.outline,
-            sketch=self.sketch if is_compared and not is_per_worker else None,
+            sketch=self.sketch if is_compared and not self.is_per_worker else None,
             own_generators=_own_generators(self.data),
             grain_shuffles=shuffles,
             is_shuffled=bool(shuffles) or self._is_shuffled,

@@ -27,7 +27,7 @@ from tf_syncdist.data.order.state_journal import KINDS, Boundary, StateJournal, 
 from tf_syncdist.data.order.summary import summarize
 from tf_syncdist.data.passes import Passes
 from tf_syncdist.data.skipping import SkippingInput
-from tf_syncdist.data.sources import source_plan
+from tf_syncdist.data.sources import record_files, source_plan
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals.datasets import nodes
 from tf_syncdist.transport.collectives.description import Collective, Yields
@@ -84,6 +84,7 @@ class JobInputs:
             # The plan depends on the sizes of files, which must be the same on all hosts.
             summary.sources ^= source_plan.signature(source)
             summary.owners = derive_seed([cut.owners for cut in source_plan.cuts_of(source)])
+        summary.file_bytes = 0 if summary.is_per_worker else record_files.local_bytes(dataset)
         summary.has_turns, summary.has_threads = has_turns, order.has_threads
 
         def send(batch: pb.FirstBatch) -> None:

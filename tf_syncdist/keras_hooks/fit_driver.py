@@ -22,13 +22,13 @@ from tf_syncdist.keras_hooks import (
     call_errors,
     compiled_steps,
     fit_callbacks,
+    job_order,
     legacy_keras,
     progress,
     shared_files,
 )
 from tf_syncdist.keras_hooks.fit_position import FitPosition
 from tf_syncdist.keras_hooks.job_files import use_files_of_job
-from tf_syncdist.keras_hooks.job_order import use_order_of_job
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.keras_result import KerasResult, LegacyResult
 from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
@@ -222,10 +222,9 @@ class FitDriver:
             stored = self.resumable.stored_order()
         if worker.member is None and stored is None:
             return
-        if worker.has_rounds and self._fit.start.kind is not StartKind.COMPLETED:
-            self._has_narrowed_input = use_files_of_job(call, worker.session, self._fit.number)
-            use_order_of_job(call, worker, self._fit.number, self._fit.start.is_late)
         call.unwrap_own_data()
+        if worker.has_rounds and self._fit.start.kind is not StartKind.COMPLETED:
+            self._compare_input()
         call.whole_batches = hooks.divides_source and worker.member is not None
         inputs = call.inputs(is_compared=worker.member is not None)
         call.order = self._result.order = order = hooks.order_of(inputs, self._fit, stored)
@@ -248,6 +247,14 @@ class FitDriver:
         if worker.has_rounds and not call.is_legacy:
             self.validation = Validation(hooks.tracer, worker, order)
             self.validation.has_batch_callbacks = any(map(has_batch_hooks, self._given))
+
+    def _compare_input(self) -> None:
+        worker, call, fit = self._worker, self._call, self._fit
+        if not (call.has_input or call.is_per_worker):
+            self._has_narrowed_input = use_files_of_job(call, worker.session, fit.number)
+            job_order.use_order_of_job(call, worker, fit.number, fit.start.is_late)
+        elif call.is_per_worker and not (fit.start.is_late or self._hooks.is_elastic):
+            job_order.check_own_pipelines(call, worker, fit.number)
 
     def _ordered(self, data: keras.utils.PyDataset, order: InputOrder) -> OrderedPyDataset:
         hooks, worker, arguments = self._hooks, self._worker, self._call.arguments

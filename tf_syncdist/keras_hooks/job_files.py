@@ -12,7 +12,6 @@ from typing import Any
 import tensorflow as tf
 
 from tf_syncdist.checkpoints.fingerprints import pipeline_graphs
-from tf_syncdist.data import sharding
 from tf_syncdist.data.order.input_order import key_of_fit
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.keras_hooks import file_lists
@@ -27,9 +26,7 @@ _FILES = "files"
 def use_files_of_job(call: KerasCall, session: Session, fit: int) -> bool:
     """Returns whether the input of `call` was narrowed, and offers its files to later workers."""
     data = call.data
-    if not isinstance(data, tf.data.Dataset) or sharding.is_per_worker(data):
-        return False
-    if not file_lists.lists_of_files(data):
+    if not (isinstance(data, tf.data.Dataset) and file_lists.lists_of_files(data)):
         return False
     is_narrowed = session.wait_started().in_progress and _narrow(call, session, fit)
     offer(call, session, fit, _FILES, _describe)

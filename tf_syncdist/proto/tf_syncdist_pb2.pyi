@@ -779,7 +779,7 @@ class LayerMeans(_message.Message):
     def __init__(self, place: _Optional[_Iterable[int]] = ..., steps: _Optional[int] = ..., layers: _Optional[_Iterable[_Union[LayerMeans.Layer, _Mapping]]] = ...) -> None: ...
 
 class InputSummary(_message.Message):
-    __slots__ = ("seeds", "sources", "arguments", "has_cache", "calls_python", "is_per_worker", "owners", "has_turns", "has_threads", "is_endless")
+    __slots__ = ("seeds", "sources", "arguments", "has_cache", "calls_python", "is_per_worker", "owners", "has_turns", "has_threads", "is_endless", "file_bytes")
     SEEDS_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
@@ -790,6 +790,7 @@ class InputSummary(_message.Message):
     HAS_TURNS_FIELD_NUMBER: _ClassVar[int]
     HAS_THREADS_FIELD_NUMBER: _ClassVar[int]
     IS_ENDLESS_FIELD_NUMBER: _ClassVar[int]
+    FILE_BYTES_FIELD_NUMBER: _ClassVar[int]
     seeds: int
     sources: int
     arguments: int
@@ -800,7 +801,8 @@ class InputSummary(_message.Message):
     has_turns: bool
     has_threads: bool
     is_endless: bool
-    def __init__(self, seeds: _Optional[int] = ..., sources: _Optional[int] = ..., arguments: _Optional[int] = ..., has_cache: bool = ..., calls_python: bool = ..., is_per_worker: bool = ..., owners: _Optional[int] = ..., has_turns: bool = ..., has_threads: bool = ..., is_endless: bool = ...) -> None: ...
+    file_bytes: int
+    def __init__(self, seeds: _Optional[int] = ..., sources: _Optional[int] = ..., arguments: _Optional[int] = ..., has_cache: bool = ..., calls_python: bool = ..., is_per_worker: bool = ..., owners: _Optional[int] = ..., has_turns: bool = ..., has_threads: bool = ..., is_endless: bool = ..., file_bytes: _Optional[int] = ...) -> None: ...
 
 class BatchTensor(_message.Message):
     __slots__ = ("hash", "is_float", "is_telling", "varies", "checksum")

@@ -95,7 +95,7 @@ def loop(data):
 
 def chief_draws(index=None, logs=None):
     if strategy.is_chief:
-        np.random.rand(7)
+        np.random.rand(700)
 
 
 def in_rounds(fit_round):
@@ -122,10 +122,15 @@ CASES = {
     "fewer steps": lambda: fit(*ledger.arrays(ALL[worker * 50 :]), batch_size=BATCH),
     "missing file": lambda: fit(csv_files([60] * (4 - worker))),
     "truncated file": lambda: fit(csv_files([60, 60, 60, 60 - 40 * worker])),
+    "truncated file, endless": lambda: fit(
+        csv_files([60, 60, 60, 50 - worker]).unbatch().shuffle(COUNT).batch(BATCH).repeat(),
+        steps_per_epoch=STEPS,
+    ),
+    "one example less, generator": lambda: fit(generated(lambda: ALL[: COUNT - worker], False)),
     "one record less": lambda: fit(csv_files([60, 60, 60, 59 - worker])),
     "shorter generator": lambda: fit(generated(lambda: ALL[: COUNT - BATCH * (1 - worker)])),
     "unsorted files": lambda: fit(csv_files([50] * 4, reversed if worker else sorted)),
-    "unseeded split": lambda: fit(*ledger.arrays(own.permutation(300)[:COUNT]), batch_size=BATCH),
+    "unseeded split": lambda: fit(*ledger.arrays(own.permutation(47)[:40]), batch_size=BATCH),
     "own shuffle, PyDataset": lambda: fit(Batches(end=own.permutation)),
     "own shuffle, generator": lambda: fit(generated(lambda: own.permutation(COUNT), False)),
     "own shuffle, cached": lambda: fit(batches_of(own.permutation(COUNT)).cache()),
@@ -135,6 +140,9 @@ CASES = {
     ),
     "same data": lambda: fit(from_function(ledger.examples(ALL).repeat()), steps_per_epoch=STEPS),
     "same data, shuffled": lambda: fit(from_function(ledger.examples(ALL).shuffle(COUNT))),
+    "same data, augmented": lambda: fit(
+        from_function(ledger.examples(ALL).map(lambda ids, y: (ids, y + tf.random.normal([]))))
+    ),
     "same data, OFF": lambda: fit(ledger.with_policy(batches_of(ALL), "OFF")),
     # Repaired.
     "permuted arrays": lambda: fit(*ledger.arrays(own.permutation(COUNT)), batch_size=BATCH),
@@ -142,6 +150,9 @@ CASES = {
     "own seeds": lambda: fit(ledger.examples(ALL).shuffle(COUNT, seed=worker).batch(BATCH)),
     "samples between fits": lambda: in_rounds(
         lambda ids: fit(*ledger.arrays(ids), batch_size=BATCH, epochs=1)
+    ),
+    "samples between splits": lambda: in_rounds(
+        lambda ids: fit(*ledger.arrays(ids[: 2 * BATCH]), batch_size=BATCH, epochs=1)
     ),
     "samples, generator": lambda: with_samples(generated(lambda: shuffle(COUNT)), "on_epoch_begin"),
     "samples, on_epoch_end": lambda: with_samples(Batches(end=shuffle), "on_train_batch_end"),

@@ -85,15 +85,17 @@ def problem_of(one: pb.FirstBatch, other: pb.FirstBatch, is_later: bool) -> str:
 
 
 def proven_error(workers: tuple[int, int], one: pb.FirstBatch, other: pb.FirstBatch) -> str | None:
-    """Returns an error message if batches differ because the pipelines reorder equal sources."""
+    """Returns an error message if the files or the pipelines explain why two batches differ."""
     own, others = one.summary, other.summary
-    # An endless input that each worker shuffles by itself is a random sample.
-    if own.calls_python or own.is_endless or own.sources != others.sources:
-        return None
-    if own.seeds == others.seeds and own.arguments == others.arguments:
-        return None
     cause = _cause(own, others)
-    if not one.tensors or problem_of(one, other, True) != _DIFFERENT_DATA.format(cause=cause):
+    has_other_examples = problem_of(one, other, True) == _DIFFERENT_DATA.format(cause=cause)
+    if own.calls_python or not (one.tensors and has_other_examples):
+        return None
+    if own.file_bytes and others.file_bytes and own.file_bytes != others.file_bytes:
+        sizes = (f"files of {summary.file_bytes} bytes" for summary in (own, others))
+        return example_sets.unequal_lengths(workers, *sizes)
+    # An endless input that each worker shuffles by itself is a random sample.
+    if own.is_endless or own.sources != others.sources or cause not in (_SEEDS, _ARGUMENTS):
         return None
     return example_sets.other_order(workers, f"The cause: {cause} {example_sets.OWN_DATA_ADVICE}")
 

@@ -11,6 +11,8 @@ from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # With fewer different examples, two samples of them can be equal by chance.
 _MIN_DISTINCT = 16
+# A few random batches from a small dataset can overlap without repeating many examples.
+_MIN_DISTINCT_OF_PASS = 64
 # Sampling that shares half of its examples with another sample repeats over a quarter of them.
 _MAX_REPEATED = 0.05
 
@@ -33,13 +35,15 @@ class _Overlap(NamedTuple):
     repeated: float
 
 
-def has_other_order(one: pb.ExampleSketch, other: pb.ExampleSketch) -> bool:
+def has_other_order(
+    one: pb.ExampleSketch, other: pb.ExampleSketch, min_distinct: int = _MIN_DISTINCT
+) -> bool:
     """Returns whether most examples are in both sequences, but not at the same positions."""
     if one.sequence == other.sequence:
         return False
     if _has_equal_examples(one, other):
         return True
-    overlap = _overlap(one, other)
+    overlap = _overlap(one, other, min_distinct)
     return overlap is not None and overlap.moved > 0.5 and overlap.repeated <= _MAX_REPEATED
 
 
@@ -47,7 +51,7 @@ def has_same_examples(one: pb.ExampleSketch, other: pb.ExampleSketch) -> bool:
     """Returns whether nearly all examples are in both sequences, in any order."""
     if _has_equal_examples(one, other):
         return True
-    overlap = _overlap(one, other)
+    overlap = _overlap(one, other, _MIN_DISTINCT_OF_PASS)
     return overlap is not None and overlap.shared > 0.9 and overlap.repeated <= _MAX_REPEATED
 
 
@@ -56,7 +60,7 @@ def _has_equal_examples(one: pb.ExampleSketch, other: pb.ExampleSketch) -> bool:
     return is_varied and (one.count, one.sum) == (other.count, other.sum)
 
 
-def _overlap(one: pb.ExampleSketch, other: pb.ExampleSketch) -> _Overlap | None:
+def _overlap(one: pb.ExampleSketch, other: pb.ExampleSketch, min_distinct: int) -> _Overlap | None:
     """Returns `None` if the sketches have too few examples to say anything."""
     # Below this hash, both sketches list all of their examples.
     truncated = [each.smallest[-1] for each in (one, other) if 0 < len(each.smallest) < each.count]
@@ -66,7 +70,7 @@ def _overlap(one: pb.ExampleSketch, other: pb.ExampleSketch) -> _Overlap | None:
         for each in (one, other)
     )
     of_first, of_second = dict(first), dict(second)
-    if min(len(of_first), len(of_second)) < 4 * _MIN_DISTINCT:
+    if min(len(of_first), len(of_second)) < min_distinct:
         return None
     shared = of_first.keys() & of_second.keys()
     moved = [example for example in shared if of_first[example] != of_second[example]]
@@ -83,7 +87,7 @@ def outline_error(
     if one.size == other.size and one.examples.count and other.examples.count:
         sizes = one.examples.count, other.examples.count
     if sizes[0] != sizes[1]:
-        return _unequal_lengths(workers, *(f"{size} files, examples or batches" for size in sizes))
+        return unequal_lengths(workers, *(f"sources of length {size}" for size in sizes))
     return other_order(workers) if has_other_order(one.examples, other.examples) else None
 
 
@@ -94,8 +98,9 @@ def pass_error(workers: tuple[int, int], one: pb.PassSummary, other: pb.PassSumm
     if one.is_own:
         is_same = has_same_examples(one.examples, other.examples)
         return same_data(workers, "the same examples") if is_same else None
-    is_comparable = one.examples.count == other.examples.count
-    is_reordered = is_comparable and has_other_order(one.examples, other.examples)
+    if one.examples.count != other.examples.count:
+        return None
+    is_reordered = has_other_order(one.examples, other.examples, _MIN_DISTINCT_OF_PASS)
     return other_order(workers) if is_reordered else None
 
 
@@ -103,13 +108,13 @@ def _length_error(workers: tuple[int, int], *lengths: pb.PassLength) -> str | No
     shorter, longer = sorted(lengths, key=lambda length: length.batches)
     if shorter.has_ended and shorter.batches < longer.batches:
         texts = (f"{'' if one.has_ended else 'at least '}{one.batches} batches" for one in lengths)
-        return _unequal_lengths(workers, *texts)
+        return unequal_lengths(workers, *texts)
     if shorter.has_ended and longer.has_ended and shorter.examples != longer.examples:
-        return _unequal_lengths(workers, *(f"{length.examples} examples" for length in lengths))
+        return unequal_lengths(workers, *(f"{length.examples} examples" for length in lengths))
     return None
 
 
-def _unequal_lengths(workers: tuple[int, int], *lengths: str) -> str:
+def unequal_lengths(workers: tuple[int, int], *lengths: str) -> str:
     return (
         "All workers must read the same training data, because each one takes its part of every "
         f"batch. Received: different data, with {lengths[0]} on worker {workers[0]} and "

@@ -57,6 +57,21 @@ def nodes_before_partition(dataset: tf.data.Dataset) -> set[int]:
     return found
 
 
+def is_whole_pass(dataset: tf.data.Dataset) -> bool:
+    """Returns whether a pipeline yields all numbers of its sources, and depends on nothing else."""
+    kinds = (*nodes.REARRANGING, *nodes.MAPS, "TensorSlice", "Zip")
+    pipeline = list(nodes.walk(dataset))
+    functions = [function for node in pipeline for function in nodes.functions(node)]
+    # Equal names may stand for other files on each host.
+    has_names = any(t.dtype == tf.string for node in pipeline for t in nodes.source_tensors(node))
+    reads_files = any(op.type == "ReadFile" for each in functions for op in each.operations)
+    is_opaque = any(
+        each.python_calls or len(each.variables) > len(each.generator_states) for each in functions
+    )
+    is_plain = all(nodes.kind(node) in kinds for node in pipeline) and dataset.cardinality() > 0
+    return bool(is_plain) and not (has_names or reads_files or is_opaque)
+
+
 def _may_partition(node: tf.data.Dataset, is_of_batches: bool) -> bool:
     name = nodes.kind(node)
     if name == "Take":

@@ -4,6 +4,7 @@ import concurrent.futures
 import dataclasses
 import functools
 import heapq
+import os
 
 import tensorflow as tf
 
@@ -88,6 +89,18 @@ class OwnFiles:
 def reads_records(node: tf.data.Dataset) -> bool:
     """Returns whether a node's function opens a file of records or lines."""
     return any(op.type.startswith(_READERS) for f in nodes.functions(node) for op in f.operations)
+
+
+def local_bytes(dataset: tf.data.Dataset) -> int:
+    """Returns the total size of a pipeline's record files; 0 if finding it out could take long."""
+    pipeline = nodes.walk(dataset)
+    readers = [one for one in pipeline if reads_records(one) or nodes.kind(one) == "CsvDatasetV2"]
+    columns = [tensor for node in nodes.walk(*readers) for tensor in nodes.sliced_tensors(node)]
+    lists = [tensor for tensor in columns if tensor.dtype == tf.string and tensor.shape.rank == 1]
+    if sum(map(len, lists)) > _MAX_MEASURED_FILES:
+        return 0
+    paths = [path for tensor in lists for path in tensor.numpy()]
+    return sum(os.path.getsize(path) for path in paths if os.path.isfile(path))
 
 
 def assign(
