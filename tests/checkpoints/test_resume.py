@@ -66,6 +66,7 @@ def assert_equal_up_to_rounding(results, expected):
 # This test comes first, so that `whole` and `resumed` do not share one test's time limit.
 def test_one_process_resumes_without_creating_trained_batches_again(whole, tmp_path):
     positions = {"py_dataset": [[2, 1], [2, 4]], "accumulation": [[1, 2]], "callbacks": [[1, 2]]}
+    positions["unknown_length"] = [[1, STEPS]]
     results = resume(whole, tmp_path, 0, positions).results[0]
     for case in positions:
         assert_equal_up_to_rounding(results[case], whole.results[0][case])

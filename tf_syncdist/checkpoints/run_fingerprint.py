@@ -9,7 +9,7 @@ from typing import NamedTuple
 from tf_syncdist.checkpoints.run_id import RunId
 from tf_syncdist.hashing import stable_hash
 
-RULES = 3
+RULES = 4
 """The version of the hashing rules. `fingerprints/older_rules.py` has the earlier ones."""
 
 COMMAND_LINE = "the command-line arguments"

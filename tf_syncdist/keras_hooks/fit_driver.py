@@ -301,7 +301,7 @@ class FitDriver:
         has_history = is_list or any(isinstance(c, keras.callbacks.History) for c in self._given)
         history = [] if has_history else [keras.callbacks.History()]
         saver = [] if self.resumable is None else [self.resumable]
-        logger = progress.chief_only(call, lambda: worker.is_chief) if worker.member else []
+        logger = progress.chief_only(call, lambda: worker.is_chief)
         self._skippable += [*history, *logger]
         return fit_callbacks.added(call, [first], [last, *history, *saver, *logger])
 
@@ -484,6 +484,7 @@ class FitDriver:
     def before_epoch_end(self, epoch: int, logs: dict | None) -> None:
         worker, callbacks = self._worker, self._result.callbacks
         self._position.report_pass()
+        progress.count_earlier_steps(self._skippable, self._fit.start.steps_done(epoch))
         if not worker.has_rounds:
             return
         worker.epochs.synchronize()

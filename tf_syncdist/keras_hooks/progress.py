@@ -3,7 +3,7 @@
 import contextlib
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import keras
 
@@ -33,6 +33,16 @@ def chief_only(call: KerasCall, is_chief: Callable[[], bool]) -> list[keras.call
     """Returns the callback that takes the place of Keras' own progress output in a `fit`."""
     is_verbose = call.arguments.get("verbose", "auto") != _SILENT
     return [_ChiefLogger(is_chief)] if is_verbose and _has_default_logger(call) else []
+
+
+def count_earlier_steps(callbacks: Iterable[object], steps: int) -> None:
+    """Gives the progress output the steps that an epoch had before this process resumed it.
+
+    If no step follows, Keras would take 0 for the length of every epoch, or 3.10 would raise.
+    """
+    for callback in callbacks:
+        if isinstance(callback, keras.callbacks.ProgbarLogger):
+            callback.seen = max(callback.seen, steps)
 
 
 def _has_default_logger(call: KerasCall) -> bool:

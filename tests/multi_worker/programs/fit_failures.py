@@ -61,6 +61,8 @@ def train_again(is_by_batch):
     """Returns the loss of a training that starts from known weights and has an unknown length."""
     model.set_weights([np.full((1, 1), 3.0), np.zeros(1)])
     if is_by_batch:
+        # The `train_on_batch` of Keras 3.10 would continue the earlier mean.
+        model.reset_metrics()
         return [float(model.train_on_batch(X, X)) for _ in range(2)][-1]
     data = tf.data.Dataset.from_tensor_slices((X, X)).filter(lambda x, _: x[0] < 2).batch(4)
     return model.fit(data, epochs=2, **QUIET).history["loss"][-1]

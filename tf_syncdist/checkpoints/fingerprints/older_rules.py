@@ -1,17 +1,26 @@
 """Earlier versions of the hashing rules, used only to check the backups that they described."""
 
 import re
+from collections.abc import Mapping
 from typing import Any
 
 import tensorflow as tf
 
 from tf_syncdist.checkpoints.fingerprints import pipeline_graphs
 from tf_syncdist.checkpoints.fingerprints.python_values import ValueWalk
+from tf_syncdist.tf_internals.known_code.code_objects import attributes_of
 
 _IGNORED_TEXT = re.compile(r"/|[_-]\d+$|^(?=.*\d).{13}")
 
 
-class _SecondRulesWalk(ValueWalk):
+class _ThirdRulesWalk(ValueWalk):
+    """Misses the `mode` of Keras 3.10's `ModelCheckpoint`."""
+
+    def _attributes(self, value: Any) -> Mapping[str, Any]:
+        return attributes_of(value)
+
+
+class _SecondRulesWalk(_ThirdRulesWalk):
     """Also hashes the model as if it were data, with the seeds that Keras has drawn."""
 
     skipped_arguments = ()
@@ -36,4 +45,8 @@ class _FirstRulesWalk(_SecondRulesWalk):
         return set()
 
 
-WALKS_BY_VERSION: dict[int, type[ValueWalk]] = {1: _FirstRulesWalk, 2: _SecondRulesWalk}
+WALKS_BY_VERSION: dict[int, type[ValueWalk]] = {
+    1: _FirstRulesWalk,
+    2: _SecondRulesWalk,
+    3: _ThirdRulesWalk,
+}

@@ -244,7 +244,7 @@ class ValueWalk:
             return entropy if isinstance(entropy, int) and entropy < _MIN_SYSTEM_ENTROPY else None
         self.has_data_source |= isinstance(value, keras.utils.PyDataset)
         code, own_names = self._of_class(type(value), names)
-        attributes = attributes_of(value)
+        attributes = self._attributes(value)
         is_read = is_of_project(type(value).__module__) or isinstance(value, _NAMESPACES)
         read = _named(attributes, own_names) if is_read else {}
         parameters = _named(attributes, self._parameters_that_count(value) - self._drawn(value))
@@ -257,6 +257,13 @@ class ValueWalk:
         settings = {k: v for k, v in (parameters | read).items() if k not in outputs}
         self._record(type(value).__name__, settings, own_names)
         return code, self._of_configured(value, attributes)
+
+    def _attributes(self, value: Any) -> Mapping[str, Any]:
+        attributes = attributes_of(value)
+        if isinstance(value, keras.callbacks.ModelCheckpoint) and "mode" not in attributes:
+            # Keras 3.10 keeps only the comparison that `mode` has selected.
+            return {**attributes, "mode": "max" if value.monitor_op is np.greater else "min"}
+        return attributes
 
     def _drawn(self, value: Any) -> set[str]:
         """Keras draws an initializer's seed unless its configuration has one."""
