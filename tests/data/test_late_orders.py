@@ -80,7 +80,7 @@ def test_a_peer_gets_the_start_of_an_earlier_pass_which_a_checkpoint_lacks():
     restarted = StateJournal()
     restarted.is_late = True
     restarted.fetch = lambda kind, number, seconds: bytearray(journal.read(kind, number)[0]) or None
-    assert restarted.look_up(PASS, 1) == [np.uint32([1])]
+    assert restarted.look_up(PASS, 1, own=None) == [np.uint32([1])]
     assert list(journal.entries) == [(PASS, 2)]
 
 
