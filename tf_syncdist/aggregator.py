@@ -10,6 +10,7 @@ Example, for the `ps` task "10.0.0.1:5001" of TF_CONFIG on a network that you tr
 
 import functools
 import os
+import select
 import signal
 import sys
 import threading
@@ -137,6 +138,7 @@ def main(argv: list[str]) -> int:
         print(f"tf_syncdist aggregator listening on {_HOST.value}:{server.port}", flush=True)
         is_child = _PARENT_FD.value >= 0
         if is_child:
+            server.before_loss = functools.partial(_exit_with_worker_0, _PARENT_FD.value, server)
             threading.Thread(target=_watch, args=(_PARENT_FD.value, server), daemon=True).start()
         started_at, memory = time.monotonic(), MemoryRelease()
         while not received and not server.shards.failure and not server.shards.wait(0.2):
@@ -201,6 +203,16 @@ def _exit_status(server: AggregatorServer, received: list[int], is_child: bool) 
     if received and (is_unfinished or (is_child and not is_done)):
         return exit_status(received[0])
     return UNFINISHED_STATUS if is_unfinished and not is_child else 0
+
+
+def _exit_with_worker_0(fd: int, server: AggregatorServer, worker: int) -> None:
+    """Does not wait for `_watch`, which may notice a kill only after a round has closed."""
+    if worker == 0 and any(job.in_progress for job in server.shards):
+        hangup = select.poll()
+        hangup.register(fd, select.POLLHUP)
+        # The kernel closes the sockets and the pipe of a dead process one after the other.
+        if hangup.poll(100) and any(job.in_progress for job in server.shards):
+            os._exit(1)
 
 
 def _watch(fd: int, server: AggregatorServer) -> None:

@@ -5,7 +5,7 @@ import functools
 import logging
 import queue
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 import grpc
@@ -39,6 +39,7 @@ _log = logging.getLogger("tf_syncdist")
 class StreamHost(Protocol):
     """What a stream needs of its server."""
 
+    before_loss: Callable[[int], None]
     shards: Shards
     limits: Limits
     refusals: Refusals
@@ -184,6 +185,7 @@ class TrainStream:
         else:
             self._outbox.close(refusal)
         if worker is not None:
+            self._server.before_loss(worker)
             self._job.lost(worker, self._why, self._outbox)
 
     def _fail(self, error: Exception) -> Refused:
@@ -227,6 +229,7 @@ class TrainStream:
 
         def lost() -> None:
             self._close_sockets()
+            self._server.before_loss(worker)
             self._job.lost(worker, self._why, outbox)
 
         # If the stream has ended meanwhile, gRPC does not call back any more.
