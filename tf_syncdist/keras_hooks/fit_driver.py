@@ -9,7 +9,6 @@ from typing import Any, Protocol
 import keras
 import tensorflow as tf
 
-from tf_syncdist.checkpoints.checkpoint_team import SAVING, CheckpointTeam
 from tf_syncdist.checkpoints.fingerprints.call_fingerprint import record_call_without_backup
 from tf_syncdist.checkpoints.fit_results import call_identity, private_copies
 from tf_syncdist.checkpoints.trainee import Setting
@@ -296,14 +295,14 @@ class FitDriver:
         if call.is_legacy:
             first, last = legacy_keras.adapted(first), legacy_keras.adapted(last)
             return fit_callbacks.added(call, [first], [last])
-        # Keras would call its own `History` after the checkpoint, which would then lack an epoch.
+        # Keras would call its own `History` last, so a checkpoint or transfer would lack an epoch.
         is_list = isinstance(call.arguments.get("callbacks"), keras.callbacks.CallbackList)
         has_history = is_list or any(isinstance(c, keras.callbacks.History) for c in self._given)
         history = [] if has_history else [keras.callbacks.History()]
         saver = [] if self.resumable is None else [self.resumable]
         logger = progress.chief_only(call, lambda: worker.is_chief)
         self._skippable += [*history, *logger]
-        return fit_callbacks.added(call, [first], [last, *history, *saver, *logger])
+        return fit_callbacks.added(call, [first], [*history, last, *saver, *logger])
 
     @property
     def _only_fetches_model(self) -> bool:
@@ -493,8 +492,6 @@ class FitDriver:
         self._tracker.before_epoch_end()
         if self._call.is_legacy:
             return
-        if worker.epochs.any_lacks_callback_state:
-            callbacks.share(CheckpointTeam(worker, SAVING, "callbacks"))
         self._unskip.enter_context(callbacks.ending_epoch(epoch, self._skippable))
         # A callback may end the `fit` with an exception.
         callbacks.record_epoch(epoch, logs)
