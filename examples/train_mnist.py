@@ -397,7 +397,7 @@ def main(argv: list[str]) -> None:
         )
     callbacks = []
     if FLAGS.backup_dir:
-        callbacks.append(tf_syncdist.callbacks.BackupAndRestore(FLAGS.backup_dir, save_seconds=600))
+        callbacks.append(tf_syncdist.callbacks.BackupAndRestore(FLAGS.backup_dir))
     history = model.fit(
         training_batches(data, slow_input),
         shuffle=False,  # The dataset does that.

@@ -51,15 +51,16 @@ ENTRIES = {
         script_checks/task_type script_checks/training_settings
     """,
     "checkpoints": """
-        backup_matching backup_schedule callback_state checkpoint checkpoint_team checkpointer
+        backup_matching backup_schedule callback_state checkpoint checkpointer
         fingerprints/call_fingerprint fingerprints/pipeline_graphs fit_results/call_identity
-        fit_results/displaced_files fit_results/log_replay fit_results/private_copies
+        fit_results/displaced_files fit_results/late_callbacks fit_results/log_replay
+        fit_results/private_copies
         fit_results/training_result input_settings model_saving/writers result_keeper
         storage/locations trainee
     """,
     "worker": """
         decisions evaluation/metric_shards evaluation/metric_states evaluation/shard_exchange
-        evaluation/validation fatal_errors fit_lifecycle fit_start hook_tracker joining
+        evaluation/validation fatal_errors fit_lifecycle fit_start hook_tracker joining last_step
         membership metrics/combining metrics/device_statistics metrics/means metrics/own_logs
         metrics/whole_batch_metrics options peer_exits refusal result_file script_collectives
         script_ending seeds turns worker

@@ -5,7 +5,7 @@ import time
 
 import keras
 
-from tf_syncdist.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
+from tf_syncdist.checkpoints.backup_schedule import GRACE_SECONDS, SAVE_SECONDS, BackupOptions
 from tf_syncdist.checkpoints.storage.locations import storage_at
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.errors import SyncDistError
@@ -22,6 +22,7 @@ class BackupAndRestore(BackupCallback):
     Pass it to `fit` on all workers. Backups are written in the background: once if the hosts share
     the directory, and otherwise on every host. A restarted job restores the newest valid backup of
     any host. On SIGTERM, the job completes its current step, saves a backup, and exits.
+    Workers that lose their aggregator or quorum save their last completed step before they raise.
 
     A backup holds the variables that the step uses, the position in the input, the random
     generators of all workers, the metrics of the unfinished epoch, the history, the state of
@@ -48,7 +49,7 @@ class BackupAndRestore(BackupCallback):
         delete_checkpoint: Whether to delete the backups of a completed `fit` when the script has
             succeeded. If `False`, a later `fit` continues from the last one. Default: `True`.
         save_seconds: Also saves whenever this many seconds have passed since the last backup.
-            Default: `None`.
+            `None` turns that off. Default: 600.
         grace_seconds: How long a worker may take after SIGTERM to complete its step and save. With
             0, it exits at once. Default: 25, because Kubernetes and Slurm send SIGKILL after 30 s.
 
@@ -62,7 +63,7 @@ class BackupAndRestore(BackupCallback):
         >>> import keras, numpy, tempfile
         >>> model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
         >>> model.compile("sgd", "mse")
-        >>> backup = BackupAndRestore(tempfile.mkdtemp(), save_seconds=600)
+        >>> backup = BackupAndRestore(tempfile.mkdtemp())
         >>> x, y = numpy.ones((8, 2)), numpy.ones((8, 1))
         >>> history = model.fit(x, y, epochs=2, verbose=0, callbacks=[backup])
     """
@@ -73,7 +74,7 @@ class BackupAndRestore(BackupCallback):
         save_freq: str | int = "epoch",
         keep: int = 1,
         delete_checkpoint: bool = True,
-        save_seconds: float | None = None,
+        save_seconds: float | None = SAVE_SECONDS,
         grace_seconds: float = GRACE_SECONDS,
     ) -> None:
         super().__init__()

@@ -50,7 +50,7 @@ class Job:
             self.add(worker, path)
 
     def add(self, worker, path):
-        directory = BackupDirectory(path, self._keep, self.warnings.append)
+        directory = BackupDirectory(path, self._keep, self.warnings.append, worker=worker)
         self.workers[worker] = JobBackups(directory, worker, f"host{worker}", self.warnings.append)
 
     def _together(self, method):
@@ -441,3 +441,59 @@ def test_the_claim_of_a_killed_worker_is_deleted_beside_kept_checkpoints(disks):
     job.workers[1].delete_lost_claims()
     job.workers[1].close()
     assert [file.suffix for file in disks[1].iterdir()] == [".npz"]
+
+
+def partial_file(path, name, worker):
+    (file := path / f"{name}.{worker}-1f.unfinished").write_bytes(b"half")
+    return file
+
+
+def test_a_partial_file_goes_before_the_next_write_or_when_its_writer_restarts(tmp_path):
+    job = trained(tmp_path, tmp_path, epochs=1)
+    name = job.workers[0].newest_name
+    older, own, of_peer = (
+        partial_file(tmp_path, *each)
+        for each in ((name, 1), (name.successor, 0), (name.successor, 1))
+    )
+    job.add(0, tmp_path)
+    job.workers[0].join_late()
+    assert older.exists() and of_peer.exists() and not own.exists()
+    job.save(2)
+    assert of_peer.exists() and not older.exists()
+
+
+def test_a_training_outlives_the_workers_that_began_it(tmp_path):
+    job = trained(tmp_path, tmp_path, epochs=2)
+    for worker in range(2):
+        job.add(worker, tmp_path)
+        job.workers[worker].join_late()
+        job.workers[worker].inherit(*job.workers[1 - worker].newest_name)
+    job.save(3)
+    assert len(checkpoints(tmp_path)) == 1 and not job.warnings
+    assert Job(tmp_path).start() == 3
+
+
+def save_alone(backups, epoch, is_named=False):
+    plan = backups.plan_alone(is_named, has_earlier=True)
+    return plan is not None and bool(backups.save(Checkpoint(epoch), plan))
+
+
+def test_workers_that_give_up_write_once_and_spare_a_checkpoint_of_the_same_step(tmp_path):
+    job = trained(tmp_path, tmp_path, tmp_path, epochs=1)
+    assert not save_alone(job.workers[1], 1, is_named=True)
+    assert [save_alone(job.workers[worker], 2) for worker in (1, 2)] == [True, False]
+    assert len(checkpoints(tmp_path)) == 1 and Job(tmp_path).start() == 2
+
+
+@pytest.mark.parametrize("when", ["before a save", "after a save", "after the end"])
+def test_a_worker_that_is_cut_off_does_not_displace_the_progress_of_the_job(when, tmp_path):
+    job = trained(tmp_path, tmp_path, epochs=1)
+    cut_off = job.workers.pop(1)
+    if when == "before a save":
+        assert save_alone(cut_off, 2)
+    job.save(5)
+    if when == "after the end":
+        job.clear()
+    if when != "before a save":
+        assert not save_alone(cut_off, 2)
+    assert Job(tmp_path).start() == (None if when == "after the end" else 5)

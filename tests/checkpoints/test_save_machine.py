@@ -75,7 +75,14 @@ class Worker:
         name = BackupName(self.calls.count("take"), 1)
         plan = SavePlan(name, [0], self.is_writer, set(), request.is_signaled)
         checkpoint = Checkpoint(request.epoch, request.step, local=local)
-        return Taken(checkpoint if self.is_writer else None, plan, local)
+        return Taken(checkpoint if self.is_writer else None, plan, local, spare=checkpoint)
+
+    def take_alone(self, request):
+        return Checkpoint(request.epoch, request.step)
+
+    def write_alone(self, checkpoint, is_named, has_earlier):
+        self._record("complete" if is_named else "write alone")
+        self.written.append(checkpoint)
 
     def write(self, checkpoint, plan, result):
         self._record("write" if result is None else "write result")
@@ -251,6 +258,43 @@ def test_only_a_writer_captures_the_result():
     worker.machine.after_epoch(True, EPOCHS)
     worker.machine.save_result(lambda: pytest.fail("the result was captured"))
     assert worker.written == []
+
+
+@pytest.mark.parametrize(
+    ("progress", "calls"),
+    [((0, 3, True), ["write alone"]), ((0, 2, True), ["complete"]), (None, [])],
+)
+def test_a_worker_that_gives_up_saves_only_a_consistent_state(progress, calls):
+    worker = Worker(save_freq=2)
+    worker.machine.after_step(2)
+    worker.calls.clear()
+    worker.machine.give_up(progress)
+    assert worker.calls == calls
+
+
+def test_any_worker_that_gives_up_in_validation_saves_the_last_step():
+    worker = Worker()
+    worker.is_writer = False
+    worker.train_until_validation()
+    worker.machine.give_up(None)
+    worker.machine.close()
+    assert worker.positions == [(0, STEPS)]
+
+
+def test_giving_up_keeps_the_checkpoint_of_a_peers_sigterm():
+    worker = Worker(save_freq=2)
+    take = worker.take
+
+    def take_for_signal(team, request):
+        taken = take(team, request)
+        return taken._replace(plan=taken.plan._replace(is_for_signal=True))
+
+    worker.take = take_for_signal
+    worker.machine.after_step(2)
+    worker.machine.after_step(3)
+    worker.now = 10 * SIGNAL_SKEW_SECONDS
+    worker.machine.give_up((0, 3, True))
+    assert worker.positions == [(0, 2)]
 
 
 def test_the_machine_does_not_import_tensorflow():

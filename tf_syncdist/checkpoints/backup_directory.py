@@ -47,6 +47,7 @@ class BackupDirectory:
         keep: How many checkpoints are kept.
         warn: Called with a message for the user.
         limits: The deadlines and retries of storage calls.
+        worker: The index of this worker, by which it recognizes its partial files after a restart.
 
     Attributes:
         given_path: The path or URL.
@@ -62,6 +63,7 @@ class BackupDirectory:
         keep: int,
         warn: Callable[[str], None] = lambda _: None,
         limits: StorageLimits = _LIMITS,
+        worker: int = 0,
     ) -> None:
         self.given_path = given = locations.normalized(path)
         self.path = without_password(given)
@@ -69,7 +71,7 @@ class BackupDirectory:
         self.latest: BackupName | None = None
         self._storage = locations.storage_at(path)
         self._can_rename = self._storage.can_rename
-        self._keep, self._warn = keep, warn
+        self._keep, self._warn, self._worker = keep, warn, worker
         self._call = Patience(limits, self._warn_of_retry).call
         self._has_warned_of_deletion = False
         # The exemptions of `spare`, which need no file.
@@ -134,7 +136,11 @@ class BackupDirectory:
         return self._call(list_files)
 
     def save(
-        self, checkpoint: Checkpoint, name: BackupName | None = None, files: list[str] | None = None
+        self,
+        checkpoint: Checkpoint,
+        name: BackupName | None = None,
+        files: list[str] | None = None,
+        replaces: bool = False,
     ) -> str:
         """Writes a checkpoint, deletes the surplus ones, and returns its path.
 
@@ -142,18 +148,20 @@ class BackupDirectory:
             checkpoint: The checkpoint.
             name: Its name; by default, one with a number above all others in the directory.
             files: The result of `files`, if the caller has just listed the directory.
+            replaces: Whether to overwrite a file of that name, if that can be done atomically.
 
         Raises:
-            OSError: If the checkpoint was not written. Nothing has been deleted then.
+            OSError: If the checkpoint was not written. No checkpoint has been deleted then.
         """
         files = self.files() if files is None else files
         name = name or self._next_name(files)
-        if str(name) in files:
+        if str(name) in files and not (replaces and self._can_rename):
             # A worker that shares the directory was faster.
             return self.place(name)
+        self.discard_partials(files, lambda other, _: other != name and name.supersedes(other))
         written = self._write(str(name), checkpoint)
         if self._delete(written):
-            files = [*(file for file in files if file not in written), str(name)]
+            files = [*(file for file in files if file not in (*written, str(name))), str(name)]
             self._delete(backup_names.surplus(files + self._damage_markers, name, self._keep))
         return self.place(name)
 
@@ -204,7 +212,7 @@ class BackupDirectory:
 
     def _write_and_rename(self, name: str, checkpoint: Checkpoint) -> None:
         """Writes a checkpoint, or clears `_can_rename` if the mount refuses to rename."""
-        unfinished = f"{name}.{uuid.uuid4().hex}{UNFINISHED}"
+        unfinished = f"{name}.{self._worker}-{uuid.uuid4().hex}{UNFINISHED}"
         self._storage.write(unfinished, checkpoint.write)
         try:
             self._storage.rename(unfinished, name)
@@ -224,6 +232,13 @@ class BackupDirectory:
     def tidy(self, files: Collection[str], live_tokens: Collection[int]) -> None:
         """Deletes those of `files` that interrupted jobs have left behind."""
         self._delete(backup_names.leftovers(files, live_tokens))
+
+    def discard_partials(
+        self, files: Collection[str], is_abandoned: Callable[[BackupName, int], bool]
+    ) -> None:
+        """Deletes the partial files that `is_abandoned` selects by checkpoint and writer."""
+        partials = backup_names.partials_in(files)
+        self._delete(file for file, name, worker in partials if is_abandoned(name, worker))
 
     def discard_incomplete(self, name: BackupName) -> None:
         """Deletes a file whose write was interrupted, so that it never was a checkpoint."""

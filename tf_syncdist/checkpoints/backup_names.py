@@ -3,7 +3,7 @@
 | name | meaning |
 |---|---|
 | `backup-NUMBER-TRAINING.npz` | a checkpoint; earlier releases wrote `backup-NUMBER.npz` |
-| `CHECKPOINT.RANDOM.unfinished` | is being written, and will be renamed |
+| `CHECKPOINT.WORKER-RANDOM.unfinished` | is being written, and will be renamed |
 | `CHECKPOINT.incomplete` | marks a checkpoint that is being written under its final name |
 | `CHECKPOINT.damaged` | marks a checkpoint that could not be read, and is kept for inspection |
 | `CHECKPOINT.outdated` | only the same run may resume the training; holds its owner |
@@ -19,6 +19,7 @@ UNFINISHED, INCOMPLETE, DAMAGED = ".unfinished", ".incomplete", ".damaged"
 OUTDATED, ASIDE = ".outdated", ".aside"
 
 _CHECKPOINT = re.compile(r"backup-([0-9]{8})(?:-((?!0{8})[0-9a-f]{8}))?\.npz")
+_PARTIAL = re.compile(r"(.+\.npz)\.([0-9]+)-[0-9a-f]+\.unfinished")
 _CLAIM = re.compile(r"backup-([0-9a-f]{16})\.claim")
 
 
@@ -57,6 +58,12 @@ def marked(files: Collection[str], *suffixes: str) -> list[BackupName]:
     """Returns the checkpoints that have a marker with one of the suffixes, oldest first."""
     stems = {file.rpartition(".")[0] for file in files if file.endswith(suffixes)}
     return checkpoints_in(stems.intersection(files))
+
+
+def partials_in(files: Iterable[str]) -> list[tuple[str, BackupName, int]]:
+    """Returns each file that is or was being written, with its checkpoint and its writer."""
+    matches = filter(None, map(_PARTIAL.fullmatch, files))
+    return [(m[0], name, int(m[2])) for m in matches for name in checkpoints_in([m[1]])]
 
 
 def claim_of(token: int) -> str:

@@ -14,6 +14,8 @@ from typing import TypeVar
 
 # Kubernetes and Slurm send SIGKILL 30 s after SIGTERM by default.
 GRACE_SECONDS = 25.0
+# A single long pass has no end of an epoch at which to save.
+SAVE_SECONDS = 600.0
 
 # The signals that end a job reach its machines within this time.
 SIGNAL_SKEW_SECONDS = 10.0

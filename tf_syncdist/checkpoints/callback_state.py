@@ -23,15 +23,16 @@ def has_state(callbacks: Iterable[Any]) -> bool:
     return any(stateful(callbacks))
 
 
-def read_states(callbacks: Iterable[Any], includes_keras: bool = True) -> dict[str, Any]:
-    """Returns a snapshot of `get_backup_state`, and optionally of what Keras' callbacks keep."""
+def read_states(callbacks: Iterable[Any], is_for_transfer: bool = False) -> dict[str, Any]:
+    """Returns a snapshot of `get_backup_state`, and of what Keras' callbacks keep."""
     states = {}
     for key, callback in stateful(callbacks):
-        # Keras replaces the best weights instead of changing them, so they need no copy.
+        # During validation, a transfer has the weights from before `SwapEMAWeights` has swapped.
         attributes = {
-            name: value if name == "best_weights" else copy.deepcopy(value)
+            name: _copy_of(name, value)
             for name, value in vars(callback).items()
-            if includes_keras and name in _attributes_of(callback)
+            if name in _attributes_of(callback)
+            and not (is_for_transfer and name == adapter.IS_SWAPPED)
         }
         states[key] = {"attributes": attributes}
         if hasattr(callback, "get_backup_state"):
@@ -70,6 +71,13 @@ def stateful(callbacks: Iterable[Any]) -> Iterator[tuple[str, Any]]:
 
 def _attributes_of(callback: Any) -> tuple[str, ...]:
     return next((names for kind, names in _ATTRIBUTES.items() if isinstance(callback, kind)), ())
+
+
+def _copy_of(name: str, value: Any) -> Any:
+    # Keras replaces the best weights, and only appends to the lists of the history.
+    if name == "history":
+        return {key: list(values) for key, values in storable(value).items()}
+    return value if name == "best_weights" else copy.copy(value)
 
 
 def _own_state(callback: Any) -> Any:

@@ -48,6 +48,8 @@ class Checkpoint:
         saves: The last save of each `ModelCheckpoint`. This and the fingerprint in `owner` are new
             in format 4.
         is_after_steps: Whether it was taken after the epoch's last batch hook. New in format 5.
+        epoch_logs: The logs of the completed epochs, for `CSVLogger`. New in format 6, as is:
+        is_in_step: Whether `on_train_batch_begin` had been called for the next step.
     """
 
     epoch: int
@@ -71,6 +73,8 @@ class Checkpoint:
     result: dict[str, Any] | None = None
     saves: dict[str, tuple | None] = dataclasses.field(default_factory=dict)
     is_after_steps: bool = False
+    epoch_logs: dict[str, Any] = dataclasses.field(default_factory=dict)
+    is_in_step: bool = False
 
     @property
     def has_script_state(self) -> bool:

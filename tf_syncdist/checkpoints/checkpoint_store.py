@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import socket
+import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -26,6 +27,8 @@ from tf_syncdist.worker.worker import Worker
 _SMALL_BYTES, _SMALL_SECONDS = 2**20, 0.5
 # The limit for the last write when training ends.
 _FLUSH_SECONDS = 3600.0
+# Workers that give up together write this far apart, so that one copy serves a shared directory.
+_STAGGER_SECONDS, _MAX_STAGGERED = 0.25, 8
 # How long after its grace period the previous job may still be exiting.
 _EXIT_SECONDS = 5.0
 
@@ -83,7 +86,9 @@ class CheckpointStore:
     ) -> None:
         self._options, self._access = options, access
         self._is_ending, self._is_signaled = is_ending, is_signaled
-        self.directory = BackupDirectory(options.directory, options.keep, say)
+        self.directory = BackupDirectory(
+            options.directory, options.keep, say, worker=access.worker_index
+        )
         self.history = script_backups.history_of(self.directory)
         self.deletes_at_end = options.delete_checkpoint
         is_result_kept = can_outlive_fit() or not options.delete_checkpoint
@@ -146,6 +151,17 @@ class CheckpointStore:
             self._writer.wait(_FLUSH_SECONDS)
         elif checkpoint.nbytes <= _SMALL_BYTES:
             self._writer.wait(_SMALL_SECONDS)
+
+    def write_alone(self, checkpoint: Checkpoint, is_named: bool, has_earlier: bool) -> None:
+        """Writes the checkpoint of a worker that has lost its job; see `JobBackups.plan_alone`."""
+        index = self._access.worker_index
+        self.flush()
+        time.sleep(_STAGGER_SECONDS * min(index, _MAX_STAGGERED))
+        if (plan := self.backups.plan_alone(is_named, has_earlier)) is not None:
+            self.write(checkpoint, plan, None)
+            self.flush()
+            if self._writer.last_path:
+                say(f"worker {index} has lost its job, and saved {self._writer.last_path}")
 
     def wait_before_exit(self, announces: bool) -> None:
         """Waits for the writes after SIGTERM, and logs the new file if it `announces` one."""

@@ -31,6 +31,7 @@ from tf_syncdist.checkpoints.training_state import TrainingState as TrainingStat
 from tf_syncdist.data.order.input_order import StoredOrder
 from tf_syncdist.worker.decisions import LocalDecisions
 from tf_syncdist.worker.fit_lifecycle import Fit, FitResult
+from tf_syncdist.worker.last_step import LastStep
 from tf_syncdist.worker.membership import say
 
 
@@ -64,6 +65,8 @@ class Checkpointer:
             is_ending=lambda: self._machine.is_ending,
             is_signaled=lambda: self._machine.is_signaled,
         )
+        if result is not None:
+            result.pass_on(self._store.backups)
         self._resumer = Resumer(setting, participant, state, self._store)
         self._snapshots = SnapshotTaker(setting, participant, state, self._store, result)
         self._grace = GracePeriod(options.grace_seconds, participant)
@@ -78,6 +81,8 @@ class Checkpointer:
             participant, self._snapshots, self._store, self._grace, decisions, time.monotonic
         )
         self._machine: SaveMachine = SaveMachine(policy, effects)
+        worker = setting.worker if setting.is_data_parallel else None
+        self._last_step = LastStep(worker, decisions, self._trainee.existing_variables)
         # Whether the final epoch has left NaN or Inf, before any callback restores other weights.
         self._ends_ruined = False
 
@@ -128,6 +133,8 @@ class Checkpointer:
         trainee = self._trainee
         self._store.begin(FiniteWeights(trainee.variables({}), trainee.optimized_variables()))
         self._resumer.restore_callbacks(self._result)
+        if self._result is not None and self._result.is_training:
+            self._result.resume_logs(self._resumer.checkpoint or Checkpoint(epoch=0))
         self._machine.begin(self._participant.peers)
         self._grace.begin()
 
@@ -137,6 +144,13 @@ class Checkpointer:
         """Records an epoch's start. Call it after the metrics' reset, before the first step."""
         self._machine.begin_epoch(epoch, step)
         self._resumer.restore_epoch(is_within_epoch=step > 0)
+
+    def begin_step(self, before: int, after: int, can_undo: bool = True) -> None:
+        """Call it after the script's hooks, with the epoch's completed steps around this one."""
+        if (loaded := self._resumer.checkpoint) is not None and loaded.is_in_step and before:
+            # The checkpoint already contains the effects of those hooks.
+            self._resumer.restore_epoch(is_within_epoch=True)
+        self._last_step.begin_step(before, after, can_undo)
 
     def after_step(self, step: int, logs: Logs = None, stops: bool = False) -> None:
         """Saves a checkpoint if one is due. `step` counts the completed steps of the epoch."""
@@ -149,6 +163,7 @@ class Checkpointer:
 
     def after_last_step(self, logs: Logs = None) -> None:
         """Keeps an in-memory checkpoint, to be written if SIGTERM arrives before the epoch ends."""
+        self._last_step.end_steps()
         self._machine.after_last_step(logs)
 
     def during_epoch_end(self) -> None:
@@ -157,6 +172,7 @@ class Checkpointer:
 
     def after_epoch(self, is_final: bool, epochs: int, has_converged: bool = False) -> None:
         """Saves an epoch-end checkpoint. The final one waits for the result; see `finish`."""
+        self._last_step.end_steps()
         is_up_to_date = self._machine.after_epoch(is_final, epochs, has_converged)
         self._ends_ruined = is_final and is_up_to_date and self._store.would_refuse_variables()
 
@@ -197,7 +213,12 @@ class Checkpointer:
         store.keeper.keep_result(BackupName(*result.backup), nbytes, result.earlier_backups)
 
     def close(self) -> None:
-        """Waits for the last write, and lets a deferred SIGTERM end the program."""
+        """Saves if the job is lost, waits for the last write, and lets SIGTERM end the program."""
+        if self._last_step.is_cut_off and not (self._result and self._result.has_missed_epochs):
+            try:
+                self._machine.give_up(self._last_step.roll_back())
+            except Exception as error:  # noqa: BLE001 - it must not hide why the job was lost
+                say(f"could not save a last backup before giving up: {error}")
         self._machine.close()
 
     def _clean_up(self, deletes: bool) -> None:

@@ -95,6 +95,8 @@ class JobBackups:
         self._is_searched = False
         # Its checkpoints when this worker joined; later ones are the job's own. `None` if unknown.
         self._found_on_joining: list[BackupName] | None = None
+        # The newest checkpoint that the source of a state transfer knew.
+        self._inherited: BackupName | None = None
         # The restored checkpoint, if only other hosts have it.
         self._missing: BackupName | None = None
         # The checkpoints in this worker's directory, if it is read-only.
@@ -188,8 +190,22 @@ class JobBackups:
 
     def join_late(self) -> None:
         """Notes the checkpoints that the job may not know, because it has not searched here."""
+        self._history.wait_for_write()
         with contextlib.suppress(OSError):
-            self._found_on_joining = backup_names.checkpoints_in(self._directory.files())
+            files = self._directory.files()
+            self._found_on_joining = backup_names.checkpoints_in(files)
+            # Only an earlier process of this worker can have written those.
+            self._directory.discard_partials(files, lambda _, worker: worker == self._worker)
+
+    def inherit(self, number: int, training: int) -> None:
+        """Adopts a peer's `newest_name`, so that a training outlives the workers that began it."""
+        self._inherited = BackupName(number, training)
+
+    @property
+    def newest_name(self) -> BackupName | None:
+        """The newest checkpoint that the job has named, as far as this worker knows."""
+        own, inherited = self._directory.latest, self._inherited
+        return own if inherited is None or (own and own.supersedes(inherited)) else inherited
 
     def list_checkpoints(self) -> list[BackupName]:
         """For a worker that takes no part in `start`. Raises a `BackupError` during an outage."""
@@ -214,8 +230,7 @@ class JobBackups:
     def plan(self, team: Team, is_signaled: bool = False) -> SavePlan:
         """Agrees on the name and the writers of a checkpoint. All of `team` must call it."""
         self._entry = self._entry._replace(follows=self._follows, is_signaled=is_signaled)
-        latest = self._directory.latest
-        if latest is not None:
+        if (latest := self.newest_name) is not None:
             self._entry = self._entry._replace(number=latest.number, training=latest.training)
         common = self._gather_roster(team)
         name = backup_roster.next_name(common) or backup_roster.next_name(self._roster)
@@ -228,6 +243,30 @@ class JobBackups:
             backup_roster.earlier_writers(self._roster, self._worker),
             any(entry.is_signaled for entry in self._roster.values()),
         )
+
+    def plan_alone(self, is_named: bool, has_earlier: bool) -> SavePlan | None:
+        """Plans the checkpoint of a worker that has lost its job; `None` if it must not write.
+
+        The other workers may be giving up too, or may have continued without this one.
+
+        Args:
+            is_named: Whether it takes the place of the newest checkpoint that the job has named.
+            has_earlier: Whether the job has written one. If all are gone, the job has succeeded.
+        """
+        if (newest := self.newest_name) is None:
+            return None
+        name, files = newest if is_named else newest.successor, self._directory.files()
+        found = backup_names.checkpoints_in(files)
+        partials = backup_names.partials_in(files)
+        planned = backup_roster.writers(self._roster)
+        taken = found + [other for _, other, worker in partials if worker not in planned]
+        trainings = {other.training for other in found} | {p[1].training for p in partials}
+        if any(other.supersedes(name) for other in taken):
+            return None
+        if has_earlier and name.training not in trainings:
+            return None
+        self._directory.latest = name
+        return SavePlan(name, [], True, set(), False)
 
     def _gather_roster(self, team: Team) -> Roster:
         """Returns the roster that all workers have; `_roster` has this one even if it is late."""
@@ -254,16 +293,16 @@ class JobBackups:
             self._spare_newer(files, plan.name)
         self._warn_of_other_job(files, plan)
         self._has_written = self._is_searched = True
-        self.saved = self._save_making_room(checkpoint, plan.name, files)
+        self.saved = self._save_making_room(checkpoint, plan, files)
         self._warn_of_other_trainings(files)
         return self.saved
 
-    def _save_making_room(
-        self, checkpoint: Checkpoint, name: BackupName | None, files: list[str]
-    ) -> str:
+    def _save_making_room(self, checkpoint: Checkpoint, plan: SavePlan, files: list[str]) -> str:
+        # A worker that was cut off from the job may have used the name for an earlier step.
+        replaces = plan.writers[:1] == [self._worker]
         while True:
             try:
-                return self._directory.save(checkpoint, name, files)
+                return self._directory.save(checkpoint, plan.name, files, replaces)
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not self._history.set_aside:
                     raise

@@ -23,11 +23,10 @@ from tf_syncdist.checkpoints.checkpoint_team import RESTORING, SAVING, Checkpoin
 from tf_syncdist.checkpoints.job_backups import TeamOfOne
 from tf_syncdist.checkpoints.save_effects import SavePoint
 from tf_syncdist.checkpoints.storage import locations
-from tf_syncdist.checkpoints.trainee import SavedResult, Setting, Trainee
+from tf_syncdist.checkpoints.trainee import Setting, Trainee
 from tf_syncdist.checkpoints.worker_state import WorkerState
 from tf_syncdist.cluster.ports import machine_of
 from tf_syncdist.errors import BackupError
-from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.worker.fit_lifecycle import Fit, FitStart, StartKind
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.worker import Worker
@@ -142,9 +141,7 @@ class Participant:
         """Compares the weights with the peers', and returns whether this worker is up to date."""
         return True
 
-    def meet(
-        self, point: SavePoint, epoch: int, result: SavedResult | None
-    ) -> CheckpointTeam | None:
+    def meet(self, point: SavePoint, epoch: int) -> CheckpointTeam | None:
         """Returns the team of the next checkpoint; `None` if it needs no collectives."""
         return None
 
@@ -264,16 +261,9 @@ class SyncParticipant(_WorkerParticipant):
         CheckpointTeam(self._worker, SAVING, epoch, "weights").compare_weights()
         return not self.is_catching_up
 
-    def meet(self, point: SavePoint, epoch: int, result: SavedResult | None) -> CheckpointTeam:
+    def meet(self, point: SavePoint, epoch: int) -> CheckpointTeam:
         self._worker.controller.settle()
-        team = CheckpointTeam(self._worker, SAVING, epoch, point.value)
-        if self._setting.is_data_parallel:
-            # A chief that has rejoined must not save the empty state of its callbacks.
-            lacks_state = self._worker.epochs.lacks_callback_state
-            (any_lacks_state,) = team.reduce([(Combination.LARGEST, lacks_state)])
-            if any_lacks_state and result is not None:
-                result.share_callbacks(team)
-        return team
+        return CheckpointTeam(self._worker, SAVING, epoch, point.value)
 
     def may_save(self, is_epoch_end: bool) -> bool:
         return self._worker.may_save(is_epoch_end)

@@ -62,6 +62,7 @@ def delete(directory: BackupDirectory, name: BackupName, warn: Callable[[str], N
     directory.latest = name.successor
     try:
         files = directory.files()
+        directory.discard_partials(files, lambda other, _: other.training == name.training)
         if any(map(directory.latest.supersedes, backup_names.checkpoints_in(files))):
             directory.clear(files, with_leftovers=False)
             directory.delete_if_empty()

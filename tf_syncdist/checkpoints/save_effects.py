@@ -29,6 +29,7 @@ class SnapshotRequest(NamedTuple):
         logs: The logs of the last step.
         is_signaled: Whether this worker announces that it has received SIGTERM.
         is_final: Whether it is the last checkpoint of the training.
+        is_in_step: See `Checkpoint`.
     """
 
     point: SavePoint
@@ -37,6 +38,7 @@ class SnapshotRequest(NamedTuple):
     logs: Logs
     is_signaled: bool
     is_final: bool
+    is_in_step: bool = False
 
 
 class Taken(NamedTuple):
@@ -46,11 +48,13 @@ class Taken(NamedTuple):
         checkpoint: Its contents; `None` if this worker is not one of its writers.
         plan: Its name and writers; `None` if this worker leaves all checkpoints to the chief.
         local: The own state of each worker that has taken part.
+        spare: After an epoch's last step, the contents on any worker, in case the writers are lost.
     """
 
     checkpoint: Checkpoint | None
     plan: SavePlan | None
     local: Mapping[int, Any]
+    spare: Checkpoint | None = None
 
 
 class _Role(Protocol):
@@ -68,9 +72,13 @@ class _Snapshots(Protocol):
 
     def take(self, team: Any, request: SnapshotRequest) -> Taken: ...
 
+    def take_alone(self, request: SnapshotRequest) -> Checkpoint: ...
+
 
 class _Store(Protocol):
     def write(self, checkpoint: Checkpoint, plan: SavePlan, result: dict | None) -> None: ...
+
+    def write_alone(self, checkpoint: Checkpoint, is_named: bool, has_earlier: bool) -> None: ...
 
     def wait_before_exit(self, announces: bool) -> None: ...
 

@@ -76,6 +76,11 @@ class SaveMachine:
         self._phase = SavePhase.STEPPING
         self._held: Taken | None = None
         self._epoch = self._step = 0
+        self._logs: Logs = None
+        self._stepped_at, self._has_written = 0.0, False
+        # The epoch and step at the start of training, and of the latest checkpoint since.
+        self._first: tuple[int, int] | None = None
+        self._named: tuple[int, int] | None = None
 
     @property
     def phase(self) -> SavePhase:
@@ -97,11 +102,13 @@ class SaveMachine:
 
     def begin_epoch(self, epoch: int, step: int) -> None:
         self._epoch, self._step = epoch, step
+        self._first = self._first or (epoch, step)
         self._decisions.ignore_past_checkpoints()
 
     def after_step(self, step: int, logs: Logs = None, stops: bool = False) -> None:
         """Saves a checkpoint if one is due, unless training `stops` after this step."""
         previous, self._step = self._step, step
+        self._logs, self._stepped_at = logs, self._clock()
         if self._role.is_catching_up:
             self._decisions.ignore_past_checkpoints()
             self._exit_if_signaled()
@@ -160,6 +167,29 @@ class SaveMachine:
             final, self._held = self._held, None
             self._write(final, capture)
 
+    def give_up(self, progress: tuple[int, int, bool] | None) -> None:
+        """Saves without the other workers, because the job is lost.
+
+        Args:
+            progress: The epoch, step and `is_in_step` of this worker's state; `None` if that state
+                is partly updated.
+        """
+        if self.is_ending or self._first is None:
+            return
+        checkpoint = None if self._held is None else self._held.spare
+        if progress is not None and progress[:2] > self._first:
+            epoch, step, is_in_step = progress
+            point = SavePoint.STEP if step else SavePoint.EPOCH
+            request = SnapshotRequest(point, epoch, step, self._logs, False, False, is_in_step)
+            checkpoint = self._snapshots.take_alone(request)
+        # The wait for the lost job does not count as time since another worker's SIGTERM.
+        now, signaled_at = self._stepped_at, self._sigterm.signaled_at
+        if checkpoint is not None and self._schedule.admit(now, (), False, signaled_at):
+            self._enter(SavePhase.CLOSING)
+            # The job's checkpoint of the same step is more complete, unless it was never written.
+            is_named = (checkpoint.epoch, checkpoint.step) == self._named
+            self._store.write_alone(checkpoint, is_named, self._has_written)
+
     def detach(self) -> None:
         """Ends a completed training without waiting for its last write."""
         self._enter(SavePhase.DETACHED)
@@ -202,7 +232,9 @@ class SaveMachine:
         request = SnapshotRequest(
             point, epoch, step, logs, self.is_signaled, is_final=is_epoch and self.is_ending
         )
-        return self._snapshots.take(team, request)
+        taken = self._snapshots.take(team, request)
+        self._named = (epoch, step)
+        return taken
 
     def _await_result(self, taken: Taken) -> None:
         if self.is_signaled:
@@ -235,6 +267,7 @@ class SaveMachine:
         is_admitted = self._schedule.admit(
             self._clock(), taken.local, taken.plan.is_for_signal, self._sigterm.signaled_at
         )
+        self._has_written = True
         if not is_admitted or taken.checkpoint is None:
             return False
         self._store.write(taken.checkpoint, taken.plan, None if capture is None else capture())

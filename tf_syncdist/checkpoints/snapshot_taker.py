@@ -42,7 +42,7 @@ class SnapshotTaker:
 
     def meet(self, point: SavePoint, epoch: int) -> CheckpointTeam | None:
         """Returns the team for `take`. This may wait for workers that are still validating."""
-        return self._participant.meet(point, epoch, self._result)
+        return self._participant.meet(point, epoch)
 
     def take(self, team: CheckpointTeam | None, request: SnapshotRequest) -> Taken:
         """Agrees on the writers, and gives each of them the state of the whole job."""
@@ -50,17 +50,26 @@ class SnapshotTaker:
         if not participant.takes_checkpoints:
             return Taken(checkpoint=None, plan=None, local={})
         plan = self._store.backups.plan(team or TeamOfOne(self._index), request.is_signaled)
+        writes = plan.is_writer and not (self._result and self._result.has_missed_epochs)
         # The commit needs the other workers, and they may leave once the snapshot is complete.
-        writes = plan.is_writer and participant.may_save(request.point is not SavePoint.STEP)
+        writes = writes and participant.may_save(request.point is not SavePoint.STEP)
         if team is not None and request.is_final:
             self._store.keeper.share(team)
         optimizers = self._trainee.further_optimizers()
         own = participant.worker_state(self._trainee, optimizers, self._state.outside_variables)
         snapshot = Snapshot() if own is None else own.collect(team)
-        checkpoint = self._assemble(request, snapshot, optimizers) if writes else None
+        is_held = request.point is SavePoint.LAST_STEP
+        spare = self._assemble(request, snapshot, optimizers) if writes or is_held else None
+        checkpoint = spare if writes else None
         if team is not None and len(plan.writers) > 1:
             checkpoint = self._as_on_first_writer(checkpoint, plan, team)
-        return Taken(checkpoint, plan, snapshot.local)
+        return Taken(checkpoint, plan, snapshot.local, spare if is_held else None)
+
+    def take_alone(self, request: SnapshotRequest) -> Checkpoint:
+        """Returns a checkpoint that lacks the other workers' own values, because they are lost."""
+        optimizers, outside = self._trainee.further_optimizers(), self._state.outside_variables
+        own = self._participant.worker_state(self._trainee, optimizers, outside)
+        return self._assemble(request, Snapshot() if own is None else own.collect(None), optimizers)
 
     def _assemble(
         self, request: SnapshotRequest, snapshot: Snapshot, optimizers: dict[str, list[int]]
@@ -90,7 +99,9 @@ class SnapshotTaker:
             script_steps=self._participant.script_steps(),
             earlier=script_backups.kept,
             saves={} if self._result is None else self._result.read_saves(),
+            epoch_logs={} if self._result is None else self._result.read_logs(),
             is_after_steps=request.point is SavePoint.LAST_STEP,
+            is_in_step=request.is_in_step,
         )
 
     def _read_script(self, request: SnapshotRequest, snapshot: Snapshot) -> dict[str, Any]:

@@ -6,7 +6,8 @@ from typing import Any, Protocol
 
 import tensorflow as tf
 
-from tf_syncdist.checkpoints.checkpoint_team import CheckpointTeam
+from tf_syncdist.checkpoints.checkpoint import Checkpoint
+from tf_syncdist.checkpoints.job_backups import JobBackups
 from tf_syncdist.data.order.input_order import InputOrder
 from tf_syncdist.worker.fit_lifecycle import ResultOwner
 from tf_syncdist.worker.worker import Worker
@@ -49,7 +50,12 @@ class SavedResult(ResultOwner, Protocol):
     earlier_backups: list[tuple[str, Any]]
     is_training: bool
 
-    def share_callbacks(self, team: CheckpointTeam) -> None: ...
+    def pass_on(self, backups: JobBackups) -> None:
+        """Makes state transfers carry the name of the newest checkpoint."""
+
+    def read_logs(self) -> dict[str, Any]: ...
+
+    def resume_logs(self, checkpoint: Checkpoint) -> None: ...
 
     def read_saves(self) -> dict[str, tuple | None]: ...
 

@@ -160,7 +160,7 @@ class TrainingState:
 
         Args:
             is_for_transfer: Whether it accompanies a state transfer. That already has the traced
-                variables, and the state of Keras' callbacks follows with the history.
+                variables.
             includes_stoppers: Whether to include the callbacks that only stop training.
         """
         attributes, lost_attributes = self._attributes.read()
@@ -171,7 +171,7 @@ class TrainingState:
         if self._traced is not None and not is_for_transfer:
             traced, lost_variables = self._traced.read(self._own_ids(), self._known_ids())
         return ScriptState(
-            callback_state.read_states(self.trainee.callbacks(), not is_for_transfer),
+            callback_state.read_states(self.trainee.callbacks(), is_for_transfer),
             attributes,
             self._referenced.read(),
             traced,

@@ -1,5 +1,6 @@
 """Adds what is specific to Keras' `fit` to a `TrainingResult`."""
 
+import sys
 import types
 from collections.abc import Callable
 
@@ -8,6 +9,7 @@ from tf_syncdist.checkpoints.fit_results.training_result import TrainingResult
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.cluster import departures
 from tf_syncdist.errors import ResultUnavailableError
+from tf_syncdist.keras_hooks.csv_files import CsvFiles
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.resumable_fit import TrainedModel
 from tf_syncdist.keras_hooks.shared_files import SharedFiles
@@ -29,6 +31,8 @@ class KerasResult(TrainingResult):
         self.end_epoch, self.is_from_peer = call.first_epoch, True
         self._call, self._files = call, files
         self._has_restored_files = False
+        self._csv = CsvFiles(self._trainee.callbacks(), self.callbacks)
+        self.callbacks.complete_logs = self._csv.complete
 
     def capture(self) -> FitResult:
         files = [] if self._files is None else self._files.known(self._trainee.callbacks())
@@ -49,6 +53,7 @@ class KerasResult(TrainingResult):
         vars(self._call.model)["stop_training"] = result["stopped"]
         if self.is_training:
             self.callbacks.saves.write_due()
+            self._csv.complete(sys.maxsize)
         else:
             self._restore_files(result)
 
@@ -65,6 +70,7 @@ class KerasResult(TrainingResult):
         for path in saves.due_paths:
             displaced_files.before_overwriting(path, may_be_only_copy="earlier_files" in result)
         saves.write_due()
+        self._csv.restore()
         if is_behind:
             saves.write_private_copies(saves.paths)
 
@@ -81,11 +87,12 @@ class KerasResult(TrainingResult):
         """Lets the script load this call's files, even if another worker is at another call."""
         saves, session = self.callbacks.saves, self._worker.session
         index = self._worker.role.task_index
+        if fit.is_staggered and self.is_training:
+            # Worker 0 and its stand-in may both have written some rows.
+            self._csv.complete(sys.maxsize)
         if index == 0:
             if session.chief != 0:
                 saves.write_private_copies(saves.paths, lambda: session.chief != 0)
-            if fit.is_staggered and self.is_training:
-                self.callbacks.remove_duplicate_rows()
         elif fit.is_staggered or fit.start.is_late:
             saves.write_private_copies(saves.paths)
             self._warn_of_other_readers()
@@ -117,7 +124,7 @@ class KerasResult(TrainingResult):
         # Each worker may load the file on its next line, and replaces it atomically.
         self.callbacks.saves.write_due(replaces_chief=True)
         if self._worker.role.task_index == min({*self._worker.epochs.present} - {chief}, default=0):
-            self.callbacks.complete_logs(replaces_chief=True)
+            self._csv.complete(sys.maxsize, replaces_chief=True)
 
 
 def _has_lost_worker_0(session: Session) -> Callable[[], bool]:

@@ -283,6 +283,7 @@ class ResumableFit(keras.callbacks.Callback):
             self._call and self._call.has_own_batches and not self._call.turns
         )
         self._steps_at_end = steps if continues else min(steps, self.params.get("steps") or steps)
+        self.checkpointer.begin_step(batch, self._steps_at_end)
 
     def on_train_batch_end(self, batch: int, logs: dict | None = None) -> None:
         data = None if self._call is None else self._call.py_dataset

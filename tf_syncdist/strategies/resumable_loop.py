@@ -10,7 +10,7 @@ import tensorflow as tf
 
 from tf_syncdist.checkpoints import callback_state, input_settings
 from tf_syncdist.checkpoints.backup_matching import CallIdentity
-from tf_syncdist.checkpoints.backup_schedule import GRACE_SECONDS, BackupOptions
+from tf_syncdist.checkpoints.backup_schedule import GRACE_SECONDS, SAVE_SECONDS, BackupOptions
 from tf_syncdist.checkpoints.checkpointer import Checkpointer
 from tf_syncdist.checkpoints.fingerprints.call_fingerprint import CallInputs
 from tf_syncdist.checkpoints.fit_results import call_identity
@@ -102,6 +102,7 @@ class ResumableLoop:
         keep: How many backups are kept.
         delete_checkpoint: Whether to delete the backups when the script has succeeded.
         save_seconds: Also saves whenever this many seconds have passed since the last backup.
+            `None` turns that off. Default: 600.
         grace_seconds: How long a worker may take to save after SIGTERM. Default: 25.
 
     Raises:
@@ -126,7 +127,7 @@ class ResumableLoop:
         save_freq: str | int = "epoch",
         keep: int = 1,
         delete_checkpoint: bool = True,
-        save_seconds: float | None = None,
+        save_seconds: float | None = SAVE_SECONDS,
         grace_seconds: float = GRACE_SECONDS,
     ) -> None:
         if not isinstance(strategy, SyncReplicasStrategy):
@@ -239,8 +240,11 @@ class ResumableLoop:
     ) -> Iterator[Any]:
         tracker.after_hook()
         checkpointer.begin_epoch(epoch, steps)
+        # The body may change such a state before its step.
+        can_undo = not callback_state.has_state(self._tracked.callbacks())
         for step, batch in enumerate(distributed, start=steps + 1):
             tracker.before_batch_begin()
+            checkpointer.begin_step(step - 1, step, can_undo)
             yield batch
             tracker.after_hook()
             order.marks.publish()

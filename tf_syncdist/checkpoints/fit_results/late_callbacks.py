@@ -1,23 +1,21 @@
 """Keeps the callbacks of a late worker from pairing one epoch's logs with another's weights.
 
-A worker that has restored a later state skips steps, and with them `on_epoch_end`. The state of the
-script's own callbacks arrives with the variables. Once the worker has caught up, it also receives
-the logs and the state of Keras' callbacks, and writes the files that it owes.
+A worker that has restored a later state skips steps, and with them `on_epoch_end`. The state of all
+callbacks, the logs and the name of the job's checkpoint arrive with the variables. The worker
+adopts them once it has caught up, and writes the files that it owes when that epoch ends.
 """
 
 import contextlib
-import csv
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import keras
-import tensorflow as tf
 
 from tf_syncdist.checkpoints import callback_state
-from tf_syncdist.checkpoints.checkpoint_team import CheckpointTeam
 from tf_syncdist.checkpoints.fit_results import log_replay
 from tf_syncdist.checkpoints.fit_results.model_saves import ModelSaves
+from tf_syncdist.checkpoints.job_backups import JobBackups
 from tf_syncdist.checkpoints.training_state import Gaps, ScriptState, TrainingState
 from tf_syncdist.errors import ResultUnavailableError
 from tf_syncdist.tf_internals import adapter
@@ -27,6 +25,7 @@ from tf_syncdist.worker.worker import Worker
 _KEEPS_BEST = (keras.callbacks.EarlyStopping, keras.callbacks.ModelCheckpoint)
 # After a missed epoch, these would decide wrongly or leave a gap until they have a peer's state.
 _NEEDS_ALL_EPOCHS = (*_KEEPS_BEST, keras.callbacks.ReduceLROnPlateau, keras.callbacks.CSVLogger)
+_LOG_FIELDS = ("logs", "columns", "first_rows")
 
 # Copies of the callbacks' state that no peer has requested take at most this fraction of the time,
 # unless each takes less than these seconds.
@@ -39,36 +38,37 @@ class LateCallbacks:
     Attributes:
         saves: The last decisions of `ModelCheckpoint`.
         logs: By epoch, the logs that this worker has seen or received.
+        columns: By `CSVLogger` file, the keys of the logs that it lists.
+        first_rows: By `CSVLogger` file, how many rows it had before this training.
+        complete_logs: Rewrites this worker's `CSVLogger` files; takes the epoch that ends next.
+        backups: The checkpoints of this training, if it has any.
         replays_logs: Whether the script's callbacks get the logs that they have missed.
+        lacks_state: Whether they have missed epochs, and have not received a peer's state since.
     """
 
     def __init__(self, worker: Worker, state: TrainingState) -> None:
         self.saves = ModelSaves(state.trainee)
         self.logs: dict[int, dict[str, Any]] = {}
+        self.columns: dict[str, list[str]] = {}
+        self.first_rows: dict[str, int] = {}
+        self.complete_logs: Callable[[int], None] = lambda epoch: None
+        self.backups: JobBackups | None = None
         self._worker, self._state, self._trainee = worker, state, state.trainee
-        self._is_late = False
+        self.lacks_state = self._is_late = self._owes_files = False
         self._next_copy_at = 0.0
         self.replays_logs = True
-        self._columns: dict[str, list[str]] = {}
+        self._muting = contextlib.ExitStack()
         # The epochs that Keras' stateful callbacks have skipped, and those that the others saw.
         self._skipped: set[int] = set()
         self._seen: set[int] = set()
         # For callbacks that no peer has: a missed epoch that was the best one at the time.
         self._missed_best: dict[str, int] = {}
 
-    @property
-    def lacks_state(self) -> bool:
-        return self._worker.has_rounds and self._worker.epochs.lacks_callback_state
-
-    @lacks_state.setter
-    def lacks_state(self, lacks: bool) -> None:
-        if self._worker.has_rounds:
-            self._worker.epochs.lacks_callback_state = lacks
-
     def begin(self, is_late: bool) -> None:
         """Records whether the callbacks have missed steps, because the job began without them."""
-        self.lacks_state = self._is_late = is_late
+        self._is_late = is_late
         if self._worker.has_rounds:
+            self.lacks_state = is_late
             self._worker.controller.state.lacks_script_state = (
                 is_late or self._worker.has_lost_state
             )
@@ -80,9 +80,11 @@ class LateCallbacks:
         return time.monotonic() >= self._next_copy_at
 
     def read_for_peer(self) -> dict[str, Any] | None:
+        if self.lacks_state:
+            return None
         began = time.monotonic()
         try:
-            state = self._state.read(is_for_transfer=True)
+            state = self.read(is_for_transfer=True)
         except Exception as error:  # noqa: BLE001 - this worker's own training must not suffer
             self._worker.say_once(
                 f"the state of the callbacks cannot be read ({error}). Training is not affected, "
@@ -91,10 +93,12 @@ class LateCallbacks:
             return None
         if (seconds := time.monotonic() - began) > _CHEAP_COPY_SECONDS:
             self._next_copy_at = began + seconds / _MAX_COPY_FRACTION
-        return state._asdict()
+        return state | {"backup": self.backups and self.backups.newest_name}
 
     def restore_from_peer(self, state: Mapping[str, Any]) -> None:
-        self._adopt(ScriptState(**state))
+        if self.backups is not None and state["backup"] is not None:
+            self.backups.inherit(*state["backup"])
+        self.restore(state)
 
     def _adopt(self, script: ScriptState) -> Gaps:
         gaps = self._state.restore(script, has_all_steps=not self._is_late)
@@ -117,8 +121,9 @@ class LateCallbacks:
     def ending_epoch(self, epoch: int, callbacks: Sequence[Any]) -> Iterator[None]:
         """Skips `on_epoch_end` of those `callbacks` that would see other weights or stale state."""
         controller, muted = self._worker.controller, []
-        if controller.is_ahead:
-            self.lacks_state, muted = True, list(callbacks)
+        self.lacks_state |= controller.is_ahead
+        if controller.is_ahead and not controller.state.catches_up_in_hook:
+            muted = list(callbacks)
             controller.say_once(
                 f"worker {self._worker.role.task_index} skips the callbacks at the end of the "
                 "epochs that it has missed. It gets their state, the history and the last "
@@ -130,68 +135,56 @@ class LateCallbacks:
             muted = [callback for callback in callbacks if isinstance(callback, _NEEDS_ALL_EPOCHS)]
         if self.lacks_state:
             self._skipped.add(epoch)
-        with contextlib.ExitStack() as stack:
+        else:
+            self._write_owed_files(epoch)
+        with self._muting as stack:
             for callback in muted:
                 stack.enter_context(adapter.changed(callback, {"on_epoch_end": lambda *_: None}))
             yield
+        if not self.lacks_state:
+            self._write_owed_files(epoch + 1)
+
+    def _write_owed_files(self, next_epoch: int) -> None:
+        """Is not a part of `restore`, because a peer's state may arrive within a step."""
+        if self._owes_files:
+            self._owes_files = False
+            self.saves.write_due()
+            self.complete_logs(next_epoch)
 
     def record_epoch(self, epoch: int, logs: Mapping[str, Any] | None) -> None:
-        if not self.lacks_state:
+        if not self.lacks_state and (epoch in self._seen or epoch not in self._skipped):
             self.logs[epoch] = callback_state.storable(logs)
-            self._columns |= {one.filename: one.keys for one in self._loggers if one.keys}
+            for logger in self._trainee.callbacks():
+                if isinstance(logger, keras.callbacks.CSVLogger) and logger.keys:
+                    self.columns[logger.filename] = logger.keys
 
-    def share(self, team: CheckpointTeam) -> None:
-        """Sends the state to the workers that lack it. All workers must call it."""
-        epochs, is_ahead = self._worker.epochs, self._worker.controller.is_ahead
-        received = team.broadcast(None if self.lacks_state or is_ahead else self.read())
-        epochs.any_lacks_callback_state = False
-        if is_ahead or not self.lacks_state:
-            return
-        if received is not None:
-            self.restore(received, is_training=True)
-            self.saves.write_due()
-        elif not self._has_peer_with_state:
-            say(
-                "no worker has seen all epochs of this `fit`, so its history is incomplete, and "
-                "callbacks choose the best model among the remaining epochs"
-            )
-            self.lacks_state = False
+    def read_logs(self) -> dict[str, Any]:
+        return {name: dict(getattr(self, name)) for name in _LOG_FIELDS}
 
-    @property
-    def _has_peer_with_state(self) -> bool:
-        """Whether a peer may be ahead of this worker, rather than lack the state as well."""
-        return not self._worker.session.job_state.members <= set(self._worker.epochs.present)
+    def restore_logs(self, stored: Mapping[str, Any]) -> None:
+        """Adds the result of another process' `read_logs`. Older checkpoints lack some fields."""
+        self.logs = stored.get("logs", {}) | self.logs
+        self.columns = stored.get("columns", {}) | self.columns
+        self.first_rows |= stored.get("first_rows", {})
 
-    def read(self) -> dict[str, Any]:
-        return {
-            "script": self._state.read()._asdict(),
-            "saves": self.saves.read(),
-            "logs": dict(self.logs),
-            "columns": dict(self._columns),
-        }
+    def read(self, is_for_transfer: bool = False) -> dict[str, Any]:
+        script = self._state.read(is_for_transfer)._asdict()
+        return {"script": script, "saves": self.saves.read(), **self.read_logs()}
 
-    def restore(self, received: Mapping[str, Any], is_training: bool) -> Gaps:
-        """Adopts the result of a peer's `read`, and returns the values that it has not restored.
-
-        Args:
-            received: That result.
-            is_training: Whether this worker takes part in the `fit`, and so owes output.
-        """
-        callbacks = self._trainee.callbacks()
+    def restore(self, received: Mapping[str, Any]) -> Gaps:
+        """Adopts the result of a peer's `read`, and returns the values that it has not restored."""
+        self._muting.close()
         missed = {epoch: logs for epoch, logs in received["logs"].items() if epoch not in self.logs}
-        self.logs |= missed
-        self._columns |= received["columns"]
+        self.restore_logs(received)
         if self.replays_logs:
             self._replay_logs({e: logs for e, logs in missed.items() if e not in self._seen})
         script = ScriptState(**received["script"])
         gaps = self._adopt(script)
         self.saves.restore(received["saves"])
-        for key, callback in callback_state.stateful(callbacks):
+        for key, callback in callback_state.stateful(self._trainee.callbacks()):
             if key not in script.callbacks and isinstance(callback, _KEEPS_BEST):
                 self._replay_decisions(key, callback, missed)
-        if is_training and missed:
-            self.complete_logs(replaces_chief=False)
-        self.lacks_state = False
+        self.lacks_state, self._owes_files = False, True
         return gaps
 
     def _replay_logs(self, logs: Mapping[int, Any]) -> None:
@@ -239,44 +232,3 @@ class LateCallbacks:
             if epoch in self._skipped or isinstance(callback, keras.callbacks.EarlyStopping):
                 raise ResultUnavailableError(f"{problem} {remedy}.")
             say(f"{problem} The file is outdated unless an earlier process wrote it. {remedy}")
-
-    def complete_logs(self, replaces_chief: bool) -> None:
-        """Appends the missing rows to this worker's `CSVLogger` files, or else to the chief's."""
-        for logger in self._loggers:
-            if (logger in self.saves.silenced) == replaces_chief:
-                self._append_rows(logger)
-
-    def remove_duplicate_rows(self) -> None:
-        """Keeps one of the `CSVLogger` rows that both this worker and its stand-in have written."""
-        for logger in self._loggers:
-            rows, unique = _rows_of(logger), {}
-            for position, row in enumerate(rows):
-                is_of_other_fit = row[0].isdecimal() and int(row[0]) not in self.logs
-                unique[position if is_of_other_fit else tuple(row)] = row
-            if len(unique) < len(rows):
-                with tf.io.gfile.GFile(logger.filename, "w") as file:
-                    csv.writer(file, delimiter=logger.sep).writerows(unique.values())
-
-    @property
-    def _loggers(self) -> list[keras.callbacks.CSVLogger]:
-        return [c for c in self._trainee.callbacks() if isinstance(c, keras.callbacks.CSVLogger)]
-
-    def _append_rows(self, logger: keras.callbacks.CSVLogger) -> None:
-        rows, is_closed = _rows_of(logger), logger.csv_file.closed
-        last = int(rows[-1][0]) if rows and rows[-1][0].isdecimal() else -1
-        if is_closed:
-            logger = keras.callbacks.CSVLogger(logger.filename, logger.sep, append=True)
-            logger.on_train_begin()
-        # The logs may contain keys that a later callback has added.
-        logger.keys = logger.keys or self._columns.get(logger.filename)
-        for epoch in sorted(epoch for epoch in self.logs if epoch > last):
-            # The instance's method may wait for other workers.
-            keras.callbacks.CSVLogger.on_epoch_end(logger, epoch, self.logs[epoch])
-        if is_closed:
-            logger.on_train_end()
-
-
-def _rows_of(logger: keras.callbacks.CSVLogger) -> list[list[str]]:
-    with contextlib.suppress(tf.errors.OpError), tf.io.gfile.GFile(logger.filename) as file:
-        return [row for row in csv.reader(file, delimiter=logger.sep) if row]
-    return []

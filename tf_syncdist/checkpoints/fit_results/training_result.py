@@ -7,8 +7,8 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
-from tf_syncdist.checkpoints.checkpoint_team import CheckpointTeam
 from tf_syncdist.checkpoints.fit_results.late_callbacks import LateCallbacks
+from tf_syncdist.checkpoints.job_backups import JobBackups
 from tf_syncdist.checkpoints.script_backups import script_backups
 from tf_syncdist.checkpoints.trainee import Setting, Trainee
 from tf_syncdist.checkpoints.training_state import ScriptState, TrainingState
@@ -47,8 +47,15 @@ class TrainingResult:
     def has_missed_epochs(self) -> bool:
         return self.callbacks.lacks_state
 
-    def share_callbacks(self, team: CheckpointTeam) -> None:
-        self.callbacks.share(team)
+    def pass_on(self, backups: JobBackups) -> None:
+        self.callbacks.backups = backups
+
+    def read_logs(self) -> dict[str, Any]:
+        return self.callbacks.read_logs()
+
+    def resume_logs(self, checkpoint: Checkpoint) -> None:
+        self.callbacks.restore_logs(checkpoint.epoch_logs)
+        self.callbacks.complete_logs(checkpoint.epoch)
 
     def read_saves(self) -> dict[str, tuple | None]:
         return self.callbacks.saves.read()
@@ -117,7 +124,7 @@ class TrainingResult:
         received = result["callbacks"]
         if "script" not in received:
             received = received | {"script": ScriptState.of_old_result(result)._asdict()}
-        gaps = self.callbacks.restore(received, self.is_training)
+        gaps = self.callbacks.restore(received)
         if gaps.variables:
             raise ResultUnavailableError(
                 f"The result of `fit` call {self._worker.fit} cannot be restored. Training has "

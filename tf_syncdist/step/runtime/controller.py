@@ -19,6 +19,7 @@ from tf_syncdist.step.runtime.compilation_notices import CompilationNotices
 from tf_syncdist.step.runtime.compilations import Compilations
 from tf_syncdist.step.runtime.hidden_waits import HiddenWaits
 from tf_syncdist.step.runtime.hook_position import Hook as Hook
+from tf_syncdist.step.runtime.hook_position import HookPosition as HookPosition
 from tf_syncdist.step.runtime.input_passes import InputPasses
 from tf_syncdist.step.runtime.interfaces import ScriptStore as ScriptStore
 from tf_syncdist.step.runtime.interfaces import StepRecord, VariableStore
@@ -26,7 +27,9 @@ from tf_syncdist.step.runtime.outside_reads import OutsideReads
 from tf_syncdist.step.runtime.speed_meter import SpeedMeter
 from tf_syncdist.step.runtime.state_sync import StateSync
 from tf_syncdist.step.runtime.step_exchanges import StepExchanges, StepTimeline, as_arrays, zeros
-from tf_syncdist.step.runtime.step_machine import Action, Mode, Phase, Round, Signal, Step
+from tf_syncdist.step.runtime.step_machine import Action, Mode, Round, Signal
+from tf_syncdist.step.runtime.step_machine import Phase as Phase
+from tf_syncdist.step.runtime.step_machine import Step as Step
 from tf_syncdist.step.runtime.step_reports import StepReports
 from tf_syncdist.step.runtime.step_retry import StepRetry
 from tf_syncdist.transport.session.session import Session

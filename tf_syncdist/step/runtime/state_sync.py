@@ -93,9 +93,20 @@ class StateSync:
             self._script, self._position = outer
 
     @property
+    def position(self) -> HookPosition | None:
+        return self._position
+
+    @property
     def skips_hooks(self) -> bool:
         """Whether the restored state already contains the effects of the next hooks."""
         return self._awaited is not None
+
+    @property
+    def catches_up_in_hook(self) -> bool:
+        """Whether the restored state is from the middle of the current hook, at a collective."""
+        if self._awaited is None or self._position is None:
+            return False
+        return self._awaited.position < self._position.after_return()
 
     def before_hook(self, hook: Hook, epoch: int) -> None:
         self._move_to(HookPosition(self.fit, epoch, self._steps.run, hook))

@@ -33,8 +33,6 @@ class EpochState:
     """Combines metrics across workers when they are read, and caches them until the next step.
 
     Attributes:
-        lacks_callback_state: Whether this worker has rejoined, and its callbacks have no state.
-        any_lacks_callback_state: Whether any worker reported that in the last reduction.
         last_step: The number of steps at the last reduction.
         weight: How many steps this worker had computed since the reduction before that one.
         present: The workers that contributed to the last reduction.
@@ -48,7 +46,6 @@ class EpochState:
         controller: RunController,
         log: Callable[[str], None],
     ) -> None:
-        self.lacks_callback_state = self.any_lacks_callback_state = False
         self._session = session
         self._state = state
         self._controller = controller
@@ -159,6 +156,11 @@ class EpochState:
         is_known = id(variable) in self._metrics or id(variable) in self._kept
         return is_known and not variables.is_recurrent_state(variable)
 
+    @property
+    def kept(self) -> list[tf.Variable]:
+        """The variables other than metrics that current steps write outside of an optimizer."""
+        return [v for key, v in self._kept.items() if key in self._state.usage.current]
+
     def contributions(self, combined: Sequence[tf.Variable]) -> tuple[list[Term], float]:
         """Returns this worker's values and weight for the epoch-end cross-worker reduction."""
         weight = max(self._controller.runs_done[1] - self._computed, 1)
@@ -244,23 +246,16 @@ class EpochState:
         ]
         weights = self.fingerprints() if compares else self.no_fingerprints()
         assignments, self._assignments = self._assignments, self._state.count_assignments()
-        flags = [self.lacks_callback_state, not compares and assignments != self._assignments]
+        has_assigned = not compares and assignments != self._assignments
         seconds = np.zeros_like(self.forward_seconds)
         seconds[self._session.config.worker] = self._controller.speed.forward_seconds
         collective = _METRICS.at(self._controller.run, self.last_step)
+        others = [(Combination.LARGEST, has_assigned), (Combination.SUM, seconds), *weights.terms]
         reduced = self._session.collectives.reduce(
-            collective,
-            [*terms, (Combination.LARGEST, flags), (Combination.SUM, seconds), *weights.terms],
-            self.weight * self._share,
-            layout=names,
+            collective, [*terms, *others], self.weight * self._share, layout=names
         )
-        *common, (any_lacks_callback_state, has_any_assigned), self.forward_seconds, _, _ = (
-            reduced.values
-        )
-        self.any_lacks_callback_state, self.present = (
-            bool(any_lacks_callback_state),
-            reduced.workers,
-        )
+        *common, has_any_assigned, self.forward_seconds, _, _ = reduced.values
+        self.present = reduced.workers
         self._lost_metrics.warn(reduced.workers)
         weights.resync(weights.compare_with_majority(collective, reduced))
         if has_any_assigned:
