@@ -9,6 +9,7 @@ from tf_syncdist.checkpoints.backup_matching import (
     match,
     trainings_of_run,
 )
+from tf_syncdist.checkpoints.experiment import Experiment
 from tf_syncdist.checkpoints.run_fingerprint import COMMAND_LINE, DATA, RunFingerprint
 from tf_syncdist.checkpoints.run_id import RunId
 
@@ -56,16 +57,17 @@ def test_a_training_without_a_fingerprint_is_outdated_with_an_earlier_call():
     assert outcome(fold(2), {12: fold(2)}, follows_outdated=True) == ([], [], [12])
 
 
-def call(state="starting", epochs=5, script=0, data=0, rate=0, argv=0, **fields):
+def call(state="starting", epochs=5, script=0, data=0, rate=0, argv=0, is_random=False, **fields):
     sources, values = {"the script": script, COMMAND_LINE: argv}, {"the value of `rate`": rate}
-    fingerprint = RunFingerprint(sources, {DATA: data}, values, **fields)
+    experiment = Experiment(values, {}, {DATA: data}, is_random=is_random)
+    fingerprint = RunFingerprint(sources, {DATA: data}, values, experiment=experiment, **fields)
     has_result = state in ("closed", "kept")
     return BackupOwner(CallIdentity(), 0, state == "closed", fingerprint, epochs, has_result)
 
 
 SECOND = {"earlier_calls": [7], "follows_result": True}
 WEIGHTS, OTHER_WEIGHTS = {"weights": [(1.0, 2.0)]}, {"weights": [(1.1, 2.0)]}
-LOOP = {"is_in_loop": True}
+LOOP, RANDOM = {"is_in_loop": True}, {"is_random": True}
 # The stored call, the starting one, and whether that one uses the backup.
 FINGERPRINTS = {
     "same run": (call("closed"), call(), True),
@@ -75,18 +77,12 @@ FINGERPRINTS = {
     "rounded weights": (call("closed", **WEIGHTS), call(weights=[(1.00001, 2.0)]), True),
     "unseeded weights": (call("closed", **WEIGHTS), call(weight_seeds=1, **OTHER_WEIGHTS), True),
     "retrained weights": (call(**WEIGHTS), call(follows_training=True, **OTHER_WEIGHTS), True),
-    "single call, edited": (call("unfinished"), call(script=1, rate=1), True),
-    "second call, edited": (call("unfinished", **SECOND), call(rate=1, **SECOND), False),
+    "single call, harmless edit": (call("unfinished"), call(script=1), True),
+    "second call, harmless edit": (call("unfinished", **SECOND), call(script=1, **SECOND), True),
     "first call has changed": (call(**SECOND), call(**SECOND | {"earlier_calls": [8]}), False),
     "first call is skipped": (call("closed", **SECOND), call(), True),
     "first trial, drawn again": (call("unfinished", **LOOP), call(rate=1, **LOOP), False),
-    "first fold, split again": (call("unfinished", **LOOP), call(data=1, **LOOP), True),
-    "first fold, moved": (call("unfinished", **LOOP), call(data=1, argv=1, **LOOP), True),
-    "first fold, other data": (
-        call(data_outline=1, **LOOP),
-        call(data=1, argv=1, data_outline=2, **LOOP),
-        False,
-    ),
+    "first fold, split again": (call("unfinished", **LOOP), call(data=1, **LOOP | RANDOM), True),
     "kept, and edited": (call("kept"), call(script=1), False),
     "kept, with more epochs": (call("kept"), call(script=1, epochs=9), True),
 }
@@ -96,6 +92,29 @@ FINGERPRINTS = {
 def test_a_fingerprint_decides_whether_a_backup_is_valid(stored, starting, is_used):
     assert outcome(starting, {10: stored}) == (([10], [], []) if is_used else ([], [], [10]))
     assert outcome(starting, {10: stored}, accepts=True) == ([10], [], [])
+
+
+CONFLICTS = {
+    "single call": (call("unfinished"), call(script=1, rate=1)),
+    "single call, configured": (call("unfinished"), call(data=1)),
+    "second call": (call("unfinished", **SECOND), call(rate=1, **SECOND)),
+    "first fold": (call("unfinished", **LOOP), call(data=1, argv=1, **LOOP)),
+    "kept, with more epochs": (call("kept"), call(rate=1, epochs=9)),
+}
+
+
+@pytest.mark.parametrize(("stored", "starting"), CONFLICTS.values(), ids=CONFLICTS)
+def test_an_unfinished_training_of_another_experiment_is_a_conflict(stored, starting):
+    found = match(starting, {10: stored})
+    assert (found.own, found.outdated, found.conflicting) == ((), (), [10])
+    assert outcome(starting, {10: stored}, accepts=True) == ([10], [], [])
+
+
+def test_a_result_shares_the_fate_of_an_unfinished_later_call():
+    later = call("unfinished", **SECOND)._replace(identity=CallIdentity(statements=1), number=1)
+    stored = {11: later, 10: call("closed")}
+    assert outcome(call(script=1), stored) == ([10], [], [])
+    assert match(call(script=1, rate=1), stored).conflicting == [10]
 
 
 def test_an_outdated_backup_neither_hides_a_valid_one_nor_resumes_after_another_edit():

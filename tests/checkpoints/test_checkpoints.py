@@ -162,5 +162,5 @@ def test_a_file_of_format_1_resumes_and_is_followed_by_format_4(tmp_path, tmp_pa
     np.savez(tmp_path / "backup-00000000.npz", contents=text, **arrays)
     interrupted(tmp_path)
     (file,) = tmp_path.iterdir()
-    assert b"tf_syncdist backup 5" in file.read_bytes()
+    assert b"tf_syncdist backup 6" in file.read_bytes()
     assert int(fit(tmp_path).optimizer.iterations.numpy()) == 15

@@ -1,4 +1,4 @@
-"""A script that is interrupted, edited and run again ends like a fresh run of the edited script."""
+"""An interrupted script that is edited either ends like a fresh run of it, or raises an error."""
 
 import functools
 import json
@@ -33,23 +33,21 @@ IN_FIRST_STAGE = {
     "gain": (2.0, "`gain` in `Gain`"),
     "activation": ("relu", "the layers"),
     "dropout": (0.5, "the layers"),
-    "pretrained_offset": (0.1, "the initial weights"),
     "momentum": (0.9, "the optimizer"),
-    "epochs": (3, "`epochs`"),
 }
-IN_SECOND_STAGE = {
-    "second_loss": ("mae", "`compile`"),
-    "metrics": (["mae"], "`compile`"),
-    "best": ("min", "`mode` in `ModelCheckpoint`"),
-    "class_weight": (3.0, "`class_weight`"),
-    "validation_rows": (32, "the validation data"),
-}
+IN_SECOND_STAGE = {"second_loss": ("mae", "the loss"), "class_weight": (3.0, "`class_weight`")}
+# These change the result of the completed first stage, but are no other experiment.
+OUTDATING = {"pretrained_offset": (0.1, "the initial weights"), "epochs": (3, "`epochs`")}
 IN_CODE = {
-    "map": ("train.py", 'features * config["scale"]', "features / 255", "the script"),
-    "labels": ("train.py", "> 0).astype", "< 0).astype", "the script"),
-    "call": ("train.py", "epochs=3", "epochs=4", "the script"),
-    "between the calls": ("train.py", "base.trainable = True", "base.bias.assign([1] * 4)", "the"),
-    "module": ("project_layers.py", "gain * inputs", "gain - inputs", "`project_layers`"),
+    "map": ("train.py", 'features * config["scale"]', "features / 255", "the training data"),
+    "labels": ("train.py", "> 0).astype", "< 0).astype", "the training data"),
+    "between the calls": (
+        "train.py",
+        "base.trainable = True",
+        "base.trainable = True; base.bias.assign([1] * 4)",
+        "the initial weights",
+    ),
+    "module": ("project_layers.py", "gain * inputs", "gain - inputs", "the layers"),
 }
 
 
@@ -69,12 +67,12 @@ def replace(path, old, new):
 def apply(edit, directory):
     """Edits a project; returns the script's arguments, and what the message must name."""
     if edit == "argument":
-        return ["1.0"], "the command-line arguments"
+        return ["1.0"], "the training data"
     if edit in IN_CODE:
         file, old, new, named = IN_CODE[edit]
         replace(directory / file, old, new)
     else:
-        value, named = (IN_FIRST_STAGE | IN_SECOND_STAGE)[edit]
+        value, named = (IN_FIRST_STAGE | IN_SECOND_STAGE | OUTDATING)[edit]
         (directory / "config.json").write_text(json.dumps(CONFIG | {edit: value}))
     return [], named
 
@@ -123,31 +121,44 @@ def test_an_unchanged_script_resumes(interrupted, unedited):
 
 
 @pytest.mark.parametrize("edit", [*IN_FIRST_STAGE, *IN_SECOND_STAGE, *IN_CODE, "argument"])
-def test_an_edit_outdates_the_stage_that_it_affects(edit, interrupted):
-    directory = interrupted()
+def test_another_experiment_raises_and_keeps_the_backups(edit, interrupted):
+    workers = 2 if edit == "corrected_labels" else 0
+    directory = interrupted(workers)
+    stored = sorted(directory.glob("backups/*"))
     arguments, named = apply(edit, directory)
-    (directory / "dry run").touch()
-    log = run(directory, *arguments, variables=JOB)
-    assert named in next(line for line in log.splitlines() if "is outdated" in line)
-    assert (RESTORED in log) == (edit in IN_SECOND_STAGE), log
-    assert "resuming in" not in log, log
+    log = run(directory, *arguments, workers=workers, status=1, variables=JOB)
+    error = next(line for line in log.splitlines() if "BackupError: The backup" in line)
+    assert named in error and "another directory" in error and [*ACCEPT][0] in error
+    assert (RESTORED in log) == (edit in (*IN_SECOND_STAGE, "between the calls")), log
+    assert sorted(directory.glob("backups/*")) == stored, log
 
 
-@pytest.mark.parametrize(
-    ("edit", "workers"), [("pretrained_offset", 0), ("best", 0), ("corrected_labels", 2)]
-)
-def test_an_edit_gives_the_result_of_a_fresh_run(edit, workers, interrupted, unedited, tmp_path):
-    edited, fresh = interrupted(workers), create(tmp_path)
+@pytest.mark.parametrize("edit", OUTDATING)
+def test_an_outdated_result_gives_the_result_of_a_fresh_run(edit, interrupted, unedited, tmp_path):
+    edited, fresh = interrupted(), create(tmp_path)
     stored = backups_in(edited)
-    arguments, named = apply(edit, edited)
+    _, named = apply(edit, edited)
     apply(edit, fresh)
-    log = run(edited, *arguments, workers=workers, variables=JOB)
-    run(fresh, *arguments, workers=workers)
-    assert result_of(edited) == result_of(fresh) != unedited(workers), log
+    log = run(edited, variables=JOB)
+    run(fresh)
+    assert result_of(edited) == result_of(fresh) != unedited(0), log
     assert named in next(line for line in log.splitlines() if "is outdated" in line)
-    # A valid first stage is restored, and so deleted with the job's own results.
-    assert (RESTORED in log) == (edit in IN_SECOND_STAGE)
-    assert backups_in(edited) == stored[edit in IN_SECOND_STAGE :]
+    assert RESTORED not in log and backups_in(edited) == stored
+
+
+def test_harmless_edits_resume(interrupted, tmp_path):
+    edited, fresh = interrupted(), create(tmp_path)
+    for directory in (edited, fresh):
+        replace(directory / "train.py", "    epochs=3,\n", "    epochs=4,\n")
+        replace(
+            directory / "train.py",
+            "        best,",
+            "        best, keras.callbacks.TerminateOnNaN(),",
+        )
+    log = run(edited)
+    run(fresh)
+    assert result_of(edited) == result_of(fresh) and RESTORED in log and "resuming in" in log, log
+    assert not (edited / "backups").exists()
 
 
 def test_a_requeued_job_resumes_and_reports_the_changes(interrupted, unedited):
@@ -161,7 +172,9 @@ def test_a_requeued_job_resumes_and_reports_the_changes(interrupted, unedited):
 
 def test_outdated_backups_still_serve_the_script_that_wrote_them(interrupted, unedited):
     directory = interrupted()
-    run(directory, "1.0")
+    apply("epochs", directory)
+    run(directory)
+    (directory / "config.json").write_text(json.dumps(CONFIG))
     log = run(directory)
     assert result_of(directory) == unedited(0) and RESTORED in log and "resuming" in log, log
     assert not (directory / "backups").exists()
@@ -169,22 +182,20 @@ def test_outdated_backups_still_serve_the_script_that_wrote_them(interrupted, un
 
 def test_the_user_can_accept_an_edit_even_after_a_run_has_begun_again(interrupted, unedited):
     directory = interrupted()
-    replace(directory / "train.py", "    epochs=3,\n", "    epochs=2 + 1,\n")
-    old = '    return config["rate"]'
-    replace(directory / "train.py", old, f"    assert not (epoch and Path('stop').exists())\n{old}")
-    (directory / "stop").touch()
-    assert "TF_SYNCDIST_ACCEPT_BACKUPS=1" in run(directory, status=1)
-    (directory / "stop").unlink()
+    apply("epochs", directory)
+    (directory / "dry run").touch()
+    assert "TF_SYNCDIST_ACCEPT_BACKUPS=1" in run(directory)
+    (directory / "dry run").unlink()
+    apply("pretrained_offset", directory)
     log = run(directory, variables=ACCEPT)
     assert result_of(directory) == unedited(0) and RESTORED in log, log
-    assert log.count("using the backup although it is from another run (changed: the script") == 2
+    assert "no effect, because the backup replaces them: the initial weights" in log, log
 
 
-def test_a_single_unfinished_call_resumes_after_an_edit_with_a_notice(tmp_path):
-    directory = create(tmp_path)
-    old = '    return config["rate"]'
-    replace(directory / "train.py", old, f"    assert not epoch\n{old}")
-    run(directory, status=1)
-    (directory / "dry run").touch()
-    log = run(create(directory))
-    assert "resuming in epoch 2" in log and "another run (changed: the script" in log, log
+def test_an_accepted_backup_names_the_edits_that_take_effect(interrupted):
+    directory = interrupted()
+    apply("second_loss", directory)
+    replace(directory / "train.py", 'compile("sgd",', "compile(keras.optimizers.SGD(0.5),")
+    log = run(directory, variables=ACCEPT)
+    assert "take effect from now on: the loss." in log and "resuming in epoch 3" in log, log
+    assert "because the backup replaces them: the learning rate." in log, log

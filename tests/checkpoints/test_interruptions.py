@@ -21,7 +21,14 @@ DRAWS = {
         shuffle=True,
     ),
     "records_with_steps_per_epoch_and_no_repeat": Draw(
-        interruption="sigkill", epoch=1, step=1, data="records", steps_per_epoch=8
+        interruption="sigkill",
+        epoch=1,
+        step=1,
+        data="records",
+        steps_per_epoch=8,
+        rate="StepCounter",
+        counter="model",
+        observers=("LateSetting", "LongHistory", "Stopwatch"),
     ),
     "step_counter_of_a_restarted_chief": Draw(
         interruption="restart_chief", epoch=1, step=2, rate="StepCounter", counter="class"
@@ -29,6 +36,9 @@ DRAWS = {
     # The others move their rows in the epoch after the loss, and the worker used its usual ones.
     "rotated_rows_of_a_rejoining_worker": Draw(
         interruption="restart_chief", epoch=0, step=-1, absence=3, data="py_dataset"
+    ),
+    "curriculum_in_the_hooks_of_a_dataset": Draw(
+        interruption="sigterm", epoch=3, step=2, data="py_dataset", curriculum=True
     ),
     "averaged_weights_of_a_restarted_worker": Draw(
         interruption="restart_other",

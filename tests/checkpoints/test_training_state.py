@@ -7,6 +7,7 @@ import functools
 import itertools
 import random
 import time
+import tracemalloc
 import types
 
 import keras
@@ -364,7 +365,7 @@ UNSTORABLE = {
     "arrays by object": (lambda: {object(): np.zeros(2)}, lambda v: add_in_place(v.values())),
     "new function": (lambda: None, lambda _: lambda: None),
     "new model": (lambda: None, lambda _: new_model()),
-    "too many parts": (list, lambda items: items.extend([[0]] * 60_000)),
+    "wide cycle": (list, lambda items: items.extend({"all": items} for _ in range(100))),
     "cycle": (list, lambda items: items.append(items)),
 }
 
@@ -400,14 +401,89 @@ class Timer(keras.callbacks.Callback):
         self.model.stop_training = self.last > self.deadline
 
 
-def test_the_times_of_an_earlier_process_are_not_restored():
+def test_a_clock_reading_is_restored_like_any_other_number():
     original, resumed = Timer(), Timer()
     state = begin(original)
     train(original, 2)
     saved, own = stored(state), begin(resumed)
-    deadline, now = resumed.deadline, time.monotonic()
+    deadline = resumed.deadline
     own.restore(saved)
-    assert (resumed.steps, resumed.deadline) == (2, deadline) and resumed.last >= now
+    assert (resumed.steps, resumed.deadline, resumed.last) == (2, deadline, original.last)
+
+
+def test_a_clock_of_format_5_is_read_again():
+    resumed, now = Timer(), time.monotonic()
+    change = "edit", ({"last": ("add", ("clock", "monotonic"))}, [])
+    assert not begin(resumed).restore(ScriptState(attributes={("Timer", 0): change}))
+    assert now <= resumed.last <= time.monotonic()
+
+
+ENTRIES = {
+    "floats": float,
+    "NumPy scalars": np.float32,
+    "pairs": lambda step: (step, step / 7),
+    "logs": lambda step: {"step": step, "loss": np.float16(step % 9), "best": step % 3 or None},
+    "ragged arrays": lambda step: ["train", np.arange(step % 4, dtype="int16")],
+}
+
+
+def described(value):
+    if isinstance(value, list | tuple | dict):
+        return type(value), [*map(described, value.items() if isinstance(value, dict) else value)]
+    return type(value), getattr(value, "dtype", None), np.asarray(value).tolist()
+
+
+@pytest.mark.parametrize("name", ENTRIES)
+def test_a_long_history_is_small_and_exact(name):
+    count, entry = 60_000, ENTRIES[name]
+    original, resumed = (
+        Holder([], lambda items: items.extend(map(entry, range(count)))),
+        Holder([], 0),
+    )
+    state = begin(original)
+    train(original, 1)
+    data = state_tree.to_bytes(state.read()._asdict())
+    assert len(data) < 24 * count
+    assert not begin(resumed).restore(ScriptState(**state_tree.from_bytes(data)))
+    assert len(resumed.value) == count
+    assert described(resumed.value[::997]) == described(original.value[::997])
+
+
+def test_data_that_a_callback_only_refers_to_is_not_copied_until_it_changes():
+    examples = [(np.ones(1000, "float32"), label) for label in range(4000)]
+    model = new_model()
+    tracemalloc.start()
+    state = begin(Holder(examples, len), model=model)
+    changes, peak = state.read().attributes, tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert not any(changes.values()) and peak < 2e6
+    examples[2345][0][7] = 2
+    assert state.read().attributes["Holder", 0]
+
+
+class Stages(keras.callbacks.Callback):
+    def on_train_batch_end(self, batch, logs=None):
+        model = self.model
+        model.stage += 1
+        model.scores.append(batch)
+        model.notes["last"] = model.layers[0].kind = f"step {batch}"
+        model.layers[0].trainable = False
+        model.optimizer.momentum /= 2
+
+
+def staged_model():
+    model = new_model()
+    model.stage, model.scores, model.notes, model.optimizer.momentum = 1, [], {}, 0.5
+    return model
+
+
+def test_the_plain_values_that_a_callback_sets_on_the_model_are_restored():
+    state = begin(original := Stages(), model=staged_model())
+    train(original, 2)
+    assert not begin(Stages(), model=(model := staged_model())).restore(stored(state))
+    assert (model.stage, list(model.scores), dict(model.notes)) == (3, [0, 1], {"last": "step 1"})
+    layer = model.layers[0]
+    assert (layer.kind, layer.trainable, model.optimizer.momentum) == ("step 1", False, 0.125)
 
 
 def test_a_callback_that_has_ended_a_fit_starts_afresh_in_its_continuation():

@@ -2,8 +2,8 @@
 
 The number of a call cannot decide that, because a script may skip its finished folds when it
 resumes. So each checkpoint describes the call that wrote it: a `CallIdentity` locates the call in
-the script, and a `RunFingerprint` shows whether the checkpoint is still valid for it. A restart
-with the same `RunId` also uses checkpoints whose fingerprint differs.
+the script, and a `RunFingerprint` shows whether the checkpoint is still valid for it. An
+unfinished training needs only the same `Experiment`, or the same `RunId`.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -13,16 +13,13 @@ from tf_syncdist.checkpoints.run_fingerprint import (
     COMMAND_LINE,
     DATA,
     EARLIER_CALL,
-    INITIAL_WEIGHTS,
+    EPOCHS,
     VALIDATION_DATA,
     RunFingerprint,
 )
 
 ACCEPT_VARIABLE = "TF_SYNCDIST_ACCEPT_BACKUPS"
 """Environment variable that lets a job use backups that are outdated or set aside."""
-
-# What an unseeded split changes in the first fold of a script that is otherwise the same.
-_OF_RANDOM_SPLIT = {DATA, VALIDATION_DATA, INITIAL_WEIGHTS}
 
 
 class CallIdentity(NamedTuple):
@@ -50,7 +47,7 @@ _IDENTITY_PHRASES = (
     "a loop variable",
     "the model's settings",
     DATA,
-    "the argument `epochs`",
+    EPOCHS,
     "the optimizer's state",
 )
 
@@ -62,9 +59,10 @@ class BackupOwner(NamedTuple):
         identity: Locates it.
         number: How many calls with this directory the script had closed before.
         is_closed: Whether it has completed, and its result only awaits the end of the script.
-        fingerprint: Its inputs; `None` in format 3, and if the job keeps no results.
+        fingerprint: Its inputs; `None` in format 3, and up to 5 if the job keeps no results.
         epochs: The epochs that it asks for, or that its result covers.
         has_result: Whether it has completed, even if a later call may continue the training.
+        keeps_result: Whether a later run can restore its result.
     """
 
     identity: CallIdentity
@@ -73,6 +71,7 @@ class BackupOwner(NamedTuple):
     fingerprint: RunFingerprint | None = None
     epochs: int = 0
     has_result: bool = False
+    keeps_result: bool = True
 
     @classmethod
     def parse(cls, stored: Sequence) -> "BackupOwner":
@@ -107,14 +106,18 @@ class BackupMatch(NamedTuple):
         own: The trainings from whose newest checkpoint the call resumes.
         unclear: Those that might belong to it. The job must not use or delete them.
         outdated: Those that belong to this call or this script as they were before a change.
-        changes: What has changed since the `own` trainings, or else since the `outdated` ones.
+        conflicting: Those of another experiment, which keep the call from training.
+        changes: What has changed since the trainings in the first of those lists that has any.
+        edits: Those changes since the `own` trainings that can affect the steps.
         is_of_run: Whether an earlier start of this run has written or used those trainings.
     """
 
     own: Sequence[int] = ()
     unclear: Sequence[int] = ()
     outdated: Sequence[int] = ()
+    conflicting: Sequence[int] = ()
     changes: Sequence[str] = ()
+    edits: Sequence[str] = ()
     is_of_run: bool = False
 
 
@@ -163,15 +166,22 @@ def match(
         return BackupMatch(unclear=own)
     in_use = {t: owner for t, owner in known.items() if t not in context.set_aside}
     own = own or _restarted(call, known, changes, context)
-    own = own or _only_unfinished(call, in_use, changes, context)
+    earlier = _before_edit(call, in_use, context)
+    own = own or [t for t in earlier if _is_usable(known[t], call, changes[t])]
     if context.accepts and not any(known[t].has_result or t in context.opened for t in own):
         # The user may have stopped a run that had begun to train again.
-        accepted = _closest(call, known)
+        accepted = _closest(call, known) or earlier[:1]
         own = accepted if not own or any(known[t].has_result for t in accepted) else own
     if own:
         is_retry = own[0] in context.opened
         found = changes[own[0]] or ([] if is_retry else _changed_identity(known[own[0]], call))
-        return BackupMatch(own, changes=found, is_of_run=own[0] in context.of_run)
+        edits = _edits(known[own[0]], call) if found else []
+        return BackupMatch(own, changes=found, edits=edits, is_of_run=own[0] in context.of_run)
+    for training in earlier:
+        if conflicts := _conflicts(known[training], call):
+            # In each start, a search draws other trials, which must not stop it.
+            if _changed_sources(known[training], call) or not _is_in_loop(call):
+                return BackupMatch(conflicting=[training], changes=conflicts)
     if unknown:
         return BackupMatch(unknown)
     result = _without_own(call, in_use, changes)
@@ -217,7 +227,7 @@ def _restarted(
         is_other_command = (
             COMMAND_LINE in changes[training] and not call.fingerprint.run.is_explicit
         )
-        is_one_of_many = call.fingerprint.is_in_loop or is_other_command
+        is_one_of_many = _is_in_loop(call) or is_other_command
         if not is_one_of_many or _has_same_settings(owner, call, changes[training]):
             usable[training] = owner
     here = [t for t, owner in usable.items() if _is_same_place(owner, call)]
@@ -258,7 +268,7 @@ def _invalidating_changes(
         # With `delete_checkpoint=False`, a later call may have continued this call's training.
         if stored.is_closed or own.token not in theirs.earlier_calls:
             found += own.changed_inputs(theirs) + ([] if is_opened else own.changed_start(theirs))
-    elif theirs is not None and stored.has_result:
+    if theirs is not None and stored.has_result and not call.keeps_result:
         found = ["the strategy or the kind of process"]
     return found or ([EARLIER_CALL] if context.follows_outdated and not is_opened else [])
 
@@ -279,41 +289,51 @@ def _located(call: BackupOwner, valid: Mapping[int, BackupOwner]) -> list[int]:
     ]
 
 
-def _only_unfinished(
-    call: BackupOwner,
-    in_use: Mapping[int, BackupOwner],
-    changes: Mapping[int, Sequence[str]],
-    context: MatchContext,
+def _before_edit(
+    call: BackupOwner, in_use: Mapping[int, BackupOwner], context: MatchContext
 ) -> list[int]:
-    """Returns the checkpoints of a single unfinished call, which serve even a changed script."""
-    if any(owner.is_closed or owner.number != call.number for owner in in_use.values()):
-        return []
-    return [
-        training
+    """Returns the trainings that this call may have written, if the script has not finished."""
+    own = {t: owner for t, owner in in_use.items() if _is_same_place(owner, call)} or {
+        training: owner
         for training, owner in in_use.items()
-        if not (owner.identity.loops != call.identity.loops and _is_other_task(owner, call))
-        and (not changes[training] or _tolerates(owner, call, changes[training], context))
-    ]
+        if owner.number == call.number
+        and not (owner.identity.loops != call.identity.loops and _is_other_task(owner, call))
+    }
+    is_unfinished = any(not owner.has_result and not owner.is_closed for owner in in_use.values())
+    if context.follows_outdated:
+        return [t for t in own if t in context.opened]
+    return [t for t, owner in own.items() if is_unfinished or not _would_be_skipped(owner, call)]
 
 
-def _tolerates(
-    stored: BackupOwner, call: BackupOwner, changes: Sequence[str], context: MatchContext
-) -> bool:
-    """Returns whether a training resumes despite `changes`, as with Keras' own callback."""
-    if context.accepts:
+def _is_usable(stored: BackupOwner, call: BackupOwner, changes: Sequence[str]) -> bool:
+    if _would_be_skipped(stored, call):
+        # A result also depends on the epochs, the metrics and the callbacks that select a model.
+        is_alike = stored.identity[1:] == call.identity[1:]
+        return is_alike and bool(changes) and list(changes) == _changed_sources(stored, call)
+    if not changes and (stored.has_result or stored.identity.model == call.identity.model):
         return True
+    # If an earlier call has trained again with other inputs, this backup would undo its result.
+    is_stale = EARLIER_CALL in changes and bool(
+        call.fingerprint and call.fingerprint.follows_result
+    )
+    return not (is_stale or _conflicts(stored, call))
+
+
+def _conflicts(stored: BackupOwner, call: BackupOwner) -> list[str]:
+    if stored.fingerprint is None or call.fingerprint is None:
+        return []
+    return call.fingerprint.conflicts(stored.fingerprint)
+
+
+def _edits(stored: BackupOwner, call: BackupOwner) -> list[str]:
     theirs, own = stored.fingerprint, call.fingerprint
-    if theirs is None or own is None or context.follows_outdated:
-        return False
-    if theirs.follows_result or own.follows_result or _would_be_skipped(stored, call):
-        return False
-    if not own.is_in_loop:
-        return True
-    # This may be the first of several folds, or a trial for which a search has drawn other values.
-    sources = own.changed_sources(theirs)
-    has_moved = {*sources} <= {COMMAND_LINE} and _has_same_settings(stored, call, changes)
-    is_same_fold = _is_same_place(stored, call) and (has_moved or {*changes} <= _OF_RANDOM_SPLIT)
-    return is_same_fold or list(changes) == sources
+    if theirs and own and theirs.experiment and own.experiment:
+        return own.experiment.changes(theirs.experiment) + own.changed_start(theirs)
+    return _conflicts(stored, call)
+
+
+def _is_in_loop(call: BackupOwner) -> bool:
+    return call.fingerprint is not None and call.fingerprint.is_in_loop
 
 
 def _closest(call: BackupOwner, known: Mapping[int, BackupOwner]) -> list[int]:

@@ -181,6 +181,9 @@ class BackupSearch:
             {training: known.get(training) for training in newest}, min(reports)
         )
         found = self.match = backup_matching.match(call, stored, context)
+        if found.conflicting:
+            place = self._directory.place(newest[found.conflicting[0]])
+            raise BackupError(resume_messages.other_experiment(found, place))
         for training in known.keys() & set(found.own) - opened:
             if (statements := known[training].identity.statements) != call.identity.statements:
                 self._history.adopted[statements] = training
@@ -332,8 +335,10 @@ class BackupSearch:
                 if checkpoint.owner is None:
                     return None
                 owner = BackupOwner.parse(checkpoint.owner)
-                has_all_epochs = owner.fingerprint is not None and checkpoint.epoch >= owner.epochs
-                if checkpoint.result is not None or has_all_epochs:
+                keeps_result = owner.fingerprint is not None and owner.keeps_result
+                if checkpoint.result is not None or (
+                    keeps_result and checkpoint.epoch >= owner.epochs
+                ):
                     owner = owner._replace(has_result=True, epochs=checkpoint.epoch)
                 self._history.owners[name] = owner
             return name, self._history.owners[name]

@@ -1,9 +1,10 @@
 """The contents of a checkpoint, and its file formats.
 
-A file is an .npz archive with a JSON index. Format 5 is written, and all are read. Format 4 lacks
-the attributes of callbacks and the variables outside of the model. Format 3 records only the
-model's settings and a sample of the data. Formats 1 and 2 do not record their `fit` call, so the
-first call that names their directory resumes them.
+A file is an .npz archive with a JSON index. Format 6 is written, and all are read. Format 5 has no
+packed lists, and does not describe the experiment. Format 4 lacks the attributes of callbacks and
+the variables outside of the model. Format 3 records only the model's settings and a sample of the
+data. Formats 1 and 2 do not record their `fit` call, so the first call that names their directory
+resumes them.
 """
 
 import dataclasses
@@ -17,7 +18,7 @@ from tf_syncdist import parsing
 from tf_syncdist.checkpoints import state_tree
 from tf_syncdist.propagation.variable_names import unnumbered
 
-_FORMAT_1, *_LATER_FORMATS = (f"tf_syncdist backup {number}" for number in range(1, 6))
+_FORMAT_1, *_LATER_FORMATS = (f"tf_syncdist backup {number}" for number in range(1, 7))
 
 
 @dataclasses.dataclass
@@ -30,7 +31,6 @@ class Checkpoint:
         variables: The path and the value of each variable, as one process would hold it.
         first_epoch: The epoch in which training originally started; `None` in format 1.
         settings: The batch size and other numbers on which the meaning of `step` depends.
-        data_sums: Checksums of the training arrays.
         order: The state that determines the order of the input; see `InputOrder`.
         python_states: The states of the global random generators between passes over the input.
         optimizers: For a model's further optimizers, the indices of the variables they train.
@@ -57,7 +57,6 @@ class Checkpoint:
     variables: list[tuple[str, Any]] = dataclasses.field(default_factory=list)
     first_epoch: int | None = None
     settings: dict[str, int | None] = dataclasses.field(default_factory=dict)
-    data_sums: dict[str, str] = dataclasses.field(default_factory=dict)
     order: dict[int, list[int]] = dataclasses.field(default_factory=dict)
     python_states: dict[tuple, list] = dataclasses.field(default_factory=dict)
     optimizers: dict[str, list[int]] = dataclasses.field(default_factory=dict)
@@ -125,6 +124,8 @@ class Checkpoint:
         fields = state_tree.read(archive) if "dict" in document else {}
         if fields.pop("format", None) not in _LATER_FORMATS:
             raise ValueError("it has an unknown format")
+        # These checksums served only for a warning, which the owner's fingerprint has replaced.
+        fields.pop("data_sums", None)
         if "callbacks" in fields:
             fields["script"] = {"callbacks": fields.pop("callbacks")}
         return cls(**fields)

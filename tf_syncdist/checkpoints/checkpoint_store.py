@@ -94,15 +94,18 @@ class CheckpointStore:
         is_result_kept = can_outlive_fit() or not options.delete_checkpoint
         self.saves_result = access.has_common_result and is_result_kept
 
-        inputs = call.inputs if self.saves_result else None
-        fingerprint = None if inputs is None else inputs.fingerprint()
-        owner = BackupOwner(call.identity, fingerprint=fingerprint, epochs=call.epochs)
+        owner = BackupOwner(
+            call.identity,
+            fingerprint=call.inputs.fingerprint(),
+            epochs=call.epochs,
+            keeps_result=self.saves_result,
+        )
         # Containers may have the same address or the same name, but hardly both.
         host = f"{socket.gethostname()} {access.machine}"
         self.backups = JobBackups(
             self.directory, access.worker_index, host, say, owner, self.history
         )
-        self.keeper = ResultKeeper(access.worker, self.directory, self.backups, inputs)
+        self.keeper = ResultKeeper(access.worker, self.directory, self.backups, call.inputs)
 
         self._lock = DirectoryLock(self.directory, access.job)
         self._writer = BackgroundWriter(self._warn_of_failed_write)

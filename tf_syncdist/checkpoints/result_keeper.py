@@ -50,7 +50,7 @@ class ResultKeeper:
         worker: This worker; `None` without a strategy of this package.
         directory: The call's directory.
         backups: The call's checkpoints.
-        inputs: The source of its fingerprint; `None` if it keeps no result.
+        inputs: The source of its fingerprint.
     """
 
     def __init__(
@@ -58,22 +58,20 @@ class ResultKeeper:
         worker: Worker | None,
         directory: BackupDirectory,
         backups: JobBackups,
-        inputs: FingerprintSource | None,
+        inputs: FingerprintSource,
     ) -> None:
         self._worker, self._directory = worker, directory
         self._backups, self._inputs = backups, inputs
+        self._keeps_result = backups.owner.keeps_result
 
     def search(self, team: Team, is_catching_up: bool) -> FoundBackup | None:
         """Returns the checkpoint to resume from; see `JobBackups.start`."""
-        if self._inputs is None:
-            return self._backups.start(team, is_catching_up=is_catching_up)
+        follows_outdated = self._keeps_result and script_backups.has_outdated
         by_older_rules = self._inputs.fingerprint_by_older_rules
-        return self._backups.start(
-            team, script_backups.has_outdated, is_catching_up, by_older_rules
-        )
+        return self._backups.start(team, follows_outdated, is_catching_up, by_older_rules)
 
     def after_search(self, restored: Checkpoint | None) -> None:
-        if self._inputs is not None and self._backups.match.outdated:
+        if self._keeps_result and self._backups.match.outdated:
             script_backups.has_outdated = True
         for name in self._backups.other_results:
             self._keep(self._directory, name, is_own=False)
@@ -84,13 +82,13 @@ class ResultKeeper:
     def _warn_of_restart_hazards(self) -> None:
         """Says before training, rather than after a requeue, that a restart may not resume."""
         call, hazards = self._backups.owner.fingerprint, script_backups.restart_hazards
-        if self._inputs is None or call is None or script_backups.has_named_hazards:
+        if not self._keeps_result or call is None or script_backups.has_named_hazards:
             return
         if call.is_in_loop or not call.run.is_explicit:
             hazards.update(dict.fromkeys(self._inputs.random_inputs(), True))
         if not call.run.is_explicit:
             hazards.update(dict.fromkeys(self._inputs.varying_inputs(), False))
-        # A script's only call resumes whatever has changed.
+        # A script's only call resumes with other random data.
         if hazards and (call.is_in_loop or call.follows_result):
             script_backups.has_named_hazards = True
             if self._worker is not None and self._worker.is_chief:
@@ -99,7 +97,7 @@ class ResultKeeper:
     def share(self, team: CheckpointTeam) -> None:
         """Completes what a restarted worker knows of the script's calls, including this one."""
         fingerprint = self._backups.owner.fingerprint
-        own_tokens = [] if fingerprint is None else [fingerprint.token]
+        own_tokens = [fingerprint.token] if fingerprint and self._keeps_result else []
         for results, tokens in team.all_gather((script_backups.kept, own_tokens)).values():
             self._inherit(results)
             script_backups.calls.update(tokens)
@@ -107,13 +105,11 @@ class ResultKeeper:
     def record_completion(self, is_trained: bool) -> None:
         """Makes the fingerprints of later calls depend on this call."""
         fingerprint = self._backups.owner.fingerprint
-        if self._inputs is None or fingerprint is None:
-            return
-        script_backups.has_results = True
+        script_backups.has_results |= self._keeps_result
+        script_backups.has_trained |= is_trained or not self._keeps_result
         # A restored result brings the token with which it was trained.
-        if is_trained:
+        if is_trained and self._keeps_result and fingerprint is not None:
             script_backups.calls.add(fingerprint.token)
-            script_backups.has_trained = True
         self._inputs.record_changed_values()
 
     def keep_result(self, name: BackupName, nbytes: int, earlier: list[tuple[str, Any]]) -> None:

@@ -8,9 +8,12 @@ from tf_syncdist.checkpoints.backup_matching import (
     BackupOwner,
 )
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
+from tf_syncdist.checkpoints.experiment import LEARNING_RATE, RANDOM_SEED
+from tf_syncdist.checkpoints.run_fingerprint import INITIAL_WEIGHTS
 from tf_syncdist.checkpoints.run_id import RUN_ID_VARIABLE
 
 _MAX_NAMED_CHANGES = 4
+_REPLACED_BY_BACKUP = (INITIAL_WEIGHTS, LEARNING_RATE, RANDOM_SEED)
 
 
 def position(restored: Checkpoint, epochs: int) -> str:
@@ -56,18 +59,25 @@ def unknown_call(directory: str) -> str:
     )
 
 
-def despite_changes(found: BackupMatch, call: BackupOwner, directory: str) -> str:
-    changes = found.changes
-    if found.is_of_run and call.fingerprint is not None:
-        return (
-            f"using the backup because it has the same run ID, {call.fingerprint.run.name!r} "
-            f"({_listed(changes)}), so the result may differ from that of a fresh run. To train "
-            f"afresh, delete {directory}"
-        )
+def other_experiment(found: BackupMatch, place: str) -> str:
     return (
-        f"using the backup although it is from another run ({_listed(changes)}), so the result "
-        f"may differ from that of a fresh run. To train afresh, delete {directory}"
+        f"The backup {place} is from an unfinished training of another experiment "
+        f"({_listed(found.changes)}). Nothing was trained or deleted. Use another directory for "
+        f"this experiment, or set {ACCEPT_VARIABLE}=1 to continue that training."
     )
+
+
+def despite_changes(found: BackupMatch, call: BackupOwner, is_complete: bool) -> str:
+    """Says which of the changes take effect."""
+    run = call.fingerprint.run.name if call.fingerprint and found.is_of_run else ""
+    why = f" because it has the same run ID, {run!r}" if run else ""
+    text = f"using the backup of an earlier run{why} ({_listed(found.changes)})."
+    replaced = [name for name in found.edits if is_complete or name in _REPLACED_BY_BACKUP]
+    if applied := [name for name in found.edits if name not in replaced]:
+        text += f" These changes take effect from now on: {', '.join(applied)}."
+    if replaced:
+        text += f" These have no effect, because the backup replaces them: {', '.join(replaced)}."
+    return text if found.edits else f"{text} The model, its training and its data are the same"
 
 
 def may_not_resume(hazards: Mapping[str, bool]) -> str:

@@ -176,14 +176,15 @@ class Resumer:
         if checkpoint.owner is None:
             say(resume_messages.unknown_call(directory))
         if backups.match.changes:
-            say(resume_messages.despite_changes(backups.match, backups.owner, directory))
+            is_complete = checkpoint.epoch >= epochs
+            say(resume_messages.despite_changes(backups.match, backups.owner, is_complete))
         elif not backups.is_retry:
             self._participant.say_once(resume_messages.unchecked(checkpoint, backups.owner))
         if repeats_epoch:
             change = input_settings.resized(checkpoint.settings, data.settings)
             say(resume_messages.resized_input(checkpoint, change))
-        else:
-            _warn_of_other_data(checkpoint, data)
+        elif difference := input_settings.changed(checkpoint.settings, data.settings):
+            say(f"{difference}, so the result will differ from that of the original training")
 
 
 def _repeats_epoch(checkpoint: Checkpoint, data: TrainingInput) -> bool:
@@ -192,17 +193,6 @@ def _repeats_epoch(checkpoint: Checkpoint, data: TrainingInput) -> bool:
     start = None if data.order is None else data.order.start
     is_resized = bool(input_settings.resized(checkpoint.settings, data.settings))
     return bool(checkpoint.step) and (is_resized if start is None else not start[1])
-
-
-def _warn_of_other_data(checkpoint: Checkpoint, data: TrainingInput) -> None:
-    if difference := input_settings.changed(checkpoint.settings, data.settings):
-        say(f"{difference}, so the result will differ from that of the original training")
-    elif any(checkpoint.data_sums.get(name, own) != own for name, own in data.data_sums.items()):
-        say(
-            "the training arrays differ from those of the backup, or are in another order, so "
-            "the result will differ from that of the original training. If the program "
-            "shuffles or splits them at random, give it a seed"
-        )
 
 
 def _warn_of_missing_workers(checkpoint: Checkpoint) -> None:

@@ -6,6 +6,7 @@
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from tf_syncdist.checkpoints.experiment import Experiment, changed_entries
 from tf_syncdist.checkpoints.run_id import RunId
 from tf_syncdist.hashing import stable_hash
 
@@ -15,8 +16,10 @@ RULES = 4
 COMMAND_LINE = "the command-line arguments"
 DATA = "the training data"
 VALIDATION_DATA = "the validation data"
+EPOCHS = "the argument `epochs`"
 INITIAL_WEIGHTS = "the initial weights"
-DATASET_SEED = "the seed of dataset"
+SEED_OF = "the seed of"
+DATASET_SEED = f"{SEED_OF} dataset"
 EARLIER_CALL = "an earlier `fit` call"
 
 # An input up to version 2.
@@ -48,6 +51,7 @@ class RunFingerprint(NamedTuple):
         data_outline: A hash of the training input that tells folds and trials apart, but survives
             moved files, other rounding and Keras' shuffling of a directory; 0 if it is unknown.
         locations: The keys of `values` that hold paths, dates or IDs rather than hyperparameters.
+        experiment: What determines the steps; `None` before checkpoint format 6.
     """
 
     sources: Mapping[str, int]
@@ -65,11 +69,13 @@ class RunFingerprint(NamedTuple):
     run: RunId = RunId()
     data_outline: int = 0
     locations: Sequence[str] = ()
+    experiment: Experiment | None = None
 
     @classmethod
     def parse(cls, stored: Sequence) -> "RunFingerprint":
         found = cls(*stored)
-        return found._replace(run=RunId(*found.run))
+        experiment = found.experiment and Experiment.parse(found.experiment)
+        return found._replace(run=RunId(*found.run), experiment=experiment)
 
     def migrated(self, old: "RunFingerprint", new: "RunFingerprint") -> "RunFingerprint":
         """Converts this stored fingerprint to the current rules, as far as it matches a call.
@@ -102,12 +108,30 @@ class RunFingerprint(NamedTuple):
         return stable_hash([sorted(self.inputs.items()), values])
 
     def changed_sources(self, stored: "RunFingerprint") -> list[str]:
-        return _changed_entries(stored.sources, self.sources)
+        return changed_entries(stored.sources, self.sources)
 
     def changed_inputs(self, stored: "RunFingerprint") -> list[str]:
         names = {**self.inputs, **stored.inputs}
         changed = [name for name in names if self.inputs.get(name) != stored.inputs.get(name)]
-        return changed + _changed_entries(stored.values, self.values)
+        return changed + changed_entries(stored.values, self.values)
+
+    def conflicts(self, stored: "RunFingerprint") -> list[str]:
+        """Returns the differences that make this call another experiment than the stored one."""
+        is_edited, own, theirs = (
+            bool(self.changed_sources(stored)),
+            self.experiment,
+            stored.experiment,
+        )
+        # An unchanged script may load the file that it has saved before the interruption.
+        found = self.changed_start(stored) if is_edited else []
+        if own is not None and theirs is not None:
+            return found + own.conflicts(
+                theirs, is_edited, self.data_outline == stored.data_outline
+            )
+        harmless = {EPOCHS, *self.locations}
+        if own is not None and own.is_random and not is_edited:
+            harmless.update(own.data)
+        return found + [name for name in self.changed_inputs(stored) if name not in harmless]
 
     def changed_start(self, stored: "RunFingerprint") -> list[str]:
         """Returns the differences in what has happened before the call."""
@@ -127,10 +151,6 @@ def _migrated(
     stored: Mapping[str, int], old: Mapping[str, int], new: Mapping[str, int]
 ) -> dict[str, int]:
     return {k: new.get(k, v) if old.get(k) == v else v for k, v in stored.items()}
-
-
-def _changed_entries(stored: Mapping[str, int], own: Mapping[str, int]) -> list[str]:
-    return [name for name, value in own.items() if stored.get(name, value) != value]
 
 
 def _differ(first: Sequence[float], second: Sequence[float]) -> bool:

@@ -85,7 +85,6 @@ class SnapshotTaker:
             variables=variables,
             first_epoch=data.first_epoch,
             settings=data.settings,
-            data_sums=data.data_sums,
             order={} if data.order is None else data.order.saved_state(),
             python_states={} if data.order is None else data.order.python_states(),
             optimizers=optimizers,

@@ -98,12 +98,10 @@ class TrainingInput:
 
     Attributes:
         settings: The batch size and similar numbers, by the name that messages use.
-        data_sums: Checksums of the training arrays.
         first_epoch: The epoch in which training starts if there is no checkpoint.
         order: The order of the input, if it can be reproduced.
     """
 
     settings: dict[str, int | None] = dataclasses.field(default_factory=dict)
-    data_sums: dict[str, str] = dataclasses.field(default_factory=dict)
     first_epoch: int = 0
     order: InputOrder | None = None

@@ -138,9 +138,14 @@ class TrainingState:
             self.trainee.callbacks(),
             self._known_ids(),
             _WeightHashes(self.trainee.existing_variables()).contains,
+            self.trainee.roots(),
         )
         if worker is not None and self._setting.is_data_parallel:
             self._traced = TracedVariables(worker)
+
+    @property
+    def attributes(self) -> CallbackAttributes:
+        return self._attributes
 
     @property
     def outside_variables(self) -> Mapping[str, tf.Variable]:

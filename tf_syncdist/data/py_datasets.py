@@ -13,6 +13,7 @@ from tf_syncdist.data.batches.skip_budget import SkipProgress
 from tf_syncdist.data.epoch_batches import EpochBatches
 from tf_syncdist.data.order import own_generators
 from tf_syncdist.data.order.python_code import SkippedBatches
+from tf_syncdist.data.order.state_journal import BEGIN_HOOK, END_HOOK
 from tf_syncdist.data.sources.batch_turns import BatchTurns, Turns
 from tf_syncdist.tf_internals import py_dataset_readers
 
@@ -53,6 +54,8 @@ class OrderedPyDataset(keras.utils.PyDataset):
     Attributes:
         has_own_reader: Whether Keras' reader ends with the current epoch.
         batches: Creates the batches.
+        dataset: The program's dataset.
+        around_hook: Returns the context for one of its hooks, given the kind and the epoch.
     """
 
     def __init__(
@@ -70,7 +73,8 @@ class OrderedPyDataset(keras.utils.PyDataset):
     ) -> None:
         super().__init__()
         self.turns, self.window = turns, window
-        self._dataset = dataset
+        self.dataset = dataset
+        self.around_hook: Callable[[str, int], Any] = lambda *_: contextlib.nullcontext()
         self._seed = seed
         self.shuffles = shuffles
         self._align_random_state, self._share_random_state = align_random_state, share_random_state
@@ -115,10 +119,10 @@ class OrderedPyDataset(keras.utils.PyDataset):
         Returns:
             `False` if the dataset draws from a generator of its own.
         """
-        own = own_generators.of_py_dataset(self._dataset)
+        own = own_generators.of_py_dataset(self.dataset)
         generators = [*own, *common_seed.generators]
         before = [each.get_state() for each in generators]
-        self._dataset[int(self._order[0])]
+        self.dataset[int(self._order[0])]
         after = [each.get_state() for each in generators]
         for generator, state in zip(generators, before, strict=True):
             generator.set_state(state)
@@ -140,9 +144,9 @@ class OrderedPyDataset(keras.utils.PyDataset):
         self._epoch = epoch
         batches = self.window.batches if self.window else batches
         if self._remaining <= 0 or batches is None:
-            self._pass, self._remaining = epoch, self._dataset.num_batches
+            self._pass, self._remaining = epoch, self.dataset.num_batches
             self._shuffle()
-        total = self._dataset.num_batches
+        total = self.dataset.num_batches
         if self.window:
             self._section = range(total - self._remaining, total)[: self.window.batches]
         self.has_own_reader = bool(self.window) or batches is None or batches >= total
@@ -150,13 +154,13 @@ class OrderedPyDataset(keras.utils.PyDataset):
         self._remaining -= batches or self._remaining
 
     def _shuffle(self) -> None:
-        count = self._dataset.num_batches
+        count = self.dataset.num_batches
         generator = np.random.default_rng([self._seed, self._pass])
         self._order = generator.permutation(count) if self.shuffles else np.arange(count)
 
     @property
     def _own(self) -> Turns:
-        return self.turns or BatchTurns(self._dataset.num_batches)
+        return self.turns or BatchTurns(self.dataset.num_batches)
 
     @property
     def num_batches(self) -> int:
@@ -165,15 +169,15 @@ class OrderedPyDataset(keras.utils.PyDataset):
     @property
     def total_batches(self) -> int:
         """How many global batches one reader yields, counting those of all workers."""
-        return self.window.steps if self.window else self._dataset.num_batches
+        return self.window.steps if self.window else self.dataset.num_batches
 
     def __getitem__(self, index: int) -> Any:
         if index >= self.num_batches:
             raise IndexError(index)
-        return self._dataset[self._number_of(index)]
+        return self.dataset[self._number_of(index)]
 
     def _number_of(self, index: int) -> int:
-        if len(self._order) != self._dataset.num_batches:
+        if len(self._order) != self.dataset.num_batches:
             self._shuffle()
         number = self._section.start + self._own.batch_at(index)
         return int(self._order[number % len(self._order)])
@@ -201,11 +205,12 @@ class OrderedPyDataset(keras.utils.PyDataset):
         self._share_random_state(self._epoch, self._end_reading())
 
     def on_epoch_begin(self) -> None:
-        has_hook = type(self._dataset).on_epoch_begin is not keras.utils.PyDataset.on_epoch_begin
+        has_hook = type(self.dataset).on_epoch_begin is not keras.utils.PyDataset.on_epoch_begin
         with self.batches.paused():
             if has_hook and self.has_own_reader:
                 self._align_random_state(self._epoch)
-            self._dataset.on_epoch_begin()
+            with self.around_hook(BEGIN_HOOK, self._epoch):
+                self.dataset.on_epoch_begin()
             if self.turns is not None:
                 self._separate_random_state(self._epoch)
             self.batches.open()
@@ -217,9 +222,10 @@ class OrderedPyDataset(keras.utils.PyDataset):
             if self._compare is not None and self._epoch >= 0 and self._remaining <= 0:
                 # The first pass shows whether reading has changed the datasets differently.
                 compare, self._compare = self._compare, None
-                compare(self._dataset[self.total_batches // 2])
+                compare(self.dataset[self.total_batches // 2])
                 self._share_random_state(self._epoch, None)
-            self._dataset.on_epoch_end()
+            with self.around_hook(END_HOOK, self._epoch):
+                self.dataset.on_epoch_end()
 
 
 def _pool_of(dataset: keras.utils.PyDataset) -> LoaderPool | None:

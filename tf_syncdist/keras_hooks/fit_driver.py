@@ -333,6 +333,7 @@ class FitDriver:
         own_logs.take_in(call.model, worker.registry.knows)
         if not call.is_legacy:
             self._result.state.begin()
+            self._position.record_curriculum(self._result.state)
         if self.resumable is not None:
             self.resumable.restore()
         if fit.start.kind is StartKind.COMPLETED:

@@ -1,17 +1,21 @@
 """Keeps the training input of a `fit` at the job's position, from epoch to epoch."""
 
 import contextlib
+import functools
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.balancing.proportions import holders
+from tf_syncdist.checkpoints.training_state import TrainingState
 from tf_syncdist.data import input_warnings
 from tf_syncdist.data.call_input import OrderedPyDataset
 from tf_syncdist.data.order.input_order import InputMarks, InputPosition, PassEnd
+from tf_syncdist.data.order.state_journal import SELECTION
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.tf_internals import epoch_iterators, py_dataset_readers
+from tf_syncdist.tf_internals import epoch_iterators, py_dataset_readers, variables
 from tf_syncdist.worker.fit_lifecycle import Fit
 from tf_syncdist.worker.worker import Worker
 
@@ -23,15 +27,27 @@ class FitPosition:
         self._worker, self._call, self._fit = worker, call, fit
         # The shares of the later epochs whose length has been compared with the input's.
         self._compared_shares: set[tuple[int, ...]] = set()
+        self._selecting: list[tf.Variable] = []
 
     @property
     def _marks(self) -> InputMarks:
         return InputMarks() if self._call.order is None else self._call.order.marks
 
+    def record_curriculum(self, state: TrainingState) -> None:
+        """Keeps the values that callbacks give the input, for a process that has missed epochs."""
+        data, order = self._call.py_dataset, self._call.order
+        if order is None:
+            return
+        trained = {id(variable.value) for variable in state.trainee.existing_variables()}
+        self._selecting = [one for one in order.selecting_variables if id(one) not in trained]
+        if data is not None and (values := state.attributes.hook_values(data.dataset)):
+            data.around_hook = functools.partial(values.as_in_first_call, order.journal)
+
     def begin_epoch(self, epoch: int, batches_per_step: int) -> None:
         call = self._call
         data, completed = call.py_dataset, epoch - call.first_epoch
         is_first = completed == call.input_start.epochs
+        self._share_selection(epoch)
         if data is not None:
             self._position_py_dataset(data, epoch, batches_per_step, is_first)
         elif not is_first:
@@ -46,6 +62,15 @@ class FitPosition:
         if is_first and self._discovers_length:
             self._marks.refresh()
             epoch_iterators.continue_count(call.epoch_iterator, self._marks.pass_end.steps)
+
+    def _share_selection(self, epoch: int) -> None:
+        """A late worker opens its input before it receives the state of a curriculum's callback."""
+        order = self._call.order
+        if order is None or not self._selecting:
+            return
+        if self._fit.start.is_late and (values := order.journal.earlier(SELECTION, epoch)):
+            variables.assign(self._selecting, values)
+        order.journal.record(SELECTION, epoch, [*map(np.array, variables.read(self._selecting))])
 
     def _begin_own_batches(self, epoch: int) -> None:
         call, say_once = self._call, self._worker.say_once

@@ -134,7 +134,8 @@ class ResumableFit(keras.callbacks.Callback):
         super().__init__()
         self.set_model(model)
         trainee, arguments = TrainedModel(model, call), {} if call is None else call.arguments
-        inputs = CallInputs([model], arguments, trainee.callbacks())
+        replicas = model.distribute_strategy.num_replicas_in_sync
+        inputs = CallInputs([model], arguments, trainee.callbacks(), replicas=replicas)
         described = CallDescription(_identity_of(model, call), arguments.get("epochs", 1), inputs)
         self._state = TrainingState(setting, trainee) if result is None else result.state
         self.checkpointer = Checkpointer(options, setting, self._state, described, fit, result)
@@ -208,7 +209,6 @@ class ResumableFit(keras.callbacks.Callback):
             return TrainingInput(settings)
         return TrainingInput(
             settings=_settings_of(call) | settings,
-            data_sums=training_settings.of_arrays(call.arguments, compares=True),
             first_epoch=call.first_epoch,
             order=call.order if self._setting.is_data_parallel else None,
         )
@@ -248,8 +248,8 @@ class ResumableFit(keras.callbacks.Callback):
             why = "the backup is from an earlier version, which divided some sources differently"
         elif not call.order.is_reproducible:
             why = "a `shuffle` with `reshuffle_each_iteration=False` has no seed"
-        elif call.order.selects_by_variable and is_within_pass:
-            why = "a variable selects the examples, and the backup lacks its earlier values"
+        elif call.order.selecting_variables and is_within_pass and self._may_change_within_pass:
+            why = "a variable selects the examples, and may have changed within the pass"
         elif call.order.has_other_seeds and is_within_pass:
             why = "a shuffle has a new seed, as in `image_dataset_from_directory` without `seed`"
         else:
@@ -257,6 +257,18 @@ class ResumableFit(keras.callbacks.Callback):
         return (
             f"the resumed position in the input may not be exact, because {why}. The completed "
             "number of batches is skipped, but some examples may be repeated or left out"
+        )
+
+    @property
+    def _may_change_within_pass(self) -> bool:
+        """Whether a variable can change while tf.data, which reads ahead, is reading a pass."""
+        assert self._call is not None and self._call.order is not None
+        of_steps = {id(variable.value) for variable in self._state.trainee.existing_variables()}
+        of_steps.update(map(id, self._state.outside_variables.values()))
+        return (
+            bool(self._call.arguments.get("steps_per_epoch"))
+            or self._state.attributes.writes_in_steps
+            or not of_steps.isdisjoint(map(id, self._call.order.selecting_variables))
         )
 
     @property
@@ -274,6 +286,7 @@ class ResumableFit(keras.callbacks.Callback):
         self.checkpointer.begin_epoch(epoch, step)
 
     def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
+        self._state.attributes.model.before_step(self.model)
         # Versions of Keras differ in which step of an execution they report at its end.
         steps = batch + int(self.model.steps_per_execution)
         # Keras completes the last execution if the input continues into the next epoch.

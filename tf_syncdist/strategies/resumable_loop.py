@@ -27,7 +27,6 @@ from tf_syncdist.worker.fit_lifecycle import Fit
 from tf_syncdist.worker.hook_tracker import HookTracker
 
 _HAS_VARIABLES = (keras.Layer, keras.optimizers.Optimizer, keras.metrics.Metric, keras.Variable)
-_LOOP_BODY = "the values that the body of the loop reads"
 
 
 class _TrackedObjects:
@@ -163,7 +162,10 @@ class ResumableLoop:
             has_state = callback_state.has_state(self._tracked.callbacks())
             result.callbacks.begin(fit.start.is_late and has_state)
             arguments = {"x": dataset, "epochs": count}
-            inputs = CallInputs(self._tracked.callbacks(), arguments, unchecked=[_LOOP_BODY])
+            replicas = self._strategy.num_replicas_in_sync
+            inputs = CallInputs(
+                self._tracked.callbacks(), arguments, is_loop=True, replicas=replicas
+            )
             call = CallDescription(identity, count, inputs)
             checkpointer = Checkpointer(self._options, setting, result.state, call, fit, result)
             tracker = HookTracker(self._worker, fit.decisions)

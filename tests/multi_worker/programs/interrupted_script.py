@@ -39,7 +39,7 @@ class Ledger(keras.layers.Layer):
         self.rates = self.add_weight((MAX_STEPS,), "zeros", name="rates")
         self.factors = self.add_weight((MAX_STEPS,), "zeros", name="factors")
         self.uses = self.add_weight((MAX_STEPS, EXAMPLES), "zeros", name="uses")
-        self.dense = keras.layers.Dense(1)
+        self.dense, self.gain = keras.layers.Dense(1), 1.0
 
     def build(self, shape: Any) -> None:
         self.dense.build(shape)
@@ -50,7 +50,7 @@ class Ledger(keras.layers.Layer):
         uses = tf.reduce_sum(step[:, None] * self.uses, 0)
         examples = tf.one_hot(tf.cast(ids[:, 0], "int32"), EXAMPLES)
         own = tf.reduce_sum(examples * uses, 1, keepdims=True)
-        return common + own + self.dense(tf.ones_like(ids))
+        return self.gain * common + own + self.dense(tf.ones_like(ids))
 
 
 class Subclassed(keras.Model):
@@ -104,13 +104,16 @@ def batch_of(ids: np.ndarray) -> Batch:
 class Batches(keras.utils.PyDataset):
     def __init__(self) -> None:
         super().__init__()
-        self.ids = np.arange(EXAMPLES)
+        self.ids, self.level = np.arange(EXAMPLES), 0
 
     def __len__(self) -> int:
         return PASS_STEPS
 
     def __getitem__(self, index: int) -> Batch:
         return batch_of(self.ids[index * BATCH_SIZE : (index + 1) * BATCH_SIZE])
+
+    def on_epoch_end(self) -> None:
+        self.ids = np.roll(self.ids, self.level**2)
 
 
 def generate() -> Iterator[Batch]:
@@ -125,6 +128,11 @@ def pipeline() -> tf.data.Dataset:
     if DRAW.data == "records":
         records = tf.data.TFRecordDataset(sorted(tf.io.gfile.glob("records-*")))
         data = records.map(lambda record: (tf.strings.to_number(record)[None], [LABEL]))
+    elif DRAW.curriculum:
+        # Each level selects all examples, in another order.
+        ids = np.concatenate([np.roll(np.arange(EXAMPLES), 5 * shift) for shift in range(3)])
+        rows = tf.data.Dataset.from_tensor_slices((batch_of(ids), np.arange(len(ids)) // EXAMPLES))
+        data = rows.filter(lambda _, group: group == level % 3).map(lambda row, _: row)
     else:
         data = tf.data.Dataset.from_tensor_slices(batch_of(np.arange(EXAMPLES)))
     data = data.shuffle(EXAMPLES) if DRAW.shuffle else data
@@ -188,10 +196,14 @@ if DRAW.outside in GLOBALS:
 backup = tf_syncdist.callbacks.BackupAndRestore(
     "backups", save_freq=DRAW.save_freq, grace_seconds=120
 )
-histories = []
+level, histories = tf.Variable(0, dtype="int64"), []
 for fit in range(DRAW.fits):
+    arguments = input_arguments()
+    if DRAW.curriculum:
+        pupil = arguments["x"] if DRAW.data == "py_dataset" else level
+        callbacks["Teacher"] = interruption_callbacks.Teacher(pupil)
     history = model.fit(
-        **input_arguments(),
+        **arguments,
         steps_per_epoch=DRAW.steps_per_epoch,
         initial_epoch=fit * DRAW.epochs_per_fit,
         epochs=(fit + 1) * DRAW.epochs_per_fit,
@@ -201,6 +213,9 @@ for fit in range(DRAW.fits):
     histories += history.epoch
 
 results = {name: one.result() for name, one in callbacks.items() if hasattr(one, "result")}
+if "EpochLog" in callbacks:
+    strategy.barrier()
+    results["EpochLog"] = callbacks["EpochLog"].epochs_in("epochs.csv")
 final = {
     "ledger": {weight.name: weight.numpy().tolist() for weight in ledger.weights[:3]},
     "steps": int(optimizer.iterations),

@@ -4,7 +4,9 @@
 """
 
 import collections
+import csv
 import itertools
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -91,6 +93,15 @@ class DelegatingStepCounter(EachBatch):
 
     def result(self) -> Any:
         return self.schedule.steps
+
+
+class ModelStepCounter(EachBatch):
+    def act(self) -> None:
+        self.model.steps_taken = getattr(self.model, "steps_taken", 0) + 1
+        self.model.optimizer.learning_rate = rate_at(self.model.steps_taken)
+
+    def result(self) -> Any:
+        return self.model.steps_taken
 
 
 class IteratorStepCounter(EachBatch):
@@ -187,6 +198,77 @@ class RecentEpochs(keras.callbacks.Callback):
         return self.values
 
 
+class LongHistory(keras.callbacks.Callback):
+    def __init__(self) -> None:
+        super().__init__()
+        self.points: list[tuple[int, np.float32]] = []
+
+    def on_epoch_end(self, epoch: int, logs: Logs = None) -> None:
+        self.points += [(epoch, np.float32(step)) for step in range(30_000)]
+
+    def result(self) -> Any:
+        return [len(self.points), sum(epoch * float(value) for epoch, value in self.points)]
+
+
+class Stopwatch(keras.callbacks.Callback):
+    """Keeps a reading of a clock, and checks that it stays the same number."""
+
+    reading, digits, changes = 0.0, "0.0", 0
+
+    def on_train_batch_end(self, batch: int, logs: Logs = None) -> None:
+        self.changes += repr(self.reading) != self.digits
+        self.reading = time.perf_counter()
+        self.digits = repr(self.reading)
+
+    def result(self) -> Any:
+        return self.changes
+
+
+class BestEpoch(keras.callbacks.EarlyStopping):
+    def __init__(self) -> None:
+        super().__init__("score", mode="min", patience=99)
+
+    def on_epoch_end(self, epoch: int, logs: Logs = None) -> None:
+        super().on_epoch_end(epoch, {"score": abs(epoch % 3 - 1) + epoch / 10})
+
+    def result(self) -> Any:
+        return self.best_epoch
+
+
+class EpochLog(keras.callbacks.CSVLogger):
+    def __init__(self) -> None:
+        super().__init__("epochs.csv")
+
+    @staticmethod
+    def epochs_in(path: Any) -> list[int]:
+        with open(path, newline="") as file:
+            return [int(row["epoch"]) for row in csv.DictReader(file)]
+
+
+class LateSetting(keras.callbacks.Callback):
+    """Changes a Python number that the step has read when it was traced, which has no effect."""
+
+    def on_epoch_end(self, epoch: int, logs: Logs = None) -> None:
+        self.model.layers[-1].gain += 1
+
+    def result(self) -> Any:
+        return self.model.layers[-1].gain
+
+
+class Teacher(keras.callbacks.Callback):
+    """Raises the level of a `PyDataset`, or a variable that a `filter` reads."""
+
+    def __init__(self, pupil: Any) -> None:
+        super().__init__()
+        self.pupil = pupil
+
+    def on_epoch_end(self, epoch: int, logs: Logs = None) -> None:
+        if isinstance(self.pupil, tf.Variable):
+            self.pupil.assign_add(1)
+        else:
+            self.pupil.level += 1
+
+
 class Annealer(EachBatch):
     """Increases a variable that the loss reads. It holds no reference to that variable."""
 
@@ -229,6 +311,7 @@ def rate_setter(model: keras.Model, name: str, counter: str, hook: str) -> keras
         "init": InitializedStepCounter,
         "train_begin": ResettingStepCounter,
         "helper": DelegatingStepCounter,
+        "model": ModelStepCounter,
         "iterator": IteratorStepCounter,
     }
     return classes[counter](hook)

@@ -12,14 +12,17 @@ RESUMES = ("sigterm", "sigkill")
 RESTARTS = ("restart_chief", "restart_other")
 # The keys are the classes of `interruption_callbacks.py`; the values are the forms of their state.
 RATE_SETTERS = {
-    "StepCounter": ("class", "init", "train_begin", "helper"),
+    "StepCounter": ("class", "init", "train_begin", "helper", "model"),
     "LambdaCallback": ("closure", "global"),
     "EpochCounter": ("",),
     "SavedCounter": ("",),
     "ReduceLROnPlateau": ("",),
     "LearningRateScheduler": ("",),
 }
-OBSERVERS = ("NumpyAverage", "VariableAverage", "RecentSteps", "RecentEpochs")
+OBSERVERS = (
+    *("NumpyAverage", "VariableAverage", "RecentSteps", "RecentEpochs"),
+    *("LongHistory", "Stopwatch", "BestEpoch", "EpochLog", "LateSetting"),
+)
 ATTRIBUTES = ("model_attribute", "layer_attribute")
 GLOBALS = ("tf_in_scope", "tf_outside_scope", "keras_in_scope", "keras_outside_scope")
 
@@ -43,6 +46,7 @@ class Draw:
         seeded: Whether the script sets a seed.
         fits: The number of `fit` calls, 1 or 2.
         data: "arrays", "dataset", "records", "py_dataset" or "generator".
+        curriculum: Whether a callback selects the examples of a `PyDataset` or a `filter`.
         shuffle: Whether the examples are shuffled for each pass.
         repeat: Whether the input is endless.
         steps_per_epoch: The argument of `fit`.
@@ -65,6 +69,7 @@ class Draw:
     seeded: bool = True
     fits: int = 1
     data: str = "arrays"
+    curriculum: bool = False
     shuffle: bool = False
     repeat: bool = False
     steps_per_epoch: int | None = None
@@ -97,6 +102,12 @@ def draw_from(seed: int) -> Draw:
     # A finite generator would be empty after its first pass.
     repeat = data == "generator" or (data in ("dataset", "records") and choose([False, True]))
     lengths = [PASS_STEPS, 5, 8, 16]
+    steps_per_epoch = choose(lengths if repeat else [None, None, *lengths])
+    option = choose(["", "", "", "", "auto", "whole_batches"])
+    # tf.data reads ahead, so a filter that changes within a pass has no single right result.
+    may_teach = data == "py_dataset" or (data == "dataset" and steps_per_epoch is None)
+    # New shares trace the step again, with the current setting.
+    observers = [name for name in OBSERVERS if (name, option) != ("LateSetting", "auto")]
     return Draw(
         interruption=interruption,
         epoch=choose(range(5)),
@@ -105,17 +116,18 @@ def draw_from(seed: int) -> Draw:
         rate=rate,
         counter=choose(RATE_SETTERS.get(rate, [""])),
         hook=choose(["begin", "end"]),
-        observers=tuple(name for name in OBSERVERS if choose(range(4)) == 0),
+        observers=tuple(name for name in observers if choose(range(4)) == 0),
         outside=choose(["", "", "", *ATTRIBUTES, *ATTRIBUTES, *GLOBALS]),
         model=choose(["sequential", "functional", "subclassed"]),
         momentum=choose([0.0, 0.5]),
         seeded=choose([False, True]),
         fits=choose([1, 2]),
         data=data,
+        curriculum=may_teach and choose([False, True, True]),
         shuffle=choose([False, True]),
         repeat=repeat,
-        steps_per_epoch=choose(lengths if repeat else [None, None, *lengths]),
+        steps_per_epoch=steps_per_epoch,
         workers=choose([2, 2, 3]),
-        option=choose(["", "", "", "", "auto", "whole_batches"]),
+        option=option,
         save_freq=choose(["epoch", 1, 3, 7]),
     )

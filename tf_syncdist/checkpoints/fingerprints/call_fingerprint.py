@@ -16,8 +16,10 @@ from typing import Any, NamedTuple
 import keras
 import tensorflow as tf
 
+from tf_syncdist.checkpoints.experiment import RANDOM_SEED, Experiment
 from tf_syncdist.checkpoints.fingerprints import (
     array_hashes,
+    experiment_parts,
     initial_weights,
     keras_configs,
     pipeline_graphs,
@@ -31,6 +33,7 @@ from tf_syncdist.checkpoints.run_fingerprint import (
     DATA,
     DATASET_SEED,
     RULES,
+    SEED_OF,
     VALIDATION_DATA,
     RunFingerprint,
 )
@@ -44,6 +47,8 @@ from tf_syncdist.tf_internals.datasets import eager_seeds
 from tf_syncdist.tf_internals.known_code import project_files
 
 _DATA_ARGUMENTS = {"x": DATA, "y": DATA, "sample_weight": DATA, "validation_data": VALIDATION_DATA}
+_BATCHING = ("batch_size", "shuffle", "steps_per_epoch", "validation_split")
+_LAYERS = "the layers"
 _ONLY_REPORTING = (
     keras.callbacks.CSVLogger,
     keras.callbacks.History,
@@ -80,7 +85,8 @@ class CallInputs:
         trained: The models, optimizers and other objects that are trained.
         arguments: The arguments of `fit` by name, without `callbacks`.
         callbacks: The callbacks.
-        unchecked: See `RunFingerprint`.
+        is_loop: Whether a custom loop trains them, instead of `fit`.
+        replicas: The number of replicas.
     """
 
     def __init__(
@@ -88,34 +94,72 @@ class CallInputs:
         trained: Sequence[Any],
         arguments: Mapping[str, Any],
         callbacks: Iterable[Any] = (),
-        unchecked: Iterable[str] = (),
+        is_loop: bool = False,
+        replicas: int = 1,
     ) -> None:
         self._trained, self._callbacks = trained, list(callbacks)
         self._arguments = {k: v for k, v in arguments.items() if k not in ("callbacks", "verbose")}
         self._at_start = _Description({}, {}, set(), set(), False)
-        self._unchecked = set(unchecked)
+        self._is_loop, self._replicas = is_loop, replicas
+        self._unchecked = {"the values that the body of the loop reads"} if is_loop else set()
 
     def fingerprint(self) -> RunFingerprint:
         """Hashes the call that is starting on this thread."""
-        self._at_start = self._describe(self._arguments, ValueWalk)
-        return self._fingerprint(self._at_start, ValueWalk)._replace(
+        data, model = ValueWalk(is_data=True), ValueWalk()
+        self._at_start = self._describe(self._arguments, data, model)
+        found = self._fingerprint(self._at_start, ValueWalk)
+        return found._replace(
             rules=RULES,
             run=RunId.from_environment(os.environ),
             data_outline=self._data_outline(),
             locations=sorted(self._at_start.locations),
+            experiment=self._experiment(found, data, model),
+        )
+
+    def _experiment(self, call: RunFingerprint, data: ValueWalk, model: ValueWalk) -> Experiment:
+        """Selects what determines the steps; `data` and `model` have described the call."""
+        given, steps = self._arguments.get("x"), ValueWalk(skips_layers=True)
+        changing = experiment_parts.that_change_training(self._callbacks)
+        settings = experiment_parts.settings_of(self._models, self._optimizers, changing, model)
+        settings |= {name: call.inputs[name] for name in (_LAYERS, RANDOM_SEED)}
+        if self._is_loop:
+            settings["the training step"] = steps.digest([*experiment_parts.training_steps()])
+
+        batching = {_argument(name): stable_hash([self._arguments.get(name)]) for name in _BATCHING}
+        # A custom step often divides its loss by the global batch size.
+        for walk in (data, steps):
+            batching |= {k: v for k, v in walk.values.items() if k in walk.with_numbers}
+
+        inputs = [DATA, _argument("class_weight"), *([VALIDATION_DATA] if changing else [])]
+        of_data = {name: call.inputs.get(name, 0) for name in inputs}
+        of_data |= {k: v for k, v in data.values.items() if k not in batching}
+        of_data |= {k: v for k, v in call.values.items() if k.startswith(SEED_OF)}
+        folders = [
+            *experiment_parts.varying_folders(given),
+            *map(of_data.get, sorted(data.varying)),
+        ]
+        return Experiment(
+            settings=_without_state(settings),
+            batching=_without_state(batching),
+            data=_without_state(of_data),
+            replicas=self._replicas,
+            examples=experiment_parts.examples_of(self._arguments),
+            pipeline=experiment_parts.of_pipeline(given),
+            folders=stable_hash(folders),
+            is_random=call.follows_training or bool(self.random_inputs()),
         )
 
     def fingerprint_by_older_rules(self, version: int) -> RunFingerprint:
         """Hashes the same call for `RunFingerprint.migrated`."""
         walk_type = WALKS_BY_VERSION[version]
-        return self._fingerprint(self._describe(self._arguments, walk_type), walk_type)
+        found = self._describe(self._arguments, walk_type(is_data=True), walk_type())
+        return self._fingerprint(found, walk_type)
 
     def random_inputs(self) -> list[str]:
         """Describes what the next start may draw differently; call `fingerprint` first."""
-        paths = [
-            path for name, path in call_identity.callers() if project_files.is_of_project(name)
-        ]
-        sources = {os.path.basename(path): "".join(linecache.getlines(path)) for path in paths}
+        files = [*call_identity.callers(), *project_files.imported()]
+        paths = sorted({path for name, path in files if project_files.is_of_project(name)})
+        sources = {os.path.relpath(path): "".join(linecache.getlines(path)) for path in paths}
         is_seeded = eager_seeds.global_seed() is not None
         found = restart_hazards.unseeded_draws(sources, is_seeded)
         if self._at_start.has_random_split and not is_seeded:
@@ -150,8 +194,8 @@ class CallInputs:
     def _fingerprint(
         self, found: _Description, walk_type: Callable[[], ValueWalk]
     ) -> RunFingerprint:
-        inputs = found.inputs | {"the random seed": stable_hash([eager_seeds.global_seed()])}
-        values = {k: v for k, v in found.values.items() if k not in _changed_by_training}
+        inputs = found.inputs | {RANDOM_SEED: stable_hash([eager_seeds.global_seed()])}
+        values = _without_state(found.values)
         if not (script_backups.calls or script_backups.has_trained):
             # Later, these generators also depend on the calls that a resumed script skips.
             values |= _other_seeds()
@@ -180,28 +224,31 @@ class CallInputs:
             for name, value in self._arguments.items()
             if name in _DATA_ARGUMENTS
         }
-        before, after = self._at_start.values, self._describe(has_code, ValueWalk).values
+        before = self._at_start.values
+        after = self._describe(has_code, ValueWalk(is_data=True), ValueWalk()).values
         changed = {name for name, value in after.items() if before.get(name) != value}
         _changed_by_training.update(changed)
 
-    def _describe(self, arguments: Mapping[str, Any], walk_type: type[ValueWalk]) -> _Description:
-        data, model = walk_type(is_data=True), walk_type()
+    def _describe(
+        self, arguments: Mapping[str, Any], data: ValueWalk, model: ValueWalk
+    ) -> _Description:
+        walk_type = type(data)
         inputs: dict[str, int] = {}
         for name in sorted(arguments.keys() - walk_type.skipped_arguments):
-            phrase = _DATA_ARGUMENTS.get(name, f"the argument `{name}`")
+            phrase = _DATA_ARGUMENTS.get(name, _argument(name))
             if arguments[name] is not None:
                 data.is_trained_on = phrase != VALIDATION_DATA
                 inputs[phrase] = stable_hash([inputs.get(phrase), data.digest(arguments[name])])
         layers = self._layers()
         shapes = [(tuple(weight.shape), weight.trainable) for weight in self._weights()]
-        models = [one for one in self._trained if isinstance(one, keras.Model)]
+        models = self._models
         optimizers = [found for one in models for found in variables.optimizers_of(one).values()]
         others = [one for one in self._trained if not isinstance(one, keras.Layer)]
         inputs["the optimizer"] = model.digest(optimizers + others)
         inputs["the arguments of `compile`"] = model.digest(
             [*map(keras_configs.compile_arguments, models)]
         )
-        inputs["the layers"] = model.digest([layers, shapes])
+        inputs[_LAYERS] = model.digest([layers, shapes])
         walks, inputs["the callbacks"] = self._describe_callbacks(walk_type)
         values: dict[str, int] = {}
         walks = [data, model, *walks]
@@ -235,6 +282,15 @@ class CallInputs:
                 digests.append(digest)
         return walks, stable_hash(digests)
 
+    @property
+    def _models(self) -> list[keras.Model]:
+        return [one for one in self._trained if isinstance(one, keras.Model)]
+
+    @property
+    def _optimizers(self) -> list[keras.Optimizer]:
+        own = [found for one in self._models for found in variables.optimizers_of(one).values()]
+        return own + [one for one in self._trained if isinstance(one, keras.Optimizer)]
+
     def _layers(self) -> list[keras.Layer]:
         roots = [one for one in self._trained if isinstance(one, keras.Layer)]
         layers = (layer for root in roots for layer in adapter.all_layers(root))
@@ -253,6 +309,14 @@ def record_call_without_backup(model: keras.Model, *arguments: object) -> None:
     script_backups.has_trained = script_backups.has_calls_without_backup = True
 
 
+def _without_state(hashes: Mapping[str, int]) -> dict[str, int]:
+    return {name: value for name, value in hashes.items() if name not in _changed_by_training}
+
+
+def _argument(name: str) -> str:
+    return f"the argument `{name}`"
+
+
 def _is_training_callback(kind: type) -> bool:
     """Returns whether a class is one of Keras' callbacks that decide something, or a library's."""
     is_generic = kind in (*keras.callbacks.Callback.__mro__, keras.callbacks.LambdaCallback)
@@ -265,7 +329,7 @@ def _other_seeds() -> dict[str, int]:
     if eager_seeds.global_seed() is not None:
         return {}
     states = common_seed.states_seeded_by_script()
-    return {f"the seed of `{module}`": stable_hash(state) for module, state in states.items()}
+    return {f"{SEED_OF} `{module}`": stable_hash(state) for module, state in states.items()}
 
 
 @functools.cache

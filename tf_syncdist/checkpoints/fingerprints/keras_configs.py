@@ -3,7 +3,7 @@
 import contextlib
 import warnings
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import keras
 import tensorflow as tf
@@ -13,7 +13,16 @@ from tf_syncdist.former_modules import former_name
 NOT_SETTINGS = {"name", "verbose", "shared_object_id", "build_config", "compile_config"}
 """Keys and attributes that are numbered within a process, or do not affect training."""
 
-_COMPILE_ARGUMENTS = ("loss", "loss_weights", "metrics", "weighted_metrics", "steps_per_execution")
+
+class CompileArguments(NamedTuple):
+    """The serialized arguments of `compile`, and the loss with the variables in its closure."""
+
+    loss: Any
+    loss_weights: Any
+    metrics: Any
+    weighted_metrics: Any
+    steps_per_execution: Any
+    function: Any
 
 
 def configuration(value: Any) -> Any:
@@ -53,11 +62,11 @@ def is_configurable(value: Any) -> bool:
     return any(b.__module__.startswith("keras.") and "get_config" in vars(b) for b in bases)
 
 
-def compile_arguments(model: keras.Model) -> list[Any]:
+def compile_arguments(model: keras.Model) -> CompileArguments:
     config: Mapping[str, Any] = {}
     with warnings.catch_warnings(), contextlib.suppress(Exception):
         # As in `configuration`.
         warnings.simplefilter("ignore")
         config = _cleaned(model.get_compile_config() or {}, {})
-    # The loss itself also has the variables in its closure.
-    return [*map(config.get, _COMPILE_ARGUMENTS), getattr(model, "loss", None)]
+    serialized = map(config.get, CompileArguments._fields[:-1])
+    return CompileArguments._make([*serialized, getattr(model, "loss", None)])

@@ -40,12 +40,12 @@ def digest(
     return _of_pipeline(dataset, checksum, lambda one: _of_function(one, of_python), shuffles)
 
 
-def outline(dataset: tf.data.Dataset) -> int:
+def outline(dataset: tf.data.Dataset, of_array: Callable[[Any], object] = describe_input) -> int:
     """Returns a hash of a pipeline that survives moving its files and rounding its tensors."""
 
     def of_tensor(tensor: Any) -> object:
         is_argument = not len(tensor.shape) and tensor.dtype != tf.string
-        return checksum(tensor) if is_argument else describe_input(tensor)
+        return checksum(tensor) if is_argument else of_array(tensor)
 
     def of_function(function: DatasetFunction) -> int:
         graph = _of_graph(function.graph, lambda _: 0, skips_paths=True)

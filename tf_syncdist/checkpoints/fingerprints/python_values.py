@@ -33,6 +33,7 @@ from tf_syncdist.checkpoints.fingerprints import (
 )
 from tf_syncdist.checkpoints.fingerprints.directory_shuffles import DirectoryShuffles
 from tf_syncdist.checkpoints.fit_results.call_identity import local_variables
+from tf_syncdist.cluster.departures import process_age
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.tf_internals import adapter, variables
 from tf_syncdist.tf_internals.known_code.code_objects import (
@@ -72,8 +73,9 @@ class ValueWalk:
         names: The global variables and attributes that the script's functions have mentioned.
         has_data_source: Whether a `PyDataset` or a generator was reached.
         unreadable: The types of the objects that could not be described.
-        with_paths: The keys of `values` that hold a path.
-        varying: Those that hold a text which will probably differ in the next start.
+        with_numbers: The keys of `values` that hold a Python number.
+        with_paths: Those that hold a path.
+        varying: Those that hold a text or a clock reading, which will differ in the next start.
         has_varying_files: Whether the file names of a dataset contain such a text.
         shuffles: The shuffles whose order was left out, for each dataset.
         is_trained_on: See `DirectoryShuffles`. The caller may change it between calls of `digest`.
@@ -86,6 +88,7 @@ class ValueWalk:
         self.names: set[str] = set()
         self.has_data_source = False
         self.unreadable: set[str] = set()
+        self.with_numbers: set[str] = set()
         self.with_paths: set[str] = set()
         self.varying: set[str] = set()
         self.shuffles: list[DirectoryShuffles] = []
@@ -354,9 +357,19 @@ class ValueWalk:
             if name not in keras_configs.NOT_SETTINGS and not name.startswith("__"):
                 value = _as_input(found[name]) if self._is_data else found[name]
                 outer, self._key = self._key, _key_of(name, owner)
+                if type(value) in (bool, int, float):
+                    self.with_numbers.add(self._key)
+                if type(value) is float and _is_clock_reading(value, names):
+                    self.varying.add(self._key)
                 described = stable_hash([self._describe(value, names)])
                 self._values[self._key].append(described)
                 self._key = outer
+
+
+def _is_clock_reading(value: float, names: Collection[str]) -> bool:
+    """A mistake only leaves a setting out of the comparison of experiments."""
+    reads_clock = "monotonic" in names or "perf_counter" in names
+    return reads_clock and 0 <= time.monotonic() - value <= process_age()
 
 
 def _key_of(name: str, owner: str) -> str:

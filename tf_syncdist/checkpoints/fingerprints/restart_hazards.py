@@ -1,9 +1,11 @@
 """Predicts what will differ in the next start of an unchanged script, for an early warning.
 
-A prediction can be wrong, so it never invalidates a backup or validates another run's.
+A prediction can be wrong, so it never invalidates a backup or validates a completed training.
 """
 
 import ast
+import collections
+import contextlib
 import functools
 import os
 import re
@@ -41,7 +43,7 @@ def unseeded_draws(sources: Mapping[str, str], is_seeded: bool) -> list[str]:
         sources: The text of each of the script's files, by its name.
         is_seeded: Whether the global generators are known to have a seed.
     """
-    calls = [(file, *call) for file, source in sources.items() for call in _calls_in(source)]
+    calls = _calls_in(tuple(sources.items()))
     is_seeded |= any(_sets_seed(name, call) for _, name, call in calls)
     return [
         f"`{name}` in line {call.lineno} of {file} has no seed"
@@ -66,34 +68,43 @@ def _is_unseeded(name: str, call: ast.Call, has_global_seed: bool) -> bool:
     return bool(_DRAW.fullmatch(name)) or (function == "sample" and "frac" in keywords)
 
 
-@functools.lru_cache(maxsize=16)
-def _calls_in(source: str) -> list[tuple[str, ast.Call]]:
-    """Returns the calls of a file's top level, and of the functions that it calls by name.
+@functools.lru_cache(maxsize=4)
+def _calls_in(sources: tuple[tuple[str, str], ...]) -> list[tuple[str, str, ast.Call]]:
+    """Returns the calls of the files' top levels, and of the functions that they call by name.
 
     The other functions, and generators, run during training, where they may augment at random.
     """
-    try:
-        tree = parsing.syntax_tree(source)
-    except SyntaxError:
-        return []
-    functions = {
-        node.name: node
-        for node in ast.walk(tree)
-        if isinstance(node, ast.FunctionDef)
-        and not any(isinstance(inner, ast.Yield | ast.YieldFrom) for inner in _body_of(node))
-    }
+    pending: list[tuple[str, ast.AST]] = []
+    for file, source in sources:
+        with contextlib.suppress(SyntaxError):
+            pending.append((file, parsing.syntax_tree(source)))
+    functions = collections.defaultdict(list)
+    for file, tree in pending:
+        for name, function in _functions_in(tree):
+            functions[name].append((file, function))
     # absl calls `main` for the script.
-    found, pending = [], [tree, functions.pop("main", None)]
+    found, pending = [], pending + functions.pop("main", [])
     while pending:
-        for node in _body_of(pending.pop()):
+        file, scope = pending.pop()
+        for node in _body_of(scope):
             if isinstance(node, ast.Call):
-                found.append((ast.unparse(node.func), node))
-                pending.append(functions.pop(found[-1][0], None))
+                found.append((file, ast.unparse(node.func), node))
+                pending += functions.pop(found[-1][1].rpartition(".")[2], [])
     return found
 
 
-def _body_of(scope: ast.AST | None) -> Iterator[ast.AST]:
-    pending = [] if scope is None else [scope]
+def _functions_in(tree: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+    """Yields the functions other than generators, each with the name by which it is called."""
+    for parent in ast.walk(tree):
+        for node in ast.iter_child_nodes(parent):
+            if not isinstance(node, ast.FunctionDef):
+                continue
+            if not any(isinstance(inner, ast.Yield | ast.YieldFrom) for inner in _body_of(node)):
+                yield getattr(parent, "name", "") if node.name == "__init__" else node.name, node
+
+
+def _body_of(scope: ast.AST) -> Iterator[ast.AST]:
+    pending = [scope]
     while pending:
         for node in ast.iter_child_nodes(pending.pop()):
             if not isinstance(node, ast.FunctionDef | ast.Lambda | ast.ClassDef):

@@ -95,6 +95,15 @@ def loop_paths() -> list[str]:
     return [os.path.basename(value) for value in found if isinstance(value, os.PathLike)]
 
 
+def named_values() -> list[Any]:
+    """Returns the variables that the innermost frame of the script mentions."""
+    for frame in _frames_of_script():
+        known, code = frame.f_globals | local_variables(frame), frame.f_code
+        names = {*code.co_names, *code.co_varnames, *code.co_cellvars, *code.co_freevars}
+        return [*map(known.get, sorted(names))]
+    return []
+
+
 def local_variables(frame: types.FrameType) -> dict[str, Any]:
     """Returns a frame's variables, without keeping their values alive afterwards."""
     snapshot = frame.f_locals

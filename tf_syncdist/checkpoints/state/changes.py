@@ -30,6 +30,7 @@ Change = tuple[str, Any]
 # Deeper objects are only compared by identity.
 _MAX_DEPTH = 16
 _MAX_OUTLINED = 2000
+UNDOABLE_BYTES = 2**16
 _CONTAINERS = (collections.deque, dict, list, set, tuple)
 # The attributes of these libraries' objects change for reasons of their own.
 _UNWATCHED = {"keras", "logging", "tensorflow", "tf_syncdist", "threading", "tqdm"}
@@ -63,7 +64,7 @@ class Baseline:
         root: The object.
         name: What messages call it.
         reader: Divides values into their fields.
-        encoder: Encodes the values that have changed.
+        max_bytes: Of a larger value, only a checksum is kept, so `reset_to` cannot undo it.
         is_state: Returns whether an array would be different in another start of the script.
     """
 
@@ -72,11 +73,11 @@ class Baseline:
         root: Any,
         name: str,
         reader: Fields,
-        encoder: Encoder,
+        max_bytes: float = UNDOABLE_BYTES,
         is_state: Callable[[np.ndarray], bool] = lambda array: False,
     ) -> None:
         self._root, self._name, self._reader = root, name, reader
-        self._encoder, self._is_state = encoder, is_state
+        self._summarizer, self._is_state = Encoder(max_bytes), is_state
         self._original = self._record(root, set(), 0)
 
     def _record(self, value: Any, seen: set[int], depth: int) -> _Original:
@@ -89,7 +90,7 @@ class Baseline:
             originals = {key: self._record(part, seen, depth + 1) for key, part in parts.items()}
             return _Original(id(value), parts=originals, held=value)
         verdicts: list[bool] = []
-        encoder = Encoder(is_summary=True, on_array=lambda a: verdicts.append(self._is_state(a)))
+        encoder = self._summarizer._replace(on_array=lambda a: verdicts.append(self._is_state(a)))
         try:
             summary = encoder.encode(value)
         except UnsupportedValueError:
@@ -116,7 +117,7 @@ class Baseline:
             return None
         elif before.is_encoded and not before.is_state:
             with contextlib.suppress(UnsupportedValueError):
-                if _is_equal(Encoder(is_summary=True).encode(value), before.summary):
+                if _is_equal(self._summarizer.encode(value), before.summary):
                     return None
         return self._encode(FILL if is_same else SET, value, path, lost)
 
@@ -146,7 +147,7 @@ class Baseline:
         if self._reader.is_restored_elsewhere(value) or _is_of_process(value):
             return None
         try:
-            return action, self._encoder.encode(value)
+            return action, Encoder().encode(value)
         except UnsupportedValueError:
             lost.append(path)
             return None
@@ -197,14 +198,15 @@ class Baseline:
             fields.remove(own, key)
         return own
 
-    def undo(self) -> None:
-        """Returns the object to its original content, except for large arrays."""
+    def reset_to(self, change: Change | None) -> list[str]:
+        """Like `apply`, but first returns the object to its original content."""
         self._undo(self._original, self._root)
+        return [] if change is None else self.apply(change)
 
     def _undo(self, before: _Original, own: Any) -> Any:
         if before.is_encoded:
             with contextlib.suppress(UnsupportedValueError):
-                if not _is_equal(Encoder(is_summary=True).encode(own), before.summary):
+                if not _is_equal(self._summarizer.encode(own), before.summary):
                     value = decode(before.summary, own)
                     return _filled(own, value) if id(own) == before.identity else value
             return own
@@ -218,7 +220,8 @@ class Baseline:
                 fields.write(owner, key, value)
         # The value that a new attribute hides, if any, is that of the class.
         for key in parts.keys() - before.parts.keys():
-            if isinstance(owner, dict) or type(getattr(type(owner), str(key), owner)) in PLAIN:
+            is_container = isinstance(owner, dict | fields.Selection)
+            if is_container or type(getattr(type(owner), str(key), owner)) in PLAIN:
                 fields.remove(owner, key)
         return owner
 
@@ -229,12 +232,13 @@ def _is_resized(value: Any, before: _Original) -> bool:
 
 def _is_equal(first: Any, second: Any) -> bool:
     # NaN is not equal to itself.
-    return bool(first == second or (first != first and second != second))
+    is_equal = first == second or (first != first and second != second)
+    return type(first) is type(second) and bool(is_equal)
 
 
 def _filled(own: Any, value: Any) -> Any:
     """Copies `value` into `own` if possible, because the script may refer to that object."""
-    if own is value or type(own) is not type(value):
+    if own is value or not isinstance(own, type(value)):
         return value
     if isinstance(own, np.ndarray):
         if (own.shape, own.dtype) != (value.shape, value.dtype) or not own.flags.writeable:
@@ -273,7 +277,7 @@ def _outline(value: Any) -> tuple:
 
 def _outline_of_item(item: Any) -> Any:
     with contextlib.suppress(UnsupportedValueError):
-        return repr(item) if type(item) is float else Encoder(is_summary=True).encode(item)
+        return repr(item) if type(item) is float else Encoder(max_bytes=0).encode(item)
     if type(item).__module__.partition(".")[0] in _UNWATCHED:
         return None
     attributes = code_objects.attributes_of(item).items()

@@ -10,6 +10,8 @@ import types
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from tf_syncdist.checkpoints.state import fields
 from tf_syncdist.tf_internals.known_code import code_objects
 
@@ -22,35 +24,40 @@ class DatasetUse(NamedTuple):
     Attributes:
         attributes: The names of the attributes that count as its state.
         changes: Whether it assigns an attribute of a dataset, or of an object in one.
-        conflicts: Those that it assigns although the epoch hooks use them, as "Class.attribute".
-            The repeated hooks would need the values of the earlier epochs.
+        of_hooks: Each dataset, with the attributes that the callback changes and the epoch hooks
+            use. The repeated hooks need the values of the earlier epochs.
     """
 
     attributes: list[str]
     changes: bool
-    conflicts: list[str]
+    of_hooks: list[tuple[Any, set[str]]]
 
 
-def use_of_datasets(datasets: Iterable[Any], mentioned: set[str], assigned: set[str]) -> DatasetUse:
-    """Compares the names that a callback's code mentions and assigns with each dataset's."""
+def use_of_datasets(datasets: Iterable[Any], functions: list[types.FunctionType]) -> DatasetUse:
+    """Compares the names that a callback's functions mention and assign with each dataset's."""
+    mentioned = names_in(functions)
     attributes: set[str] = set()
-    changes, conflicts = False, []
+    changes, shared = False, []
     for data in datasets:
         own = code_objects.attributes_of(data)
         called = _methods(data, (name for name in mentioned if not name.startswith(("on_", "__"))))
-        written = assigned | fields.assigned_attributes(called)
-        used = (mentioned | _names_in(called)) & own.keys()
-        changed = {
+        written = fields.assigned_attributes(functions + called)
+        in_place = (
+            code_objects.attributes_changed_in_place(f.__code__) for f in functions + called
+        )
+        filled = {name for names in in_place for name in names if _is_container(own.get(name))}
+        used = (mentioned | names_in(called)) & own.keys()
+        changed = filled | {
             name
             for name in used
             if name in written or not written.isdisjoint(code_objects.attributes_of(own[name]))
         }
         hooks = _methods(data, _EPOCH_HOOKS)
-        of_hooks = _names_in(hooks)
-        attributes |= (used - of_hooks) | (changed - fields.assigned_attributes(hooks))
+        of_hooks = names_in(hooks)
+        attributes |= (used - of_hooks) | changed
         changes |= bool(changed)
-        conflicts += [f"{type(data).__name__}.{name}" for name in sorted(changed & of_hooks)]
-    return DatasetUse(sorted(attributes), changes, conflicts)
+        shared.append((data, changed & of_hooks))
+    return DatasetUse(sorted(attributes), changes, shared)
 
 
 def _methods(data: Any, names: Iterable[str]) -> list[types.FunctionType]:
@@ -66,5 +73,9 @@ def _methods(data: Any, names: Iterable[str]) -> list[types.FunctionType]:
     return list(found.values())
 
 
-def _names_in(functions: Iterable[types.FunctionType]) -> set[str]:
+def _is_container(value: Any) -> bool:
+    return isinstance(value, dict | list | set | np.ndarray)
+
+
+def names_in(functions: Iterable[types.FunctionType]) -> set[str]:
     return set().union(*(code_objects.names_in(function.__code__) for function in functions))

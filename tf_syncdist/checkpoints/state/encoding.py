@@ -6,13 +6,16 @@ Checkpoints contain these trees, so a change needs a new checkpoint format.
 """
 
 import collections
+import contextlib
 import datetime
 import enum
+import math
 import pathlib
 import random
 import time
 import types
-from collections.abc import Callable, Collection, Mapping
+import zlib
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import keras
@@ -20,20 +23,16 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.tf_internals import adapter, variables
-from tf_syncdist.transport.session.state_transfer import fingerprint
+from tf_syncdist.transport.collectives import columns
 
 PLAIN = frozenset({bool, bytes, float, int, str, types.NoneType})
-CLOCKS: dict[str, Callable[[], Any]] = {
+# Format 5 has the name of one of these clocks instead of a value that resembled its reading.
+_CLOCKS: dict[str, Callable[[], Any]] = {
     "time": time.time,
     "monotonic": time.monotonic,
     "perf_counter": time.perf_counter,
     "now": datetime.datetime.now,
 }
-
-# Limits the time for one value. The items of a container of plain values do not count.
-_MAX_PARTS = 50_000
-# A summary has only a checksum of an array that is larger than this.
-_MAX_SUMMARY_BYTES = 2**16
 
 _SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, frozenset, collections.deque)}
 _MAPPINGS = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
@@ -46,49 +45,35 @@ class UnsupportedValueError(Exception):
 
 
 class Encoder(NamedTuple):
-    """Encodes the values of one callback.
+    """Copies values into trees.
 
     Attributes:
-        clocks: By name, the first reading of each clock that the callback uses. A later reading
-            would be meaningless after an interruption, so it is decoded as the current time.
-        is_summary: Whether the result only has to show changes, and so omits large arrays.
+        max_bytes: Larger arrays are replaced by a checksum, so that the result only shows changes.
         on_array: Called with each array, tensor and variable.
     """
 
-    clocks: Mapping[str, Any] = types.MappingProxyType({})
-    is_summary: bool = False
+    max_bytes: float = math.inf
     on_array: Callable[[np.ndarray], None] = lambda array: None
 
     def encode(self, value: Any) -> Any:
         """Returns a copy of a value as a tree, or raises an `UnsupportedValueError`."""
-        if not self.is_summary and (clock := self._clock_of(value)):
-            return "clock", clock
-        remaining = iter(range(_MAX_PARTS))
-
-        def encode_part(part: Any) -> Any:
-            if next(remaining, None) is None:
-                raise UnsupportedValueError
-            return part if type(part) in PLAIN else self._encode_object(part, encode_part)
-
         try:
-            return encode_part(value)
+            return self._encode(value)
         except RecursionError:
             raise UnsupportedValueError from None
 
-    def _clock_of(self, value: Any) -> str:
-        """Returns the name of the clock from which training has read a value, if any."""
-        for name, first in self.clocks.items():
-            is_comparable = type(value) is type(first) and not getattr(value, "tzinfo", None)
-            if is_comparable and first <= value <= CLOCKS[name]():
-                return name
-        return ""
+    def _encode_all(self, items: Collection[Any]) -> Any:
+        if {*map(type, items)} <= PLAIN:
+            return list(items)
+        if len(items) >= columns.MIN_ITEMS:
+            with contextlib.suppress(columns.NotPackableError):
+                return "columns", columns.pack(items, self._concatenate, has_arrays=True)
+        return [*map(self._encode, items)]
 
-    def _encode_object(self, value: Any, encode_part: Callable[[Any], Any]) -> tuple[str, Any]:
-        kind = type(value)
-
-        def encode_all(items: Collection[Any]) -> list[Any]:
-            return list(items) if {*map(type, items)} <= PLAIN else [*map(encode_part, items)]
-
+    def _encode(self, value: Any) -> Any:
+        kind, encode_all = _type_of(value), self._encode_all
+        if kind in PLAIN:
+            return value
         if kind in _SEQUENCES.values():
             return kind.__name__, (encode_all(value), getattr(value, "maxlen", None))
         if kind in _MAPPINGS.values() or kind is collections.defaultdict:
@@ -102,7 +87,7 @@ class Encoder(NamedTuple):
         if kind is datetime.timedelta:
             return "timedelta", value.total_seconds()
         if kind in _GENERATORS:
-            return "generator", encode_part(_state_of(value))
+            return "generator", self._encode(_state_of(value))
         if kind is np.ndarray or isinstance(value, np.generic):
             return "array" if kind is np.ndarray else "scalar", self._encode_array(value)
         if isinstance(value, keras.Variable):
@@ -117,11 +102,21 @@ class Encoder(NamedTuple):
         array = np.asarray(value)
         if array.dtype.hasobject or array.dtype.names or array.dtype.kind == "T":
             raise UnsupportedValueError
-        self.on_array(array)
+        dtype, _, data = self._concatenate([array])
+        return dtype, array.shape, data
+
+    def _concatenate(self, arrays: Sequence[np.ndarray]) -> tuple[str, tuple[int], bytes | int]:
+        for array in arrays:
+            self.on_array(array)
+        dtype, size = arrays[0].dtype, sum([array.size for array in arrays])
         # Types that a library has added, such as bfloat16, are known by name only.
-        dtype = array.dtype.name if array.dtype.isbuiltin == 2 else array.dtype.str
-        is_omitted = self.is_summary and array.nbytes > _MAX_SUMMARY_BYTES
-        return dtype, array.shape, fingerprint(array) if is_omitted else array.tobytes()
+        name = dtype.name if dtype.isbuiltin == 2 else dtype.str
+        if size * dtype.itemsize <= self.max_bytes:
+            return name, (size,), b"".join([array.tobytes() for array in arrays])
+        checksum = 0
+        for array in arrays:
+            checksum = zlib.crc32(array.ravel().view(np.uint8).data, checksum)
+        return name, (size,), checksum
 
 
 def decode(tree: Any, own: Any = None) -> Any:
@@ -141,12 +136,12 @@ def decode(tree: Any, own: Any = None) -> Any:
     if kind in _SEQUENCES:
         items, max_length = content
         reused = dict(enumerate(own)) if isinstance(own, list | tuple) else {}
-        items = [decode(item, reused.get(index)) for index, item in enumerate(items)]
+        items = _decode_all(items, reused.get)
         return collections.deque(items, max_length) if kind == "deque" else _SEQUENCES[kind](items)
     if kind == "mapping":
         return _decode_mapping(content, own if isinstance(own, dict) else {})
     if kind == "clock":
-        return CLOCKS[content]()
+        return _CLOCKS[content]()
     if kind == "path":
         return pathlib.Path(content)
     if kind == "datetime":
@@ -162,6 +157,12 @@ def decode(tree: Any, own: Any = None) -> Any:
     return _decode_array(kind, content, own)
 
 
+def _decode_all(items: Any, own_at: Callable[[int], Any] = lambda index: None) -> list[Any]:
+    if isinstance(items, tuple):
+        return columns.unpack(items[1], lambda stored: _decode_array("array", stored, None))
+    return [decode(item, own_at(index)) for index, item in enumerate(items)]
+
+
 def assign(variable: Any, value: np.ndarray) -> None:
     """Assigns a Keras or TensorFlow variable. Each device's copy of a metric gets the value."""
     inner = variable.value if isinstance(variable, keras.Variable) else variable
@@ -171,9 +172,16 @@ def assign(variable: Any, value: np.ndarray) -> None:
         inner.assign(value)
 
 
+def _type_of(value: Any) -> type:
+    """Keras and TensorFlow wrap the containers that are assigned to a layer."""
+    if type(value).__module__.startswith(("keras.", "tensorflow.")):
+        return next((kind for kind in (list, dict, set) if isinstance(value, kind)), type(value))
+    return type(value)
+
+
 def _kind_of(mapping: dict) -> str:
     if not isinstance(mapping, collections.defaultdict):
-        return type(mapping).__name__
+        return _type_of(mapping).__name__
     for name, factory in _DEFAULT_FACTORIES.items():
         if mapping.default_factory is factory:
             return name
@@ -184,8 +192,10 @@ def _decode_mapping(content: tuple[str, list[Any], list[Any]], own: dict) -> dic
     kind, keys, values = content
     factory = _DEFAULT_FACTORIES.get(kind)
     found: dict = _MAPPINGS[kind]() if factory is None else collections.defaultdict(factory)
-    for key, value in zip(map(decode, keys), values, strict=True):
-        found[key] = decode(value, own.get(key))
+    keys = _decode_all(keys)
+    values = _decode_all(values, lambda index: own.get(keys[index]))
+    for key, value in zip(keys, values, strict=True):
+        found[key] = value
     return found
 
 

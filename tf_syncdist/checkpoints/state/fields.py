@@ -4,6 +4,7 @@ It executes none of the script's code.
 """
 
 import argparse
+import dataclasses
 import enum
 import functools
 import types
@@ -24,6 +25,20 @@ _CLASS = "__class__"
 _HOLDS_VARIABLES = (keras.Layer, keras.Metric, keras.Optimizer, tf.Module)
 _NAMESPACES = (argparse.Namespace, types.SimpleNamespace)
 _NOT_NAMESPACES = (enum.Enum, list, tuple, keras.Variable, tf.Variable)
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Selection:
+    """Stands for some attributes of an object."""
+
+    owner: Any
+    names: Collection[str]
+
+    def attributes(self) -> dict[str, Any]:
+        found = code_objects.attributes_of(self.owner)
+        if isinstance(self.owner, keras.Layer):
+            found = {**found, "trainable": self.owner.trainable}
+        return {k: v for k, v in found.items() if k in self.names and not callable(v)}
 
 
 class Fields(NamedTuple):
@@ -59,8 +74,11 @@ class Fields(NamedTuple):
             is_short = len(entries) <= _MAX_FIELDS and all(type(k) in PLAIN for k, _ in entries)
             return dict(entries) if is_short else None
         if isinstance(value, list | tuple):
-            has_fields = _holds_object(value) or _is_tuple_of_containers(value)
+            has_selections = bool(value) and isinstance(value[0], Selection)
+            has_fields = has_selections or _holds_object(value) or _is_tuple_of_containers(value)
             return dict(enumerate(value)) if has_fields else None
+        if isinstance(value, Selection):
+            return value.attributes()
         if isinstance(value, _HOLDS_VARIABLES):
             return dict(enumerate(value.variables))
         if is_input(value):
@@ -108,7 +126,7 @@ def values_in(container: Iterable[Any]) -> Iterable[Any]:
 def accepts_values(owner: Any) -> bool:
     """Returns whether `write` can add a field to an object, or replace one."""
     is_function = isinstance(owner, types.FunctionType)
-    is_container = isinstance(owner, dict | list | type | types.ModuleType)
+    is_container = isinstance(owner, dict | list | type | types.ModuleType | Selection)
     return is_function or is_container or _is_namespace(owner)
 
 
@@ -116,6 +134,8 @@ def write(owner: Any, key: Any, value: Any) -> None:
     """Adds or replaces a field."""
     if isinstance(owner, dict | list):
         owner[key] = value
+    elif isinstance(owner, Selection):
+        setattr(owner.owner, key, value)
     elif not isinstance(owner, types.FunctionType):
         setattr(owner, key, value)
     elif key in owner.__code__.co_freevars:
@@ -129,6 +149,8 @@ def remove(owner: Any, key: Any) -> None:
     """Deletes a field of a dict or an attribute of an instance, if it exists."""
     if isinstance(owner, dict):
         owner.pop(key, None)
+    elif isinstance(owner, Selection):
+        vars(owner.owner).pop(key, None)
     elif _is_namespace(owner):
         getattr(owner, "__dict__", {}).pop(key, None)
 
@@ -137,6 +159,8 @@ def name_of(owner: Any, path: str, key: Any) -> str:
     """Returns how a message calls a field, given what it calls the owner."""
     if isinstance(owner, types.FunctionType):
         return str(key)
+    if isinstance(owner, Selection):
+        return f"{type(owner.owner).__name__}.{key}"
     if isinstance(owner, dict) or not isinstance(key, str):
         return f"{path}[{key!r}]"
     return path if key.startswith("__") else f"{path}.{key}"
@@ -181,15 +205,15 @@ def is_input(value: Any) -> bool:
 
 def _attributes_of(value: Any) -> dict[str, Any]:
     kind: type = type(value)
-    of_keras = _assigned_by_keras(kind)
+    of_keras = assigned_by_keras(kind)
     found = {k: v for k, v in code_objects.attributes_of(value).items() if k not in of_keras}
     return found | {_CLASS: kind}
 
 
 @functools.cache
-def _assigned_by_keras(kind: type) -> set[str]:
-    """Returns the attributes that `callback_state` restores, or that belong to one process."""
-    if not issubclass(kind, keras.callbacks.Callback):
+def assigned_by_keras(kind: type) -> set[str]:
+    """Returns the attributes that are restored elsewhere, or that belong to one process."""
+    if not issubclass(kind, keras.callbacks.Callback | keras.Model):
         return set()
     bases = (base for base in kind.__mro__ if base.__module__.startswith("keras."))
     members = (code_objects.function_in(m) for base in bases for m in vars(base).values())

@@ -252,12 +252,13 @@ class InputOrder:
         return all(each.reshuffles or any(each.state[:2]) for each in self._shuffles.values())
 
     @property
-    def selects_by_variable(self) -> bool:
-        """Whether a variable, which a callback may change, decides which examples are read."""
+    def selecting_variables(self) -> list[tf.Variable]:
+        """The variables, which a callback may change, that decide which examples are read."""
         training = nodes.walk(*self._inputs.datasets[:1])
         selecting = (node for node in training if nodes.kind(node) not in nodes.MAPS)
-        functions = (function for node in selecting for function in nodes.functions(node))
-        return any(len(one.variables) > len(one.generator_states) for one in functions)
+        functions = [function for node in selecting for function in nodes.functions(node)]
+        states = {id(state) for one in functions for state in one.generator_states}
+        return [v for one in functions for v in one.variables if id(v) not in states]
 
     @property
     def has_other_seeds(self) -> bool:

@@ -14,7 +14,12 @@ from tf_syncdist.transport.collectives import value_trees
 # A kind and a number: the start of a pass, the start of an epoch, or the end of either.
 Boundary = tuple[str, int | str]
 States = list[np.ndarray]
-PASS, BEGIN, END = KINDS = "pass", "begin", "end"
+PASS, BEGIN, END = "pass", "begin", "end"
+# These hold the values that callbacks have set on a `PyDataset` before its epoch hooks.
+BEGIN_HOOK, END_HOOK = "begin hook", "end hook"
+# The variables that select the examples of a tf.data input, at the start of an epoch.
+SELECTION = "selection"
+KINDS = PASS, BEGIN, END, BEGIN_HOOK, END_HOOK, SELECTION
 
 
 class StateJournal:
@@ -81,6 +86,13 @@ class StateJournal:
         is_patient = self.is_late or not self.has_cutoff
         data = self.fetch(kind, number, math.inf if is_patient else own_seconds or 0.0)
         return None if data is None else value_trees.from_buffer(memoryview(data))
+
+    def earlier(self, kind: str, number: int) -> States | None:
+        """Returns the states at a boundary if the job has passed it before this worker."""
+        if (kind, number) in self.restored or not (self.is_late or self.is_behind()):
+            return self.restored.get((kind, number))
+        data = self.fetch(kind, number, 0.0)
+        return value_trees.from_buffer(memoryview(data)) if data else None
 
     def record(self, kind: str, number: int | str, states: States) -> None:
         kept = {key: value for key, value in self.entries.items() if not key[0] == kind == PASS}

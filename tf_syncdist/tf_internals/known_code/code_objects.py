@@ -3,11 +3,15 @@
 import contextlib
 import dis
 import functools
+import itertools
 import types
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from tf_syncdist.tf_internals.known_code.project_files import is_of_project
+
+_ITEM_STORES = ("STORE_SUBSCR", "STORE_SLICE")
+_MUTATORS = {"add", "append", "discard", "extend", "fill", "insert", "pop", "remove", "update"}
 
 
 def parts_of(code: types.CodeType) -> Iterator[types.CodeType]:
@@ -31,6 +35,26 @@ def operands_of(code: types.CodeType, *operations: str) -> frozenset[str]:
     """Unlike `co_names`, it can tell `self.model` from a global variable `model`."""
     instructions = (each for part in parts_of(code) for each in dis.get_instructions(part))
     return frozenset(each.argval for each in instructions if each.opname in operations)
+
+
+@functools.lru_cache(maxsize=1024)
+def attributes_changed_in_place(code: types.CodeType) -> frozenset[str]:
+    """Returns the attributes on the lines that assign an item or call a method like `append`."""
+    found: set[str] = set()
+    for part in parts_of(code):
+        instructions = list(dis.get_instructions(part))
+        for start, end in _ranges_of_lines(part):
+            line = [each for each in instructions if start <= each.offset < end]
+            names = {each.argval for each in line if each.opname in ("LOAD_ATTR", "LOAD_METHOD")}
+            if names & _MUTATORS or any(each.opname in _ITEM_STORES for each in line):
+                found |= names
+    return frozenset(found)
+
+
+def _ranges_of_lines(code: types.CodeType) -> Iterator[tuple[int, int]]:
+    for _, entries in itertools.groupby(code.co_lines(), key=lambda entry: entry[2]):
+        offsets = [offset for start, end, _ in entries for offset in (start, end)]
+        yield offsets[0], offsets[-1]
 
 
 def is_function_of_script(value: Any) -> bool:

@@ -1,11 +1,14 @@
 """Serializes nested numbers, strings, bytes and arrays. The formats hold no code."""
 
+import contextlib
 import functools
 import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
+
+from tf_syncdist.transport.collectives import columns
 
 _LENGTH_BYTES = 8
 # Arrays start at multiples of this, so that NumPy can use them where they are.
@@ -29,11 +32,16 @@ def to_document(value: Any, store: Callable[[np.ndarray], Any]) -> Any:
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, list):
+        if len(value) >= columns.MIN_ITEMS:
+            with contextlib.suppress(columns.NotPackableError):
+                # A list that turns out not to be packable must have stored nothing.
+                packed = columns.pack(value, lambda arrays: arrays[0])
+                return {"columns": _with_stored_arrays(packed, store)}
         return [to_document(item, store) for item in value]
     if isinstance(value, tuple):
         return {"tuple": to_document(list(value), store)}
     if isinstance(value, Mapping):
-        return {"dict": [to_document(list(pair), store) for pair in value.items()]}
+        return {"dict": to_document([*map(list, value.items())], store)}
     if isinstance(value, bytes):
         return {"bytes": store(np.frombuffer(value, np.uint8))}
     if hasattr(value, "numpy"):
@@ -41,6 +49,12 @@ def to_document(value: Any, store: Callable[[np.ndarray], Any]) -> Any:
     if isinstance(value, np.ndarray):
         return {"array": store(value)}
     raise TypeError(f"a value of type {type(value).__name__}")
+
+
+def _with_stored_arrays(packed: Any, store: Callable[[np.ndarray], Any]) -> Any:
+    if isinstance(packed, list):
+        return [_with_stored_arrays(part, store) for part in packed]
+    return store(packed) if isinstance(packed, np.ndarray) else packed
 
 
 def from_document(node: Any, load: Callable[[Any], np.ndarray]) -> Any:
@@ -54,6 +68,8 @@ def from_document(node: Any, load: Callable[[Any], np.ndarray]) -> Any:
         return tuple(from_document(content, load))
     if kind == "dict":
         return dict(from_document(content, load))
+    if kind == "columns":
+        return columns.unpack(content, load)
     array = load(content)
     if kind == "bytes":
         return array.tobytes()
