@@ -31,8 +31,8 @@ class BackupAndRestore(BackupCallback):
     a callback's state yourself, give it the methods `get_backup_state()` and
     `set_backup_state(state)`. Nothing in a backup is pickled.
 
-    A `fit` that an earlier run has completed restores its result, unless the script, its arguments,
-    the data or the settings have changed. Then it trains again, and sets the old backups aside.
+    A `fit` that an earlier run has completed restores its result, unless its settings have changed.
+    An unfinished training resumes unless it has another model, loss, optimizer, data or seed.
 
     With `SyncReplicasStrategy`, the resumed job ends with the same result as an uninterrupted one,
     also with another number of workers. Other strategies repeat the interrupted epoch. See
@@ -56,8 +56,8 @@ class BackupAndRestore(BackupCallback):
     Raises:
         ValueError: If an argument is invalid.
         BackupError: At the beginning of `fit`, on all workers, if the directory cannot be listed
-            or written, if all backups are damaged, or if the backup does not match the model, the
-            optimizer or the input.
+            or written, if all backups are damaged, or if the directory holds an unfinished training
+            of another experiment.
 
     Examples:
         >>> import keras, numpy, tempfile
