@@ -249,13 +249,16 @@ def test_a_damaged_or_foreign_file_is_an_error_that_names_it(
 
 
 def test_a_backup_of_another_model_is_an_error_that_names_the_difference(
-    tmp_path: Path, first_epoch: Path
+    tmp_path: Path, first_epoch: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copy(first_epoch, tmp_path)
+    with pytest.raises(BackupError, match="changed: the layers"):
+        fit(build(units=9), BackupAndRestore(tmp_path))
+    with pytest.raises(BackupError, match="the optimizer"):
+        fit(build("sgd"), BackupAndRestore(tmp_path))
+    monkeypatch.setenv("TF_SYNCDIST_ACCEPT_BACKUPS", "1")
     with pytest.raises(BackupError, match=r"kernel.*\(3, 9\).*\(3, 8\)"):
         fit(build(units=9), BackupAndRestore(tmp_path))
-    with pytest.raises(BackupError, match="adam|sgd|variables"):
-        fit(build("sgd"), BackupAndRestore(tmp_path))
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,8 @@ from tf_syncdist.checkpoints.fingerprints import call_fingerprint
 from tf_syncdist.checkpoints.fingerprints.call_fingerprint import CallInputs
 from tf_syncdist.checkpoints.run_fingerprint import RunFingerprint
 from tf_syncdist.checkpoints.script_backups import ScriptBackups
+from tf_syncdist.data.batches.example_hashes import sketch_of_tables
+from tf_syncdist.data.call_input import loop_inputs
 
 X = np.random.default_rng(0).normal(size=(400, 4)).astype("float32")
 callbacks, optimizers, schedules = keras.callbacks, keras.optimizers, keras.optimizers.schedules
@@ -28,7 +30,9 @@ def call(optimizer="sgd", loss="mse", metrics=None, callbacks=(), replicas=1, **
     dense = keras.layers.Dense(1, arguments.pop("activation", None), kernel_initializer="ones")
     model = keras.Sequential([keras.Input((4,)), dense])
     model.compile(optimizer, loss, metrics=metrics)
-    return CallInputs([model], {"x": X[:300]} | arguments, callbacks, replicas=replicas)
+    x = arguments.setdefault("x", X[:300])
+    sketch = loop_inputs(x).sketch if isinstance(x, tf.data.Dataset) else sketch_of_tables([[x]])
+    return CallInputs([model], arguments, callbacks, replicas=replicas, sketch=sketch)
 
 
 def conflicts(first, second, is_edited=False, is_random=False):
@@ -76,7 +80,7 @@ OTHER_EXPERIMENTS = {
     "the learning rate schedule": lambda n: call(optimizers.SGD(schedules.CosineDecay(n, 9))),
     "the value of `steps` in `Warmup`": lambda n: call(optimizers.SGD(Warmup(n))),
     "the optimizer": lambda n: call(optimizers.Adam(Warmup(1), beta_1=0.4 * n)),
-    "the loss": lambda n: call(loss=keras.losses.Huber(n)),
+    "the loss": lambda n: call(loss=keras.losses.Huber(0.5 * n)),
     "the layers": lambda n: call(activation=["relu", "tanh"][n - 1]),
     "the value of `peak` in `Ramp`": lambda n: call(callbacks=[Ramp(n)]),
     "the callbacks that change training": lambda n: call(

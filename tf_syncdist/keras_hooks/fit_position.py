@@ -9,11 +9,10 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.balancing.proportions import holders
-from tf_syncdist.checkpoints.training_state import TrainingState
+from tf_syncdist.checkpoints.checkpointer import TrainingState
 from tf_syncdist.data import input_warnings
 from tf_syncdist.data.call_input import OrderedPyDataset
-from tf_syncdist.data.order.input_order import InputMarks, InputPosition, PassEnd
-from tf_syncdist.data.order.state_journal import SELECTION
+from tf_syncdist.data.order.input_order import SELECTION, InputMarks, InputPosition, PassEnd
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.tf_internals import epoch_iterators, py_dataset_readers, variables
 from tf_syncdist.worker.fit_lifecycle import Fit

@@ -135,7 +135,10 @@ class ResumableFit(keras.callbacks.Callback):
         self.set_model(model)
         trainee, arguments = TrainedModel(model, call), {} if call is None else call.arguments
         replicas = model.distribute_strategy.num_replicas_in_sync
-        inputs = CallInputs([model], arguments, trainee.callbacks(), replicas=replicas)
+        sketch = None if call is None else call.sketch
+        inputs = CallInputs(
+            [model], arguments, trainee.callbacks(), replicas=replicas, sketch=sketch
+        )
         described = CallDescription(_identity_of(model, call), arguments.get("epochs", 1), inputs)
         self._state = TrainingState(setting, trainee) if result is None else result.state
         self.checkpointer = Checkpointer(options, setting, self._state, described, fit, result)

@@ -162,9 +162,9 @@ class ResumableLoop:
             has_state = callback_state.has_state(self._tracked.callbacks())
             result.callbacks.begin(fit.start.is_late and has_state)
             arguments = {"x": dataset, "epochs": count}
-            replicas = self._strategy.num_replicas_in_sync
+            replicas, sketch = self._strategy.num_replicas_in_sync, loop_inputs(dataset).sketch
             inputs = CallInputs(
-                self._tracked.callbacks(), arguments, is_loop=True, replicas=replicas
+                self._tracked.callbacks(), arguments, is_loop=True, replicas=replicas, sketch=sketch
             )
             call = CallDescription(identity, count, inputs)
             checkpointer = Checkpointer(self._options, setting, result.state, call, fit, result)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import keras
 import tensorflow as tf
 
-from tf_syncdist.checkpoints.experiment import RANDOM_SEED, Experiment
+from tf_syncdist.checkpoints.experiment import RANDOM_SEED, Examples, Experiment
 from tf_syncdist.checkpoints.fingerprints import (
     array_hashes,
     experiment_parts,
@@ -42,6 +42,7 @@ from tf_syncdist.checkpoints.script_backups import script_backups
 from tf_syncdist.cluster import entry_point
 from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.hashing import stable_hash
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals import adapter, variables
 from tf_syncdist.tf_internals.datasets import eager_seeds
 from tf_syncdist.tf_internals.known_code import project_files
@@ -87,6 +88,7 @@ class CallInputs:
         callbacks: The callbacks.
         is_loop: Whether a custom loop trains them, instead of `fit`.
         replicas: The number of replicas.
+        sketch: Summarizes the training examples that are in memory.
     """
 
     def __init__(
@@ -96,11 +98,12 @@ class CallInputs:
         callbacks: Iterable[Any] = (),
         is_loop: bool = False,
         replicas: int = 1,
+        sketch: pb.ExampleSketch | None = None,
     ) -> None:
         self._trained, self._callbacks = trained, list(callbacks)
         self._arguments = {k: v for k, v in arguments.items() if k not in ("callbacks", "verbose")}
         self._at_start = _Description({}, {}, set(), set(), False)
-        self._is_loop, self._replicas = is_loop, replicas
+        self._is_loop, self._replicas, self._sketch = is_loop, replicas, sketch
         self._unchecked = {"the values that the body of the loop reads"} if is_loop else set()
 
     def fingerprint(self) -> RunFingerprint:
@@ -138,12 +141,13 @@ class CallInputs:
             *experiment_parts.varying_folders(given),
             *map(of_data.get, sorted(data.varying)),
         ]
+        sketch = self._sketch or pb.ExampleSketch()
         return Experiment(
             settings=_without_state(settings),
             batching=_without_state(batching),
             data=_without_state(of_data),
             replicas=self._replicas,
-            examples=experiment_parts.examples_of(self._arguments),
+            examples=Examples(sketch.count, sketch.sum, sketch.sequence, [*sketch.smallest]),
             pipeline=experiment_parts.of_pipeline(given),
             folders=stable_hash(folders),
             is_random=call.follows_training or bool(self.random_inputs()),

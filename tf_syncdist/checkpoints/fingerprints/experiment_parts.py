@@ -2,20 +2,19 @@
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.checkpoints.experiment import LEARNING_RATE, Examples
+from tf_syncdist.checkpoints.experiment import LEARNING_RATE
 from tf_syncdist.checkpoints.fingerprints import keras_configs, pipeline_graphs, restart_hazards
 from tf_syncdist.checkpoints.fingerprints.python_values import ValueWalk
 from tf_syncdist.checkpoints.fit_results import call_identity
 from tf_syncdist.checkpoints.state.callback_attributes import effects_of
 from tf_syncdist.checkpoints.state.encoding import PLAIN
-from tf_syncdist.data.batches import example_hashes
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.tf_internals.known_code.code_objects import (
     closure_of,
@@ -64,7 +63,7 @@ def _of_losses(compiled: Sequence[keras_configs.CompileArguments], walk: ValueWa
 
 
 def _attributes_of(value: Any) -> tuple[type, dict[str, Any]]:
-    """Replaces `get_config`, which omits `delta` of `Huber`, and fails for many schedules."""
+    """Replaces `get_config`, which fails for many schedules, and in Keras 3.10 omits `delta`."""
     public = {name: one for name, one in vars(value).items() if not name.startswith("_")}
     if isinstance(value, keras.Loss):
         public |= {name: one for name, one in vars(value).items() if isinstance(one, dict)}
@@ -89,17 +88,6 @@ def training_steps() -> Iterator[Callable]:
             pending += [*map(outer.get, sorted(names)), *closure_of(function).values()]
             if "GradientTape" in names:
                 yield function
-
-
-def examples_of(arguments: Mapping[str, Any]) -> Examples:
-    data = arguments.get("x")
-    if isinstance(data, tf.data.Dataset):
-        tables = [*map(example_hashes.columns_of_table, example_hashes.tables_of(data))]
-    else:
-        arrays = [one for one in keras.tree.flatten([data, arguments.get("y")]) if one is not None]
-        tables = [*filter(len, [example_hashes.columns_of_arrays(arrays)])]
-    sketch = example_hashes.sketch_of_tables(tables)
-    return Examples(sketch.count, sketch.sum, sketch.sequence, list(sketch.smallest))
 
 
 def of_pipeline(data: Any) -> int:

@@ -13,6 +13,7 @@ import linecache
 import numbers
 import os
 import sys
+import sysconfig
 import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -81,7 +82,10 @@ def callers() -> list[tuple[str, str]]:
 def is_in_loop(is_installed: Callable[[str], bool]) -> bool:
     """Returns whether the script, or a library that it has called, is executing a loop."""
     frames = list(_frames_of_script())
-    own = [index for index, f in enumerate(frames) if not is_installed(f.f_code.co_filename)]
+    paths, commands = [f.f_code.co_filename for f in frames], sysconfig.get_path("scripts")
+    own = [
+        i for i, p in enumerate(paths) if not (is_installed(p) or os.path.dirname(p) == commands)
+    ]
     # The outer frames of a program that runs the script, such as pytest, do not count.
     return any(_statement_of(frame).is_in_loop for frame in frames[: own[-1] + 1 if own else None])
 

@@ -14,7 +14,7 @@ import numpy as np
 
 from tf_syncdist.checkpoints.state import fields
 from tf_syncdist.checkpoints.state.changes import Baseline, Change
-from tf_syncdist.data.order.state_journal import StateJournal
+from tf_syncdist.data.order.input_order import StateJournal
 from tf_syncdist.tf_internals import adapter, variables
 from tf_syncdist.transport.collectives import value_trees
 

@@ -36,7 +36,9 @@ from tf_syncdist.data.order.shuffles import (
     Usage,
     usages,
 )
-from tf_syncdist.data.order.state_journal import Boundary, StateJournal, States
+from tf_syncdist.data.order.state_journal import SELECTION as SELECTION
+from tf_syncdist.data.order.state_journal import Boundary, States
+from tf_syncdist.data.order.state_journal import StateJournal as StateJournal
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals import subgraphs
 from tf_syncdist.tf_internals.datasets import eager_seeds, nodes, private_caches
