@@ -17,7 +17,7 @@ from tf_syncdist.control.actions import (
     StepDown,
 )
 from tf_syncdist.control.job_state import JobState, newest
-from tf_syncdist.control.quorum import Quorum
+from tf_syncdist.control.quorum import Quorum, may_replace_members
 from tf_syncdist.control.recovery import Recovery
 from tf_syncdist.control.roster import Roster
 from tf_syncdist.control.shard_config import ShardConfig
@@ -244,8 +244,10 @@ class ShardLifecycle:
         if not self._config.is_coordinator:
             why = "only a lost worker has completed the current round"
             return self._reset(ShardEvent.ROUND_ENDED_EARLY, why) if has_ended_early else []
-        responsive = self._roster.responsive
-        if self._config.known_workers <= responsive and self._quorum.lacks_former(responsive):
+        responsive, quorum = self._roster.responsive, self._quorum
+        if quorum.lacks_former(responsive) and may_replace_members(
+            responsive, quorum.state.message, quorum.processes, self._config
+        ):
             # Only a recovery lets new incarnations replace members without their votes.
             why = "all workers are connected, but the members have been restarted"
             return self._reset(ShardEvent.MEMBERS_REPLACED, why)

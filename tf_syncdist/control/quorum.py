@@ -7,6 +7,11 @@ the next service on failover.
 
 A member is one incarnation of a worker. A restarted process knows nothing of its predecessor's
 votes, so it is a new member that the others must admit first.
+
+If too many members are restarted, their successors replace them once all members' slots are
+connected, even if other workers of the cluster are absent. Those may have been admitted meanwhile,
+without the surviving member's knowledge. So the job state lists each *former group* that a worker
+may still take for the current one, and every quorum needs a member from each of these groups.
 """
 
 import itertools
@@ -14,6 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from tf_syncdist.control.job_state import JobState
+from tf_syncdist.control.shard_config import ShardConfig
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # Maps each member's worker index to its incarnation; 0 matches any incarnation.
@@ -47,20 +53,51 @@ def may_take_over(
     Args:
         processes: Each worker's incarnation; by default, the one recorded in `state`.
     """
-    return _are_most(voters, _groups(state), wins_tie, processes)
+    return _are_most(voters, _groups(state), wins_tie, processes, state.former_groups)
+
+
+def may_replace_members(
+    voters: Collection[int], state: pb.JobState, processes: Group, config: ShardConfig
+) -> bool:
+    """Returns whether no quorum can exist outside of `voters`, whatever their incarnations are."""
+    groups = _groups(state)
+    if not all(group.keys() <= {*voters} for group in groups):
+        return False
+    if config.known_workers.issubset(voters):
+        return True
+    # Any later job state has a former group for this one, until these workers acknowledge it.
+    survivors = list(voters)
+    for group in groups:
+        survivors = _members_among(survivors, group, processes)
+    is_protected = bool(groups and survivors) and config.records_former_groups
+    return is_protected and _reach_into(survivors, state.former_groups)
 
 
 def _are_most(
-    voters: Collection[int], groups: Iterable[Group], wins_tie: bool | None, processes: Group | None
+    voters: Collection[int],
+    groups: Iterable[Group],
+    wins_tie: bool | None,
+    processes: Group | None,
+    former_groups: Iterable[pb.FormerGroup],
 ) -> bool:
-    """Returns whether the workers in `voters` include a majority of every group."""
+    """Returns whether `voters` has a majority of every group, and a member of every former one."""
+    named = voters
     for group in groups:
-        named = voters
-        if processes is not None:
-            named = [w for w in voters if group.get(w) in (0, processes.get(w, 0))]
+        named = _members_among(voters, group, processes)
         if not has_quorum(named, group, wins_tie):
             return False
-    return True
+    # The last group is the confirmed one. A new process may come from a job that has replaced it.
+    return _reach_into(named, former_groups)
+
+
+def _members_among(voters: Collection[int], group: Group, processes: Group | None) -> list[int]:
+    if processes is None:
+        return [w for w in voters if w in group]
+    return [w for w in voters if group.get(w) in (0, processes.get(w, 0))]
+
+
+def _reach_into(workers: Collection[int], former_groups: Iterable[pb.FormerGroup]) -> bool:
+    return all(set(workers).difference(former.outsiders) for former in former_groups)
 
 
 def _groups(state: pb.JobState) -> list[Group]:
@@ -76,6 +113,7 @@ class Quorum:
         is_alone: Whether failover is impossible, so that no vote is needed.
         job_seed: The job's seed, if this is the coordinator shard.
         tell: Called with each new job state, to broadcast it to the workers.
+        known_workers: The workers without any of which a membership becomes a former group.
 
     Attributes:
         members: Workers that only a majority can evict. If it is empty, all workers have left and
@@ -93,8 +131,10 @@ class Quorum:
         is_alone: bool = False,
         job_seed: int = 0,
         tell: Callable[[pb.JobState], None] = lambda state: None,
+        known_workers: Collection[int] = (),
     ) -> None:
         self._wins_tie = wins_tie
+        self._slots, self._known_workers = range(num_workers), frozenset(known_workers)
         self.is_alone = is_alone
         self._tell = tell
         self.annotate: Callable[[pb.JobState], None] = lambda state: None
@@ -110,7 +150,7 @@ class Quorum:
         """Returns whether the workers in `voters` form a quorum."""
         if self.is_alone:
             return True
-        return not self._unsure and _are_most(voters, self._groups, self._wins_tie, self.processes)
+        return not self._unsure and self._are_most(voters, self._groups)
 
     def lacks_former(self, voters: Collection[int]) -> bool:
         """Returns whether all members are connected but lack a quorum because some restarted."""
@@ -177,12 +217,18 @@ class Quorum:
             self.write(terms=terms)
             return
         before = {} if self._groups == [group] else self._groups[0]
+        change = {}
+        if before and not self._known_workers <= before.keys():
+            outsiders = [slot for slot in self._slots if slot not in before]
+            former = pb.FormerGroup(outsiders=outsiders, holders=before)
+            change["former_groups"] = [*self._former_groups(), former]
         self.write(
             members=group.keys(),
             processes=group.values(),
             before=before.keys(),
             processes_before=before.values(),
             terms=terms,
+            **change,
         )
 
     def write(self, **fields: Any) -> None:
@@ -192,6 +238,8 @@ class Quorum:
             return
         state.CopyFrom(self.state.message)
         state.number += 1
+        state.ClearField("former_groups")
+        state.former_groups.extend(self._former_groups())
         for name in fields:
             state.ClearField(name)
         state.MergeFrom(wanted)
@@ -215,9 +263,20 @@ class Quorum:
         self._holders.add(worker)
         self._unsure.discard(worker)
         before, groups = self._groups, self._without_left(_groups(state))
-        if len(groups) == 1 or _are_most(self._holders, groups, self._wins_tie, self.processes):
+        if len(groups) == 1 or self._are_most(self._holders, groups):
             self._ask(groups[:1] or before)
         return self._groups != before
+
+    def _are_most(self, voters: Collection[int], groups: Iterable[Group]) -> bool:
+        return _are_most(voters, groups, self._wins_tie, self.processes, self._former_groups())
+
+    def _former_groups(self) -> list[pb.FormerGroup]:
+        """Returns the former groups, without the holders that are known to have moved on."""
+        found = []
+        for former in self.state.message.former_groups:
+            if holders := sorted(set(former.holders) - self._holders - self.left):
+                found.append(pb.FormerGroup(outsiders=former.outsiders, holders=holders))
+        return found
 
     def _ask(self, groups: Iterable[Group]) -> None:
         """Sets the member groups in each of which a quorum needs a majority."""

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from tf_syncdist.control.actions import Send
 from tf_syncdist.control.job_state import id_of, newest
-from tf_syncdist.control.quorum import may_take_over
+from tf_syncdist.control.quorum import may_replace_members, may_take_over
 from tf_syncdist.control.roster import Roster
 from tf_syncdist.control.shard_config import ShardConfig
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -185,12 +185,10 @@ class Recovery:
         return term + cycle * ((highest - term) // cycle + 1)
 
     def relies_on_all_workers(self) -> bool:
-        """Returns whether the takeover lacks a quorum and relies on all workers' presence."""
-        state = self.state
-        everyone = self._config.known_workers.union(state.members, state.before)
-        return everyone.issubset(self._roster.connected) and not self._is_quorum(
-            self._roster.connected
-        )
+        """Returns whether the takeover lacks a quorum and relies on all members' presence."""
+        connected = self._roster.connected
+        has_all = may_replace_members(connected, self.state, self._incarnations, self._config)
+        return has_all and not self._is_quorum(connected)
 
     def plan(self) -> RestorePlan:
         """Returns what to restore, once `advance` has allowed the takeover."""

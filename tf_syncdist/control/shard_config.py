@@ -85,6 +85,11 @@ class ShardConfig:
         return self.num_standbys > 1
 
     @property
+    def records_former_groups(self) -> bool:
+        """See `quorum.py`. With `ps` tasks, a restarted worker takes no coordinator with it."""
+        return self.can_fail_over and not self.has_ps
+
+    @property
     def timer_scale(self) -> float:
         return timer_scale(self.num_workers, self.detection_seconds)
 

@@ -354,7 +354,7 @@ class Hello(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., worker: _Optional[int] = ..., incarnation: _Optional[int] = ..., num_workers: _Optional[int] = ..., cutoff: _Optional[str] = ..., shard: _Optional[int] = ..., num_shards: _Optional[int] = ..., history_rounds: _Optional[int] = ..., history_bytes: _Optional[int] = ..., host: _Optional[str] = ..., deterministic: bool = ..., address: _Optional[str] = ..., min_workers: _Optional[int] = ..., detection_seconds: _Optional[float] = ..., snapshot: _Optional[_Union[WorkerSnapshot, _Mapping]] = ..., propagation: _Optional[str] = ..., credit_bytes: _Optional[int] = ..., steps_ahead: _Optional[int] = ..., center: _Optional[str] = ..., serves: _Optional[str] = ..., strategy: _Optional[str] = ..., standbys: _Optional[int] = ..., term: _Optional[int] = ..., lost: _Optional[_Iterable[int]] = ..., has_ps: bool = ..., standby: _Optional[int] = ..., elastic: bool = ..., cluster_workers: _Optional[_Iterable[str]] = ..., cluster_ps: _Optional[_Iterable[str]] = ..., has_found_job: bool = ..., traits: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class JobState(_message.Message):
-    __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "pinned_results", "entered_pass", "offered", "processes", "processes_before", "began_at", "fit_labels", "schedule", "tallies", "inputs", "share_changes", "examples")
+    __slots__ = ("term", "number", "members", "before", "terms", "idle_shards", "decided", "job_seed", "epoch", "variables", "has_begun", "partners", "pinned_results", "entered_pass", "offered", "processes", "processes_before", "began_at", "fit_labels", "schedule", "tallies", "inputs", "share_changes", "examples", "former_groups")
     TERM_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -379,6 +379,7 @@ class JobState(_message.Message):
     INPUTS_FIELD_NUMBER: _ClassVar[int]
     SHARE_CHANGES_FIELD_NUMBER: _ClassVar[int]
     EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    FORMER_GROUPS_FIELD_NUMBER: _ClassVar[int]
     term: int
     number: int
     members: _containers.RepeatedScalarFieldContainer[int]
@@ -403,7 +404,16 @@ class JobState(_message.Message):
     inputs: _containers.RepeatedCompositeFieldContainer[InputRecord]
     share_changes: _containers.RepeatedCompositeFieldContainer[ShareChange]
     examples: _containers.RepeatedCompositeFieldContainer[ExampleCount]
-    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[StepDecision, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., pinned_results: _Optional[_Iterable[_Union[PinnedResult, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ..., fit_labels: _Optional[_Iterable[_Union[FitLabel, _Mapping]]] = ..., schedule: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ..., tallies: _Optional[_Iterable[_Union[WorkerTally, _Mapping]]] = ..., inputs: _Optional[_Iterable[_Union[InputRecord, _Mapping]]] = ..., share_changes: _Optional[_Iterable[_Union[ShareChange, _Mapping]]] = ..., examples: _Optional[_Iterable[_Union[ExampleCount, _Mapping]]] = ...) -> None: ...
+    former_groups: _containers.RepeatedCompositeFieldContainer[FormerGroup]
+    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., members: _Optional[_Iterable[int]] = ..., before: _Optional[_Iterable[int]] = ..., terms: _Optional[_Iterable[int]] = ..., idle_shards: _Optional[_Iterable[_Union[IdleShards, _Mapping]]] = ..., decided: _Optional[_Iterable[_Union[StepDecision, _Mapping]]] = ..., job_seed: _Optional[int] = ..., epoch: _Optional[_Union[EpochBegun, _Mapping]] = ..., variables: _Optional[_Iterable[int]] = ..., has_begun: bool = ..., partners: _Optional[_Iterable[_Union[Partner, _Mapping]]] = ..., pinned_results: _Optional[_Iterable[_Union[PinnedResult, _Mapping]]] = ..., entered_pass: _Optional[int] = ..., offered: _Optional[_Iterable[int]] = ..., processes: _Optional[_Iterable[int]] = ..., processes_before: _Optional[_Iterable[int]] = ..., began_at: _Optional[float] = ..., fit_labels: _Optional[_Iterable[_Union[FitLabel, _Mapping]]] = ..., schedule: _Optional[_Iterable[_Union[Schedule, _Mapping]]] = ..., tallies: _Optional[_Iterable[_Union[WorkerTally, _Mapping]]] = ..., inputs: _Optional[_Iterable[_Union[InputRecord, _Mapping]]] = ..., share_changes: _Optional[_Iterable[_Union[ShareChange, _Mapping]]] = ..., examples: _Optional[_Iterable[_Union[ExampleCount, _Mapping]]] = ..., former_groups: _Optional[_Iterable[_Union[FormerGroup, _Mapping]]] = ...) -> None: ...
+
+class FormerGroup(_message.Message):
+    __slots__ = ("outsiders", "holders")
+    OUTSIDERS_FIELD_NUMBER: _ClassVar[int]
+    HOLDERS_FIELD_NUMBER: _ClassVar[int]
+    outsiders: _containers.RepeatedScalarFieldContainer[int]
+    holders: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, outsiders: _Optional[_Iterable[int]] = ..., holders: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ExampleCount(_message.Message):
     __slots__ = ("fit", "total", "late", "absent", "nonfinite", "memory", "in_batches", "first_step", "next_step", "updates", "absent_workers", "has_warned", "is_routine", "rescaling")

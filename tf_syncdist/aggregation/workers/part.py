@@ -82,6 +82,7 @@ class Shard:
                 is_alone=not config.can_fail_over,
                 job_seed=0 if hello.shard else dice.getrandbits(63),
                 tell=lambda state: self.streams.tell_all(pb.ToWorker(state=state)),
+                known_workers=config.known_workers if config.records_former_groups else (),
             )
             self.rounds = new_rounds(
                 hello.num_workers,
