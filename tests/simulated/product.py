@@ -23,12 +23,13 @@ from tf_syncdist.transport.session import (
     session,
     state_transfer,
 )
-from tf_syncdist.worker import failures
+from tf_syncdist.worker import failures, sync_lifecycle
 
 from .network import Network
 from .world import Pool, World
 
 _WITH_TIME = (
+    sync_lifecycle,
     *(exchanges, link, reconnection, session, excluded_shards, state_transfer, heartbeat, scout),
     *(slot_request, outbox, server, leadership, shards, slice_sums, input_passes, result_transfer),
     *(discovery, voucher, step_exchanges, scatter),

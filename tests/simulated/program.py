@@ -221,6 +221,12 @@ class Program:
     def reset(self) -> None:
         self._is_common = False
 
+    def mark_outdated(self) -> None:
+        """Every step uses the only variable, so a state transfer always covers it."""
+
+    def has_outdated(self) -> bool:
+        return False
+
     def specs(self) -> list[tuple]:
         return [("weights", "float32", self.weights.shape)]
 

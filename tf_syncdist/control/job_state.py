@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable
 
+from tf_syncdist.control import fit_progress
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 # Number of decisions kept per kind. A worker that was partitioned may rejoin in an input pass that
@@ -80,6 +81,15 @@ class JobState:
         return self.message.epoch
 
     @property
+    def latest_fit(self) -> int:
+        """The highest number of a `fit` that is known to have begun."""
+        return fit_progress.latest_fit(self.epoch)
+
+    def has_left(self, fit: int) -> bool:
+        """Returns whether the job has begun an epoch after the end of a `fit`."""
+        return fit_progress.has_left(self.epoch, fit)
+
+    @property
     def job_over(self) -> pb.StepDecision | None:
         """The decision on the job's last step, once a worker's script has finished."""
         return self._decided.get((pb.JOB_ENDS, 0))
@@ -102,7 +112,7 @@ class JobState:
     def has_ended(self, fit: int) -> bool:
         """Returns whether the job has completed a `fit`, or has left it with an exception."""
         is_completed = (pb.FIT_COMPLETES, fit) in self._decided
-        return is_completed or fit < self.epoch.fit or self.failure_of(fit) is not None
+        return is_completed or self.has_left(fit) or self.failure_of(fit) is not None
 
     @property
     def labels(self) -> dict[int, int]:
@@ -146,7 +156,7 @@ class JobState:
 
     def lacks(self, epoch: pb.EpochBegun) -> bool:
         """Returns whether an epoch is later than the last one that is known."""
-        return (epoch.fit, epoch.epoch) > (self.epoch.fit, self.epoch.epoch)
+        return fit_progress.order(epoch) > fit_progress.order(self.epoch)
 
     def trains(self, wanted: Counter[int], held: Iterable[int]) -> bool:
         """Returns whether the job trains the `wanted` variables in addition to those in `held`.

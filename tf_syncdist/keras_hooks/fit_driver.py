@@ -25,6 +25,7 @@ from tf_syncdist.keras_hooks import (
     legacy_keras,
     progress,
     shared_files,
+    training_callbacks,
 )
 from tf_syncdist.keras_hooks.fit_position import FitPosition
 from tf_syncdist.keras_hooks.job_files import use_files_of_job
@@ -107,13 +108,13 @@ class FitDriver:
         # The callbacks that a late worker skips, and what undoes that after an epoch.
         self._skippable = [c for c in self._given if not isinstance(c, BackupCallback)]
         self._unskip = call.cleanup.enter_context(contextlib.ExitStack())
-        self._has_trained = self._has_narrowed_input = False
+        self._has_trained = self._has_narrowed_input = self._is_ending_epoch = False
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """Returns the context in which Keras' `fit` runs."""
         try:
-            with self._running():
+            with self._keeping_outer_flag(), self._running():
                 yield
             # Another worker may have exited in `on_train_end`, while this one waited for it.
             peer_exits.check(self._worker, self._fit.number, is_at_end=True)
@@ -121,6 +122,20 @@ class FitDriver:
             self._record_exit(error)
             raise
         self._record_weights()
+
+    @contextlib.contextmanager
+    def _keeping_outer_flag(self) -> Iterator[None]:
+        """A nested `fit` must not make the outer one forget that its callbacks lack state."""
+        worker = self._worker
+        if not worker.has_rounds or worker.lifecycle.current is None:
+            yield
+            return
+        state = worker.controller.state
+        lacks_script_state = state.lacks_script_state
+        try:
+            yield
+        finally:
+            state.lacks_script_state = lacks_script_state
 
     def _record_exit(self, error: SystemExit) -> None:
         if not is_clean_exit(error):
@@ -433,6 +448,8 @@ class FitDriver:
         self._unskip.close()
         self._result.end_epoch = epoch + 1
         worker.lifecycle.begin_epoch(self._fit, epoch)
+        if worker.has_rounds:
+            worker.common_state.usage.begin_epoch()
         self._tracker.before_epoch_begin(epoch)
 
     def after_epoch_begin(self, epoch: int) -> None:
@@ -493,11 +510,21 @@ class FitDriver:
         self._tracker.before_epoch_end()
         if self._call.is_legacy:
             return
-        self._unskip.enter_context(callbacks.ending_epoch(epoch, self._skippable))
+        training = worker.controller.state.training_callbacks
+        skippable = [c for c in self._skippable if training_callbacks.name_of(c) not in training]
+        self._unskip.enter_context(callbacks.ending_epoch(epoch, skippable))
+        self._is_ending_epoch = True
         # A callback may end the `fit` with an exception.
         callbacks.record_epoch(epoch, logs)
 
+    def before_nested_training(self) -> None:
+        """Call it when a callback of this `fit` calls `fit` or `train_on_batch`."""
+        if self._is_ending_epoch:
+            names = training_callbacks.on_stack(self._skippable)
+            self._worker.controller.state.training_callbacks |= names
+
     def after_epoch_end(self, epoch: int, logs: dict | None) -> None:
+        self._is_ending_epoch = False
         self._tracker.after_hook()
         self._position.record_end_of_pass(epoch)
         self._result.callbacks.record_epoch(epoch, logs)

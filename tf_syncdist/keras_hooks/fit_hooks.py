@@ -186,6 +186,8 @@ class FitHooks:
         if call.model.run_eagerly and not runs_eagerly:
             self.worker.say_once(f"`run_eagerly=True` has no effect, because {runs_eagerly}")
         self.before_training()
+        if self.driver is not None:
+            self.driver.before_nested_training()
         if call.method == "fit":
             return self._fitting(call)
         if not self.is_elastic:

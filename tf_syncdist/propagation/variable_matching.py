@@ -23,6 +23,10 @@ def section_of(fit: int, has_ended: bool) -> int:
     return 2 * fit if has_ended else 2 * fit - 1
 
 
+def is_of_fit(section: int) -> bool:
+    return section % 2 == 1
+
+
 def unique_name(name: str, namesakes: int) -> str:
     """Distinguishes a variable from the `namesakes` that its section has used before."""
     return f"{name} #{namesakes + 1}" if namesakes else name

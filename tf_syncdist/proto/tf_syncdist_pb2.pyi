@@ -829,14 +829,18 @@ class BatchTensor(_message.Message):
     def __init__(self, hash: _Optional[int] = ..., is_float: bool = ..., is_telling: bool = ..., varies: bool = ..., checksum: _Optional[float] = ...) -> None: ...
 
 class EpochBegun(_message.Message):
-    __slots__ = ("fit", "epoch", "step")
+    __slots__ = ("fit", "epoch", "step", "latest_fit", "enclosing")
     FIT_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
+    LATEST_FIT_FIELD_NUMBER: _ClassVar[int]
+    ENCLOSING_FIELD_NUMBER: _ClassVar[int]
     fit: int
     epoch: int
     step: int
-    def __init__(self, fit: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ...) -> None: ...
+    latest_fit: int
+    enclosing: _containers.RepeatedCompositeFieldContainer[EpochBegun]
+    def __init__(self, fit: _Optional[int] = ..., epoch: _Optional[int] = ..., step: _Optional[int] = ..., latest_fit: _Optional[int] = ..., enclosing: _Optional[_Iterable[_Union[EpochBegun, _Mapping]]] = ...) -> None: ...
 
 class Resume(_message.Message):
     __slots__ = ("step", "missed", "reads", "is_level", "lacks_state")
@@ -1281,16 +1285,20 @@ class VariableSpec(_message.Message):
     def __init__(self, name: _Optional[str] = ..., dtype: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Manifest(_message.Message):
-    __slots__ = ("step", "variables", "hashes", "may_scatter")
+    __slots__ = ("step", "variables", "hashes", "may_scatter", "is_outdated", "skips_late_workers")
     STEP_FIELD_NUMBER: _ClassVar[int]
     VARIABLES_FIELD_NUMBER: _ClassVar[int]
     HASHES_FIELD_NUMBER: _ClassVar[int]
     MAY_SCATTER_FIELD_NUMBER: _ClassVar[int]
+    IS_OUTDATED_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_LATE_WORKERS_FIELD_NUMBER: _ClassVar[int]
     step: int
     variables: _containers.RepeatedCompositeFieldContainer[VariableSpec]
     hashes: _containers.RepeatedScalarFieldContainer[int]
     may_scatter: bool
-    def __init__(self, step: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., hashes: _Optional[_Iterable[int]] = ..., may_scatter: bool = ...) -> None: ...
+    is_outdated: bool
+    skips_late_workers: bool
+    def __init__(self, step: _Optional[int] = ..., variables: _Optional[_Iterable[_Union[VariableSpec, _Mapping]]] = ..., hashes: _Optional[_Iterable[int]] = ..., may_scatter: bool = ..., is_outdated: bool = ..., skips_late_workers: bool = ...) -> None: ...
 
 class ScatteredChunk(_message.Message):
     __slots__ = ("step", "variable", "offset")

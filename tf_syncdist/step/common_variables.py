@@ -41,6 +41,8 @@ class _Entry:
         common_sum: For a variable that workers add to, its last value that was common to all.
         assignments: How often the script had assigned it when the workers last agreed on its value.
         is_interrupted: Whether a failed `fit` has used it, and the workers have yet to compare it.
+        is_outdated: Whether it may have been trained in calls of `fit` that this worker has missed.
+        needs_broadcast: Whether the next step that uses it must treat it as new.
     """
 
     variable: weakref.ref
@@ -51,11 +53,21 @@ class _Entry:
     common_sum: np.ndarray | None = None
     assignments: int = 0
     is_interrupted: bool = False
+    is_outdated: bool = False
+    needs_broadcast: bool = False
 
     @property
     def key(self) -> VariableKey:
         section, namesakes = self.use or (0, 0)
         return variable_matching.unique_name(self.given_name or self.name, namesakes), section
+
+
+class _EnclosingFit(NamedTuple):
+    """What `CommonState` knows about a `fit` whose callback has called another one."""
+
+    section: int
+    namesakes: collections.Counter[str]
+    changed: weakref.WeakValueDictionary[int, tf.Variable]
 
 
 class CommonState:
@@ -84,6 +96,7 @@ class CommonState:
         self._restored: set[int] = set()
         self._section = 0
         self._namesakes: collections.Counter[str] = collections.Counter()
+        self._enclosing: list[_EnclosingFit] = []
         self._in_last_step: set[int] = set()
         # A custom loop has no result, so a straggler may still need its last model's variables.
         self._retained: list[tf.Variable] = []
@@ -105,10 +118,16 @@ class CommonState:
     # The `fit` calls and steps that use the variables.
 
     def begin_fit(self, fit: int) -> None:
+        if variable_matching.is_of_fit(self._section):
+            outer = _EnclosingFit(self._section, self._namesakes.copy(), self.changed_in_fit.copy())
+            self._enclosing.append(outer)
         self._begin_section(variable_matching.section_of(fit, has_ended=False))
         self.changed_in_fit.clear()
 
     def end_fit(self, fit: int) -> None:
+        if self._enclosing:
+            self._section, self._namesakes, self.changed_in_fit = self._enclosing.pop()
+            return
         self._begin_section(variable_matching.section_of(fit, has_ended=True))
         self._retained, self._restored = [], set()
 
@@ -120,13 +139,16 @@ class CommonState:
     def forget_steps(self) -> None:
         """Discards the steps of a failed `fit`, which some workers may never have begun."""
         self.usage.clear()
-        for entry in self._common:
-            if not entry.use or entry.use.section != self._section:
-                continue
+        for entry in filter(self._is_in_open_section, self._common):
             entry.is_interrupted = True
-            if entry.previous_use:
+            if entry.previous_use and entry.key[1] == self._section:
                 entry.use = entry.previous_use
                 self._namesakes[entry.name] -= 1
+
+    def _is_in_open_section(self, entry: _Entry) -> bool:
+        """An enclosing `fit` keeps its variables, which a worker that rejoins it must find."""
+        sections = (self._section, *(outer.section for outer in self._enclosing))
+        return entry.use is not None and entry.use.section in sections
 
     def take_interrupted(self) -> list[VariableKey]:
         """Returns the variables that failed `fit` calls have used since the previous call."""
@@ -163,7 +185,7 @@ class CommonState:
         for optimizer in traced_step.all_optimizers:
             self.name_by_path([*optimizer.variables, *adapter.trained_by(optimizer)])
         for entry in map(self._entry, variables):
-            if entry.use is None or entry.use.section != self._section:
+            if not self._is_in_open_section(entry):
                 entry.previous_use = entry.use
                 entry.use = _Use(self._section, self._namesakes[entry.name])
                 self._namesakes[entry.name] += 1
@@ -175,7 +197,8 @@ class CommonState:
         self._restored = {id(variable) for variable in restored}
 
     def unsynchronized(self, traced_step: TracedStep) -> list[Spec]:
-        used, known = self._used_by(traced_step), set(self._common)
+        used = self._used_by(traced_step)
+        known = {entry for entry in self._common if not entry.needs_broadcast}
         self._record_use(traced_step, used)
         chosen = vars_lib.synchronized(used, self._accumulates_sums)
         self._new = [v for v in chosen if self._entry(v) not in known]
@@ -194,14 +217,28 @@ class CommonState:
             self._entry(variable).given_name = name
 
     def commit(self) -> None:
-        self._common = [self._entry(variable) for variable in (*self._alive(), *self._new)]
+        self._common = list(dict.fromkeys(map(self._entry, (*self._alive(), *self._new))))
+        for entry in map(self._entry, self._new):
+            entry.is_outdated = entry.needs_broadcast = False
         self.now_common(self._new)
         self._retained, self._new = self._new, []
 
     def reset(self) -> None:
+        if self._enclosing:
+            # State transfers must still have the variables of the enclosing `fit`.
+            for entry in self._common:
+                entry.needs_broadcast = True
+            return
         for entry in self._common:
             entry.given_name = ""
         self._common = []
+
+    def mark_outdated(self) -> None:
+        for variable in self._registry.alive():
+            self._entry(variable).is_outdated = True
+
+    def has_outdated(self) -> bool:
+        return any(self._entry(variable).is_outdated for variable in self._new)
 
     # Synchronized variables.
 

@@ -110,7 +110,9 @@ class JobDecisions(LocalDecisions):
             (Combination.LARGEST, restarts),
             (Combination.ONE, attachment),
         ]
-        reduced = self._session.collectives.reduce(_EPOCH_END.at(step), terms, float(is_reliable))
+        # A `fit` that a callback has called may have ended an epoch after the same step.
+        collective = _EPOCH_END.at(step, step, self._fit)
+        reduced = self._session.collectives.reduce(collective, terms, float(is_reliable))
         any_stops, any_restarts, attachment = reduced.values
         self._stops_after_epoch, self.starts_new_pass = bool(any_stops), bool(any_restarts)
         return attachment

@@ -136,7 +136,7 @@ class FitFailures:
             self._timer.cancel()
         # A restarted worker repeats the exceptions of its program, but not the job's steps.
         is_restarted = self._controller.state.lacks_state
-        if is_restarted and fit < session.job_state.epoch.fit:
+        if is_restarted and session.job_state.has_left(fit):
             return
         session.ends.report_failure(fit, error, waits=True)
         if (failure := session.job_state.failure_of(fit)) is None:

@@ -20,6 +20,8 @@ import enum
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
+from tf_syncdist.control import fit_progress
+from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.worker.decisions import LocalDecisions
 from tf_syncdist.worker.script_collectives import ScriptCollectives, ScriptPhase
@@ -38,11 +40,19 @@ class StartKind(enum.Enum):
 
 @dataclasses.dataclass(frozen=True)
 class FitStart:
-    """Where a worker starts: in `epoch`, of which a checkpoint contains `step` steps."""
+    """Where a worker starts: in `epoch`, of which a checkpoint contains `step` steps.
+
+    If it rejoins, `latest_fit` also counts the calls that callbacks have made in earlier epochs.
+    """
 
     kind: StartKind = StartKind.FRESH
     epoch: int = 0
     step: int = 0
+    latest_fit: int = 0
+
+    @classmethod
+    def rejoining(cls, begun: pb.EpochBegun) -> "FitStart":
+        return cls(StartKind.REJOINING, begun.epoch, latest_fit=begun.latest_fit)
 
     @property
     def is_late(self) -> bool:
@@ -73,7 +83,9 @@ class Fit:
         number: The same on all workers; the first is 1.
         owner: Captures and restores the result.
         decisions: Decides where it stops and saves.
+        outer: The `fit` whose callback has made this call, if any.
         start: Where this worker starts.
+        begun: Its current epoch, in a job of several workers.
         result: The result from a peer or a checkpoint, if it replaces this worker's own.
         leader: The worker that writes the callbacks' files and logs warnings: the lowest one that
             took part in the start.
@@ -85,7 +97,9 @@ class Fit:
     number: int
     owner: ResultOwner
     decisions: LocalDecisions
+    outer: "Fit | None" = None
     start: FitStart = FitStart()
+    begun: pb.EpochBegun | None = None
     result: FitResult | None = None
     leader: int = 0
     attachment: Any = None
@@ -97,6 +111,11 @@ class Fit:
             self.start = FitStart(StartKind.RESUMED, epoch, step)
         elif self.start.epoch == epoch:
             self.start = dataclasses.replace(self.start, step=step)
+
+    def enclosing_epochs(self) -> Iterator[pb.EpochBegun]:
+        if self.outer is not None:
+            yield from self.outer.enclosing_epochs()
+            yield self.outer.begun or pb.EpochBegun(fit=self.outer.number)
 
     def apply_result(self) -> None:
         if self.result is not None:
@@ -130,7 +149,7 @@ class FitLifecycle:
         self.number = self._next_number(label)
         # A callback may call `fit` on another model.
         outer, self.last_error = self.current, None
-        self.current = fit = Fit(self.number, owner, self._new_decisions())
+        self.current = fit = Fit(self.number, owner, self._new_decisions(), outer)
         try:
             with self._running(fit):
                 yield fit
@@ -186,7 +205,17 @@ class JobLifecycle(FitLifecycle):
 
     def begin_epoch(self, fit: Fit, epoch: int) -> None:
         self.script.begin_section(fit.number, ScriptPhase.EPOCH, epoch)
-        self._session.begin_epoch(fit.number, epoch, self._steps.run)
+        self._skip_to_fit(fit.start.latest_fit)
+        fit.begun = pb.EpochBegun(
+            fit=fit.number, epoch=epoch, step=self._steps.run, latest_fit=self.number
+        )
+        begun = pb.EpochBegun(enclosing=fit.enclosing_epochs())
+        begun.MergeFrom(fit.begun)
+        self._session.ends.report_epoch(begun)
+
+    def _skip_to_fit(self, number: int) -> None:
+        """Counts the calls of `fit` that callbacks have made in epochs that this worker skips."""
+        self.number = max(self.number, number)
 
     def end_training(self, fit: Fit) -> None:
         super().end_training(fit)
@@ -211,9 +240,9 @@ class AsyncLifecycle(JobLifecycle):
     @contextlib.contextmanager
     def _running(self, fit: Fit) -> Iterator[None]:
         job = self.rejoined_at
-        if job is not None and fit.number < job.fit:
+        if job is not None and fit_progress.has_left(job, fit.number):
             fit.start = FitStart(StartKind.COMPLETED)
-        elif job is not None and fit.number == job.fit:
-            fit.start = FitStart(StartKind.REJOINING, job.epoch)
+        elif job is not None and (begun := fit_progress.epoch_of(job, fit.number)) is not None:
+            fit.start = FitStart.rejoining(begun)
         with self._in_sections(fit):
             yield

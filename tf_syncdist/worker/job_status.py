@@ -20,7 +20,7 @@ def failures(job: JobState, needed: Collection[int], is_cut_short: bool) -> list
     absent = "has failed, exited or been refused, and no restart has finished its script"
     causes = {worker: absent for worker in job.faults if worker and worker in needed}
     for one in job.message.decided:
-        has_ended_fit = one.kind == pb.SCRIPT_EXITS and one.about <= job.epoch.fit
+        has_ended_fit = one.kind == pb.SCRIPT_EXITS and one.about <= job.latest_fit
         has_ended_training = has_ended_fit or (one.kind == pb.JOB_ENDS and is_cut_short)
         if one.fault == pb.FAILING_EXIT or (one.fault and one.worker and has_ended_training):
             causes[one.worker] = exited

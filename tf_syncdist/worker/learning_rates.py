@@ -94,9 +94,8 @@ def copy_rates(
     weights = epochs.fingerprints(excluded=rates) if compares else epochs.no_fingerprints()
     own = read(rates)
     terms = [(Combination.ONE, own), *weights.terms]
-    reduced = session.collectives.reduce(
-        _RATES.at(controller.run), terms, weight=float(controller.is_reliable)
-    )
+    collective = _RATES.at(controller.run, controller.run, controller.state.fit)
+    reduced = session.collectives.reduce(collective, terms, weight=float(controller.is_reliable))
     for variable, value, before in zip(rates, reduced.values[0], own, strict=True):
         if value != before:
             variable.assign(value)

@@ -465,7 +465,8 @@ class Membership:
             else:
                 self._stay(stays_for_chief)
                 exited_fit = self.script_end().exited_fit
-                if 0 < exited_fit <= self.session.job_state.epoch.fit and departures.will_restart():
+                has_job_begun = 0 < exited_fit <= self.session.job_state.latest_fit
+                if has_job_begun and departures.will_restart():
                     departures.record(refusal="its exit has ended the other workers' scripts")
                 if departures.is_collected():
                     if is_chief and run:

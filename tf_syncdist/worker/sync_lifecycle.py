@@ -8,13 +8,18 @@ joined late or has fallen behind *lacks the state*, and proceeds by where the jo
 | has completed the `fit` | restores its result from a peer, or raises `ResultUnavailableError` |
 | is in the `fit` | starts at the job's epoch, and restores a peer's live state in its first step |
 | has not begun it | starts with the others, which then broadcast all variables again |
+
+A `fit` that a callback calls is *nested*. A late worker rejoins only the outermost `fit`, and
+restores the result of each nested one until it reaches one together with its peers.
 """
 
 import contextlib
 import dataclasses
+import time
 from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple, Protocol
 
+from tf_syncdist.control import fit_progress
 from tf_syncdist.errors import (
     AggregatorUnreachableError,
     ResultUnavailableError,
@@ -41,6 +46,8 @@ _RESUMED = Collective("resumed workers", pb.WAIT_FOR_LIVE)
 
 # After a failover, the coordinator may need this long to learn that a `fit` has ended.
 _END_SECONDS = 5.0
+# After a failover, a shard waits for a worker that stands aside until that worker says so again.
+_REMINDER_SECONDS = 2.0
 
 
 class LifecycleObserver(Protocol):
@@ -72,6 +79,7 @@ class _Ending(NamedTuple):
         last_number: The number of the last `fit` that its callbacks called, or else its own.
         error: The serialized `RaisedError` if it failed.
         worker: The index of that worker.
+        trained_number: The value of `last_number` before the script's code for the end of training.
     """
 
     result: FitResult | None
@@ -79,6 +87,7 @@ class _Ending(NamedTuple):
     last_number: int
     error: bytes | None
     worker: int
+    trained_number: int
 
 
 class SyncLifecycle(JobLifecycle):
@@ -118,14 +127,19 @@ class SyncLifecycle(JobLifecycle):
         self._has_stale_weights = False
         # The number and last step of a loop that the script has left early.
         self._abandoned: tuple[int, int] | None = None
+        # `trained_number` and `last_number` of each open `fit`, as far as they are known.
+        self._numbers: dict[int, tuple[int, int]] = {}
 
     def recover(self) -> None:
         self.failures.recover()
 
     def before_step(self) -> None:
         self.recover()
-        if self.current is not None:
-            self.current.decisions.before_step()
+        if (fit := self.current) is None:
+            return
+        if fit.start.is_late and fit.begun is None:
+            raise _step_outside_epochs(self._worker, fit.number)
+        fit.decisions.before_step()
 
     def _settle(self) -> None:
         self.recover()
@@ -136,6 +150,11 @@ class SyncLifecycle(JobLifecycle):
         """Also recognizes a restarted script that skips calls, such as its finished folds."""
         self._controller.settle()
         expected = self.number + 1
+        if self.current is not None:
+            # The peers may wait for a worker that first needs their state.
+            self._state.before_meeting()
+            self._label, self._is_renumbered = 0, False
+            return expected
         self._check_state(expected)
         # A reduction represents 53 bits exactly.
         self._label = label() % 2**53 if self._expects_new_processes else 0
@@ -170,15 +189,17 @@ class SyncLifecycle(JobLifecycle):
         if self._abandoned is not None:
             self._session.ends.complete_fit(*self._abandoned)
             self._abandoned = None
-        is_past = self._state.lacks_state and self._session.job_state.has_ended(fit.number)
-        outer = self._state.fit
         self._observer.on_fit_begin(fit.number)
-        self._state.enter(fit.number)
         try:
-            with self._in_sections(fit), self._restoring(fit) if is_past else self._training(fit):
+            with (
+                self._state.inside(fit.number),
+                self._in_sections(fit),
+                self.results.computing(fit.number),
+                self._restoring(fit) if self._must_restore(fit) else self._training(fit),
+            ):
                 yield
         finally:
-            self._state.enter(outer)
+            self._skip_to_fit(self._numbers.pop(fit.number, (0, 0))[1])
             self._controller.forget_last_step()
             self._observer.on_fit_end()
 
@@ -192,13 +213,45 @@ class SyncLifecycle(JobLifecycle):
         self._state.lacks_state = is_new or self._controller.is_ahead
         self._has_skipped_fits |= has_joined_late or self._state.lacks_state
 
+    def _skip_to_fit(self, number: int) -> None:
+        if number > self.number:
+            self._has_skipped_fits = True
+            self._state.miss_fits()
+        super()._skip_to_fit(number)
+
+    def _must_restore(self, fit: Fit) -> bool:
+        """Returns whether this worker does not train in a `fit`. Meets the peers in a nested one.
+
+        A worker that is not level with its peers may have derived that call's data from other
+        weights than theirs. It may also have built fewer models, so that its names differ.
+        """
+        state, job = self._state, self._session.job_state
+        has_ended = job.has_ended(fit.number)
+        if fit.outer is None:
+            return state.lacks_state and has_ended
+        is_ahead, has_begun = self._controller.is_ahead, has_ended or job.latest_fit >= fit.number
+        if not (has_begun and (is_ahead or self._has_skipped_fits)):
+            state.lacks_state = is_ahead
+            self._meet_peers(fit)
+            if not state.lacks_state:
+                return False
+        self._has_skipped_fits = True
+        end = job.step_of(pb.FIT_COMPLETES, fit.number)
+        # The restored state must also include the callbacks' state after this call.
+        is_restored = end is not None and (end < state.resume_at or state.skips_hooks)
+        if not (is_restored or (state.lacks_state and has_ended)):
+            state.stand_aside()
+        return True
+
     # A `fit` that the job has completed.
 
     @contextlib.contextmanager
     def _restoring(self, fit: Fit) -> Iterator[None]:
         fit.start = FitStart(StartKind.COMPLETED)
+        ending = self._fetch(fit, is_required=False)
         failure = self._session.job_state.failure_of(fit.number)
-        ending = self._fetch(fit, is_required=failure is None)
+        if ending is None and failure is None:
+            raise _result_is_gone(self._worker, fit.number)
         self._has_stale_weights |= ending is None
         with self.failures.shared(fit.number, listens=False):
             yield
@@ -213,14 +266,22 @@ class SyncLifecycle(JobLifecycle):
         """Sets `fit.result` to a peer's, and skips to the end of that `fit`."""
         # Two late workers must not wait for each other.
         self.results.stop_computing(fit.number)
-        data = self._session.fit_results.fetch(fit.number)
+        if fit.outer is None:
+            data = self._session.fit_results.fetch(fit.number)
+        else:
+            data = self._await_nested(fit)
         if data is None:
             if is_required:
                 raise _result_is_gone(self._worker, fit.number)
             return None
         ending = _Ending(*value_trees.from_buffer(memoryview(data)))
-        fit.result, self.number = ending.result, ending.last_number
-        if self._state.lacks_state:
+        fit.result = ending.result
+        self._numbers[fit.number] = ending.trained_number, ending.last_number
+        if fit.outer is not None:
+            # The calls in `on_train_begin` precede the epoch in which this worker rejoins.
+            self._controller.start_at(ending.step)
+            self._controller.input.forget_passes()
+        elif self._state.lacks_state:
             self._controller.run = ending.step
             self._controller.input.forget_passes()
         self._observer.on_steps_skipped()
@@ -232,30 +293,44 @@ class SyncLifecycle(JobLifecycle):
         )
         return ending
 
+    def _await_nested(self, fit: Fit) -> bytearray | None:
+        """Fetches the result of a nested `fit`. Each of its epochs renews the deadline."""
+        session, epoch, deadline = self._session, None, 0.0
+        while True:
+            began = time.monotonic()
+            if epoch != session.job_state.epoch:
+                epoch, deadline = session.job_state.epoch, began + session.config.timeout_seconds
+            data = session.fit_results.fetch(fit.number, max_seconds=_REMINDER_SECONDS)
+            # An earlier return means that no peer is computing the result.
+            if data is not None or not began + _REMINDER_SECONDS <= time.monotonic() < deadline:
+                return data
+            if self._state.lacks_state and not session.job_state.has_ended(fit.number):
+                self._state.stand_aside()
+
     # A `fit` in which this worker trains.
 
     @contextlib.contextmanager
     def _training(self, fit: Fit) -> Iterator[None]:
-        with self.results.computing(fit.number):
-            try:
-                with self.failures.shared(fit.number):
+        try:
+            with self.failures.shared(fit.number):
+                if fit.outer is None:
                     self._find_start(fit)
-                    yield
-                    is_complete = self._finish(fit)
-            except Exception as error:
-                self._end_with_error(fit, error)
-                raise
-            except GeneratorExit:
-                self._abandon(fit)
-                raise
+                yield
+                is_complete = self._finish(fit)
+        except Exception as error:
+            self._end_with_error(fit, error)
+            raise
+        except GeneratorExit:
+            self._abandon(fit)
+            raise
         if not is_complete and fit.result is None:
             self._fetch_missed_part(fit)
         fit.apply_result()
 
     def _find_start(self, fit: Fit) -> None:
-        epoch = self._session.job_state.epoch
-        if self._state.lacks_state and epoch.fit == fit.number:
-            fit.start = FitStart(StartKind.REJOINING, epoch.epoch)
+        epoch = fit_progress.epoch_of(self._session.job_state.epoch, fit.number)
+        if self._state.lacks_state and epoch is not None:
+            fit.start = FitStart.rejoining(epoch)
             self._controller.start_at(epoch.step)
             # The epoch may have no step, if all of its examples are this worker's.
             self._observer.on_steps_skipped()
@@ -284,7 +359,7 @@ class SyncLifecycle(JobLifecycle):
         fit.leader = controller.notices.leader = min(met.workers)
         self._observer.on_workers_met(met.workers)
         is_level = self._worker in met.workers and step == controller.run
-        has_job_begun = session.job_state.epoch.fit >= fit.number
+        has_job_begun = session.job_state.latest_fit >= fit.number
         if self._has_skipped_fits and (has_job_begun or not is_level):
             state.lacks_state = True
             controller.start_at(step)
@@ -293,7 +368,14 @@ class SyncLifecycle(JobLifecycle):
         session.spread()
         state.reset()
         controller.input.restart(controller.run)
-        if state.lacks_state and is_level and not (has_job_begun or self._has_stale_weights):
+        if fit.outer is None:
+            joins = (
+                state.lacks_state and is_level and not (has_job_begun or self._has_stale_weights)
+            )
+        else:
+            # The broadcast of a nested `fit` is no substitute for the state of the outer one.
+            joins = self._has_skipped_fits and not state.lacks_state
+        if joins:
             state.join_level(lineage, rounds)
         self._has_skipped_fits = state.lacks_state
         # The following collectives and rounds wait only for workers that have resumed.
@@ -319,6 +401,8 @@ class SyncLifecycle(JobLifecycle):
         is_available = self._session.job_state.step_of(pb.FIT_COMPLETES, fit.number) is not None
         if fit.result is None and is_available and self._needs_result(fit):
             self._fetch_missed_part(fit)
+        trained_number, _ = self._numbers.setdefault(fit.number, (self.number, 0))
+        self._skip_to_fit(trained_number)
         super().end_training(fit)
 
     def _needs_result(self, fit: Fit) -> bool:
@@ -349,7 +433,7 @@ class SyncLifecycle(JobLifecycle):
             is_any_incomplete, fit.attachment = met.values
             is_needed |= bool(is_any_incomplete) or len(met.workers) < session.config.num_workers
             is_chief_late = fit.leader != 0 or (self._worker == 0 and fit.start.is_late)
-            has_job_moved_on = session.job_state.epoch.fit > self.number
+            has_job_moved_on = session.job_state.latest_fit > self.number
             fit.is_staggered |= is_chief_late or has_job_moved_on
             self._observer.on_workers_met(met.workers)
         if is_complete:
@@ -382,7 +466,10 @@ class SyncLifecycle(JobLifecycle):
             self._abandoned = (fit.number, self._controller.run)
 
     def _keep(self, fit: Fit, error: bytes | None = None) -> None:
-        ending = _Ending(None, self._controller.run, self.number, error, self._worker)
+        trained_number, _ = self._numbers.get(fit.number, (self.number, 0))
+        ending = _Ending(
+            None, self._controller.run, self.number, error, self._worker, trained_number
+        )
         try:
             result = fit.result or fit.owner.capture()
             buffers = value_trees.to_buffers(ending._replace(result=result))
@@ -415,6 +502,14 @@ def _other_call(worker: int, fit: int) -> ResultUnavailableError:
         f"Worker {worker} cannot rejoin the job: its `fit` call {fit} has another model or other "
         "loop variables than the job's. If the script skips finished work when it restarts, remove "
         "that check, because completed calls return their results. Otherwise restart the whole job."
+    )
+
+
+def _step_outside_epochs(worker: int, fit: int) -> ResultUnavailableError:
+    return ResultUnavailableError(
+        f"Worker {worker} cannot rejoin the job: a callback of `fit` call {fit} takes a training "
+        "step in `on_train_begin` or `on_train_end`, which the job has passed. Restart the whole "
+        "job. To allow restarts, call `fit` there instead of `train_on_batch`."
     )
 
 

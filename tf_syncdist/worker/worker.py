@@ -187,13 +187,16 @@ class Worker:
     # `LifecycleObserver`.
 
     def on_fit_begin(self, fit: int) -> None:
+        if self.lifecycle.current is not None and self.lifecycle.current.outer is not None:
+            # The outer epoch's steps must not be left to a reduction of the nested `fit`.
+            self.epochs.synchronize()
         self._duty.end_section(self.controller.run)
         self.epochs.retire_metrics()
         self.common_state.begin_fit(fit)
 
     def on_fit_end(self) -> None:
         self.epochs.retire_metrics()
-        self.common_state.end_fit(self.fit)
+        self.common_state.end_fit(self.lifecycle.number)
 
     def on_steps_skipped(self) -> None:
         self.epochs.forget_steps()
@@ -222,8 +225,9 @@ class Worker:
 
     @property
     def fit(self) -> int:
-        """The number of the latest `fit`."""
-        return self.lifecycle.number
+        """The number of the `fit` in progress, whose callbacks may call others; or the latest."""
+        current = self.lifecycle.current
+        return self.lifecycle.number if current is None else current.number
 
     @property
     def session(self) -> Session:
@@ -277,7 +281,7 @@ class Worker:
             return 0
         # Before its first step, a worker can leave without ending the job.
         is_replaced = departures.will_restart() or self.session.config.elastic
-        return 0 if is_replaced and not self.controller.run else self.fit + 1
+        return 0 if is_replaced and not self.controller.run else self.lifecycle.number + 1
 
     def record_weights(self, weights: Iterable[Any]) -> None:
         """Tells the launcher whether a training has left NaN in these variables."""

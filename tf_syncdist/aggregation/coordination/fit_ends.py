@@ -141,7 +141,7 @@ class FitEnds(JobPart):
             return
         self._votes.clear()
         # With backup workers, the others may have completed the `fit` without this worker.
-        is_too_late = state.epoch.fit > fit or self._collectives.has_closed(request.last_collective)
+        is_too_late = state.has_left(fit) or self._collectives.has_closed(request.last_collective)
         error = None if is_too_late else request.error
         self._log(f"worker {worker} raised an exception in fit {fit}")
         self._write(pb.StepDecision(kind=pb.FIT_FAILS, about=fit, worker=worker, error=error))

@@ -40,14 +40,16 @@ class Request(NamedTuple):
 
 
 class _Start:
-    """The broadcast of new variables before a step. Its source is the lowest worker."""
+    """The broadcast of new variables before a step. Its source is the lowest up-to-date worker."""
 
     def __init__(self) -> None:
         self.manifests: dict[int, tuple[Variable, ...]] = {}
         self.hashes: dict[int, tuple[int, ...]] = {}
         self.may_scatter = True
+        self.skips_late_workers = False
+        self.outdated: set[int] = set()
         self.source = 0
-        # Unresponsive workers that it has started without. They restore a peer's state instead.
+        # Unresponsive or late workers that it has started without. They restore a peer's state.
         self.skipped: frozenset[int] = frozenset()
         self.agreed = False
         self.given = False
@@ -125,6 +127,9 @@ class StateRelay(JobPart):
         start.manifests[worker] = Variable.all_of(message)
         start.hashes[worker] = tuple(message.hashes)
         start.may_scatter &= message.may_scatter
+        start.skips_late_workers |= message.skips_late_workers
+        if message.is_outdated:
+            start.outdated.add(worker)
         if worker == start.source and start.agreed and not (start.given or start.failed):
             # It has not heard that all agree, and that it is to give them.
             self._tell_verdict(run, "")
@@ -149,12 +154,14 @@ class StateRelay(JobPart):
         """Starts each broadcast for which all workers are ready, or whose source has been lost."""
         everyone, unresponsive = self._expected, self._find_unresponsive()
         for step, start in self._starts.items():
-            skipped = unresponsive.difference(start.manifests)
+            late = self._roster.catching_up if start.skips_late_workers else ()
+            skipped = unresponsive.union(late).difference(start.manifests)
             expected = everyone - skipped
             is_settled = start.failed or start.given or (start.agreed and start.source in expected)
             if is_settled or not expected or not expected <= start.manifests.keys():
                 continue
-            start.agreed, start.source, start.skipped = True, min(expected), skipped
+            start.agreed, start.skipped = True, skipped
+            start.source = min(expected - start.outdated or expected)
             error = first_difference(start.manifests, start.source)
             start.failed = bool(error)
             if start.may_scatter and not error and start.differing:

@@ -60,7 +60,7 @@ class OrderAgreement:
         """
         order = self._create(inputs, key_of_fit(fit))
         outline = None if is_past else _outline_of(inputs, order.key)
-        is_late = self._session.job_state.epoch.fit >= fit
+        is_late = self._session.job_state.latest_fit >= fit
         self._session.input_reports.begin_fit(order.key, outline, is_late)
         if stored is not None:
             order.make_resumable(stored)

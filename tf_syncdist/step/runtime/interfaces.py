@@ -67,6 +67,12 @@ class VariableStore(Protocol):
     def reset(self) -> None:
         """Marks all variables as unsynchronized."""
 
+    def mark_outdated(self) -> None:
+        """Records that the job may have trained any existing variable without this worker."""
+
+    def has_outdated(self) -> bool:
+        """Returns whether that applies to one of the new variables."""
+
     def specs(self) -> list[Spec]:
         """Describes the synchronized variables."""
 

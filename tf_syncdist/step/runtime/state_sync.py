@@ -49,12 +49,14 @@ class StateSync:
     """Restores this worker's training state from peers, and serves their requests.
 
     Attributes:
-        fit: The `fit` in progress, or 0. The life cycle sets it with `enter`.
+        fit: The `fit` in progress, or 0. The life cycle sets it with `inside`.
         resume_at: The step before which the restored state was taken. Earlier steps are skipped.
         lacks_state: Whether this worker must restore the job's state before it computes a step.
         is_overtaken: Whether the job has completed `fit` before this worker could do that.
         lacks_script_state: Whether its callbacks may assign other values than its peers' do,
             because it was restarted and has not restored all of their state.
+        training_callbacks: The callbacks that have taken steps on this worker or on the source of
+            its state; see `keras_hooks/training_callbacks.py`.
     """
 
     def __init__(
@@ -62,6 +64,7 @@ class StateSync:
     ) -> None:
         self.fit = self.resume_at = 0
         self.lacks_state = self.is_overtaken = self.lacks_script_state = False
+        self.training_callbacks: frozenset[str] = frozenset()
         self._session, self._store, self._steps, self._warn = session, store, steps, warn
         self._worker = session.config.worker
         self._synchronized: weakref.WeakSet[StepRecord] = weakref.WeakSet()
@@ -69,16 +72,36 @@ class StateSync:
         self._script: ScriptStore | None = None
         self._position: HookPosition | None = None
         self._awaited: _Awaited | None = None
-        self._has_replaced_worker_0 = False
+        self._has_replaced_worker_0 = self._has_nested_fits = False
         self._catch_ups = 0
 
     @property
     def skips_step(self) -> bool:
         return self._steps.run < self.resume_at or self.is_overtaken
 
-    def enter(self, fit: int) -> None:
-        """Records the start of a `fit`, or with 0 its end."""
-        self.fit, self.is_overtaken, self._awaited = fit, False, None
+    @contextlib.contextmanager
+    def inside(self, fit: int) -> Iterator[None]:
+        """Returns the context of a `fit`. One that a callback calls leaves the outer one intact."""
+        self._has_nested_fits = bool(self.fit)
+        if not self.fit:
+            self.is_overtaken, self._awaited = False, None
+        outer, self.fit = (self.fit, self.is_overtaken, self._awaited), fit
+        try:
+            yield
+        finally:
+            self.fit, self.is_overtaken, self._awaited = outer
+            self._has_nested_fits = bool(self.fit)
+
+    def miss_fits(self) -> None:
+        """Records that this worker skips epochs in which callbacks have called `fit`."""
+        self._store.mark_outdated()
+
+    def stand_aside(self) -> None:
+        """Lets the job take steps without this worker, until it requests a state."""
+        self.lacks_state = True
+        self._session.spread()
+        step = max(self._steps.run, self.resume_at)
+        self._resume(pb.StateManifest(step=step, keep=True, is_overtaken=True))
 
     # Around the script's callbacks.
 
@@ -170,7 +193,8 @@ class StateSync:
     def _broadcast(self, specs: list[Spec]) -> bool:
         """Takes part in the broadcast of new variables; returns `False` if it has missed that."""
         session, store, step = self._session, self._store, self._steps.run
-        while not session.states.agree(step, specs, store.read_new(), store.assign_new):
+        flags = store.has_outdated(), self._has_nested_fits
+        while not session.states.agree(step, specs, store.read_new(), store.assign_new, *flags):
             if self._worker == session.states.source:
                 session.states.give_variables(0, step, store.read_new())
                 self._warn_if_successor()
@@ -278,9 +302,12 @@ class StateSync:
         self._resume(state.told)
 
     def _receive_script(self, state: GivenVariables) -> None:
-        if not state.attachment or self._position is None:
+        if not state.attachment:
             return
-        fields, script = value_trees.from_buffer(memoryview(state.attachment))
+        fields, script, callbacks = value_trees.from_buffer(memoryview(state.attachment))
+        self.training_callbacks |= set(callbacks)
+        if fields is None or self._position is None:
+            return
         position = HookPosition(*fields)
         if position == self._position:
             self._restore_script(script)
@@ -333,9 +360,9 @@ class StateSync:
 
     def _send(self, state: _State) -> None:
         session = self._session
-        attachment = b""
-        if state.position is not None:
-            attachment = b"".join(value_trees.to_buffers((state.position, state.script)))
+        attachment, callbacks = b"", sorted(self.training_callbacks)
+        if state.position is not None or callbacks:
+            attachment = b"".join(value_trees.to_buffers((state.position, state.script, callbacks)))
         for request in () if self.lacks_state else session.states.take_state_requests():
             step, sections = max(self._steps.run, self.resume_at), state.last_sections
             session.states.give_variables(

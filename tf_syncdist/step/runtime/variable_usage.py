@@ -10,15 +10,22 @@ class VariableUsage:
 
     Attributes:
         current: The variables that steps have used since a `fit` last began or ended.
+        in_epoch: Those of them that steps have used since an epoch of `fit` last began. A worker
+            that rejoins in this epoch has not seen the steps of callbacks in earlier ones.
     """
 
     def __init__(self) -> None:
         self.current: set[int] = set()
+        self.in_epoch: set[int] = set()
         self._recent: set[int] = set()
         self._recorded: set[int] | None = None
 
     def clear(self) -> None:
-        self.current, self._recent, self._recorded = set(), set(), None
+        self.current, self._recent = set(), set()
+        self.begin_epoch()
+
+    def begin_epoch(self) -> None:
+        self.in_epoch, self._recorded = set(), None
 
     def record(self, variables: set[int]) -> bool:
         """Records a step; returns whether it adds variables to `current`.
@@ -31,11 +38,13 @@ class VariableUsage:
         self._recorded = variables
         self._recent |= variables
         self.current |= variables
+        self.in_epoch |= variables
         return has_new
 
     def forget(self, variable: int) -> None:
         """Removes a variable that has been freed, because a new one may get its `id`."""
         self.current.discard(variable)
+        self.in_epoch.discard(variable)
         self._recent.discard(variable)
 
     def take_recent(self) -> set[int]:

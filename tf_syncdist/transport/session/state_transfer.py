@@ -148,17 +148,20 @@ class StateTransfer(SessionPart):
         variables: Sequence[Spec],
         values: Sequence[np.ndarray] = (),
         assign: Callable[[list[np.ndarray | None]], None] | None = None,
+        is_outdated: bool = False,
+        skips_late_workers: bool = False,
     ) -> bool:
         """Waits until every worker is about to train the same variables, before run `run`.
 
         Returns whether the others train them already, so that a state is to be asked for. If not,
         `source` holds them from now on. If no values differ, all workers do. Without
         `values`, all of them are given. With `assign`, the source's values may arrive in a scatter,
-        and are then passed to that function.
+        and are then passed to that function. `Manifest` describes the last two arguments.
         """
         hashes = [fingerprint(value) for value in values]
         specs = [pb.VariableSpec(name=n, dtype=d, shape=s) for n, d, s in variables]
         manifest = pb.Manifest(step=run, variables=specs, hashes=hashes)
+        manifest.is_outdated, manifest.skips_late_workers = is_outdated, skips_late_workers
         # The lock is held from the final verdict on, so that no reconnection intervenes.
         with self._changed:
             self._wanted = Counter(stable_hash([v]) for v in variables)

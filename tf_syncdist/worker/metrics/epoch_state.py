@@ -206,7 +206,9 @@ class EpochState:
         `may_all_reduce` allows communication with other workers; it must be false during
         evaluation.
         """
-        if may_all_reduce and id(variable) in self._metrics:
+        # A worker that has rejoined does not know the metrics of models that were trained earlier.
+        is_recent = id(variable) in self._state.usage.in_epoch
+        if may_all_reduce and is_recent and id(variable) in self._metrics:
             self.synchronize()
         found = self._sums.get(id(variable))
         if found is None and id(variable) not in self._state.usage.current:
@@ -230,7 +232,7 @@ class EpochState:
         usage = self._state.usage
         trained = usage.take_recent()
         if not self._session.config.elastic:
-            trained |= usage.current
+            trained |= usage.in_epoch
         metrics, kept = (
             [v for key, v in known.items() if key in trained]
             for known in (self._metrics, self._kept)
