@@ -17,6 +17,7 @@ from tf_syncdist.tf_internals.known_code.reachable import reachable
 
 _HOLDS_WEIGHTS = (keras.Layer, keras.Variable, keras.Optimizer, keras.Metric, tf.Variable)
 _NEEDS_THAT_EPOCH = {"all_gather", "barrier", "broadcast", "chief_first", "load_model"}
+_NEEDS_THAT_EPOCH |= {"fit", "train_on_batch"}
 _OTHER_HOOKS = {name for name in vars(keras.callbacks.Callback) if name.startswith("on_")} - {
     "on_train_begin",
     "on_epoch_end",
