@@ -192,7 +192,8 @@ def largest(old: Any, made: tf.Tensor) -> tf.Tensor:
 
 
 def shuffled(seed: int | None = None) -> tf.data.Dataset:
-    return dataset().unbatch().shuffle(ROWS, seed).batch(BATCH_SIZE)
+    # All workers would adopt the chief's seed of a shuffle that reshuffles.
+    return dataset().unbatch().shuffle(ROWS, seed, seed is None).batch(BATCH_SIZE)
 
 
 SUM = keras.losses.MeanSquaredError(reduction="sum")
