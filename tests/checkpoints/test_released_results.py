@@ -81,9 +81,9 @@ def test_a_script_may_skip_its_finished_folds(directory):
 @pytest.mark.parametrize("rate", ["0.1", "0.2"])
 def test_fingerprints_by_the_first_rules_are_still_compared(rate, tmp_path):
     shutil.copytree(HERE / "released" / "7a305c9f", tmp_path, dirs_exist_ok=True)
-    log = run(tmp_path, program="released_stages.py", SECOND_RATE=rate)
-    assert log.count(RESTORED) == 1 and "another run" not in log, log
-    expected = "resuming in epoch 2" if rate == "0.1" else "outdated (changed: the value of `rate`"
+    log = run(tmp_path, int(rate != "0.1"), "released_stages.py", SECOND_RATE=rate)
+    assert log.count(RESTORED) == 1 and "earlier run" not in log, log
+    expected = "resuming in epoch 2" if rate == "0.1" else "(changed: the value of `rate`"
     assert expected in log, log
 
 
@@ -94,7 +94,7 @@ def test_fingerprints_by_the_first_rules_are_still_compared(rate, tmp_path):
 def test_a_backup_resumes_although_a_layer_names_a_moved_module(tmp_path):
     shutil.copytree(HERE / "released" / "66acf5f9", tmp_path, dirs_exist_ok=True)
     log = run(tmp_path, program="released_gather.py")
-    assert "resuming in epoch 2" in log and "outdated" not in log and "another run" not in log, log
+    assert "resuming in epoch 2" in log and "outdated" not in log and "earlier run" not in log, log
 
 
 @pytest.mark.skipif(

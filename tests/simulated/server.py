@@ -54,7 +54,7 @@ class Server(AggregatorServer):
             shard = Shard(hello, say, _WORKER_BYTES, clock=world.monotonic)
             return WatchedJob(network, shard, self._alarm.set, self.shards.failed)
 
-        self.shards = Shards(new_job)
+        self.shards, self.before_loss = Shards(new_job), lambda worker: None
         self._voucher = Voucher(network)
         self._delay_meter = DelayMeter(world.now + process.clock_offset, 0.0)
         self.limits = DEFAULT_LIMITS._replace(worker_bytes=_WORKER_BYTES)
