@@ -50,6 +50,9 @@ class SmallModel:
     def commit(self) -> None:
         pass
 
+    def has_outdated(self) -> bool:
+        return False
+
     unsynchronized, read_new, assign_new = specs, read, assign
 
 

@@ -53,6 +53,9 @@ class Store:
         self._new = [n for n in site.names if n not in self._common]
         return self._specs(self._new)
 
+    def has_outdated(self) -> bool:
+        return False
+
     def read_new(self) -> list[np.ndarray]:
         return [self.values[n] for n in self._new]
 

@@ -45,6 +45,9 @@ class Program:
     def unsynchronized(self, _: object) -> list[tuple]:
         return [] if self._is_common else self.specs()
 
+    def has_outdated(self) -> bool:
+        return False
+
     def read_new(self) -> list[np.ndarray]:
         return self.values
 
