@@ -148,3 +148,41 @@ def test_the_step_of_a_custom_loop_is_part_of_the_experiment():
         return CallInputs([], {"x": X}, is_loop=bool(step)).fingerprint().experiment
 
     assert not loop(1).changes(loop(1)) and loop(1).changes(loop(2))
+
+
+def test_tuning_a_pipeline_is_no_conflict():
+    rows = tf.data.Dataset.from_tensor_slices(X)
+    tuned = rows.map(lambda row: row * 2, tf.data.AUTOTUNE).batch(10, num_parallel_calls=2)
+    plain = rows.map(lambda row: row * 2).batch(10)
+    assert conflicts(call(x=plain), call(x=tuned.prefetch(2)), is_edited=True) == []
+
+
+@pytest.mark.parametrize("is_in_model", [True, False])
+def test_another_vocabulary_is_a_conflict_even_for_an_unchanged_random_script(is_in_model):
+    def adapted(*texts):
+        words = keras.layers.TextVectorization(output_sequence_length=2)
+        words.adapt([*texts])
+        data = tf.data.Dataset.from_tensor_slices([*texts]).batch(2)
+        model = keras.Sequential([words] * is_in_model + [keras.layers.Embedding(4, 1)])
+        return CallInputs([model], {"x": data if is_in_model else data.map(words)})
+
+    assert conflicts(adapted("a b", "a"), adapted("a", "a b"), is_random=True) == []
+    assert conflicts(adapted("a b", "a"), adapted("a b", "b"), is_random=True) == ["a vocabulary"]
+
+
+class NamedRamp(Ramp):
+    def __init__(self, label):
+        super().__init__(1.0)
+        self.label = label
+
+    def on_epoch_begin(self, epoch, logs=None):
+        print(self.label)
+
+
+def test_the_name_of_a_run_is_no_setting():
+    def labelled(label):
+        return call(callbacks=[NamedRamp(label)])
+
+    for label in (time.strftime("run-%H%M%S"), "run_3fa2b1"):
+        assert conflicts(labelled("earlier"), labelled(label)) == []
+    assert conflicts(labelled("decade"), labelled("steps_999999"))

@@ -9,6 +9,7 @@ unfinished training needs only the same `Experiment`, or the same `RunId`.
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from tf_syncdist.checkpoints.experiment import LAYERS, OPTIMIZER
 from tf_syncdist.checkpoints.run_fingerprint import (
     COMMAND_LINE,
     DATA,
@@ -79,6 +80,11 @@ class BackupOwner(NamedTuple):
         if owner.fingerprint is None:
             return owner
         return owner._replace(fingerprint=RunFingerprint.parse(owner.fingerprint))
+
+    def has_variables_of(self, other: "BackupOwner") -> bool:
+        """Returns whether the layers and the optimizers are known to be equal, apart from names."""
+        own, theirs = (one.fingerprint and one.fingerprint.experiment for one in (self, other))
+        return bool(own and theirs and {LAYERS, OPTIMIZER}.isdisjoint(own.changes(theirs)))
 
 
 class MatchContext(NamedTuple):

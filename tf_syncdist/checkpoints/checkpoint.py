@@ -130,12 +130,12 @@ class Checkpoint:
             fields["script"] = {"callbacks": fields.pop("callbacks")}
         return cls(**fields)
 
-    def difference_from(self, variables: Sequence[Any]) -> str:
+    def difference_from(self, variables: Sequence[Any], ignores_names: bool = False) -> str:
         """Describes the first Keras variable that does not match the stored one; or returns ""."""
         for (path, value), variable in zip(self.variables, variables, strict=False):
             stored = (path, value.dtype.name, value.shape)
             own = (variable.path, variable.value.dtype.name, tuple(variable.shape))
-            if stored[1:] != own[1:] or not _is_same_path(path, variable.path):
+            if stored[1:] != own[1:] or not (ignores_names or _is_same_path(path, variable.path)):
                 return f"this program has the variable {own} where the backup has {stored}"
         if len(variables) != len(self.variables):
             return f"this program has {len(variables)} variables, the backup {len(self.variables)}"

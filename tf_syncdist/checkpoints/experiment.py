@@ -7,6 +7,8 @@ change the steps, such as the number of epochs, the metrics, and callbacks that 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+LAYERS = "the layers"
+OPTIMIZER = "the optimizer"
 LEARNING_RATE = "the learning rate"
 RANDOM_SEED = "the random seed"
 

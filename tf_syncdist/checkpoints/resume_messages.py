@@ -87,7 +87,7 @@ def may_not_resume(hazards: Mapping[str, bool]) -> str:
         False: f"Set {RUN_ID_VARIABLE} to the same value in every start of this run",
     }
     return (
-        "a restart of this script may train from the beginning instead of resuming, because "
+        "a restart of this script may not resume, because "
         f"{', and '.join([*hazards][:_MAX_NAMED_CHANGES])}. "
         + ". ".join(fix for is_random, fix in fixes.items() if is_random in hazards.values())
     )

@@ -8,6 +8,7 @@ import dataclasses
 from typing import Any
 
 from tf_syncdist.checkpoints import input_settings, resume_messages
+from tf_syncdist.checkpoints.backup_matching import BackupOwner
 from tf_syncdist.checkpoints.checkpoint import Checkpoint
 from tf_syncdist.checkpoints.checkpoint_store import CheckpointStore
 from tf_syncdist.checkpoints.participants import Participant
@@ -138,8 +139,11 @@ class Resumer:
         return self._participant.worker_state(self._trainee, checkpoint.optimizers, outside)
 
     def _why_not_usable(self, checkpoint: Checkpoint, data: TrainingInput) -> str:
+        stored = checkpoint.owner and BackupOwner.parse(checkpoint.owner)
+        ignores_names = bool(stored and stored.has_variables_of(self._store.backups.owner))
         try:
-            difference = checkpoint.difference_from(self._trainee.variables(checkpoint.optimizers))
+            trained = self._trainee.variables(checkpoint.optimizers)
+            difference = checkpoint.difference_from(trained, ignores_names)
         except LookupError:
             difference = f"its optimizers {sorted(checkpoint.optimizers)} do not match this model"
         if difference:
@@ -162,6 +166,7 @@ class Resumer:
         trained = self._trainee.variables(checkpoint.optimizers)
         for variable, (_, value) in zip(trained, checkpoint.variables, strict=True):
             variable.assign(value)
+        variables.refresh_normalizations(*self._trainee.roots())
         self._participant.separate_seeds()
 
     def _assign_rates(self, checkpoint: Checkpoint) -> None:

@@ -1,7 +1,7 @@
 """Gives a `keras.utils.PyDataset` the same order on all workers."""
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import keras
@@ -226,6 +226,23 @@ class OrderedPyDataset(keras.utils.PyDataset):
                 self._share_random_state(self._epoch, None)
             with self.around_hook(END_HOOK, self._epoch):
                 self.dataset.on_epoch_end()
+
+
+def replay_validations(arguments: Mapping[str, Any], epochs: range) -> None:
+    """Calls a validation `PyDataset`'s hooks as Keras has in the missed `epochs` of a `fit`."""
+    dataset, frequency = arguments.get("validation_data"), arguments.get("validation_freq", 1)
+    if not isinstance(dataset, keras.utils.PyDataset):
+        return
+    states = [generator.get_state() for generator in common_seed.generators]
+    for epoch in SkipProgress().over(range(epochs.start + 1, epochs.stop + 1)):
+        if epoch in frequency if isinstance(frequency, list) else epoch % frequency == 0:
+            # `evaluate` resets its iterator first, which ends an epoch.
+            dataset.on_epoch_end()
+            dataset.on_epoch_begin()
+            dataset.on_epoch_end()
+    # The training input restores the global generators from its own record.
+    for generator, state in zip(common_seed.generators, states, strict=True):
+        generator.set_state(state)
 
 
 def _pool_of(dataset: keras.utils.PyDataset) -> LoaderPool | None:

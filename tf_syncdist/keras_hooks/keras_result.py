@@ -8,6 +8,7 @@ from tf_syncdist.checkpoints.fit_results import displaced_files, private_copies
 from tf_syncdist.checkpoints.fit_results.training_result import TrainingResult
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.cluster import departures
+from tf_syncdist.data.py_datasets import replay_validations
 from tf_syncdist.errors import ResultUnavailableError
 from tf_syncdist.keras_hooks.csv_files import CsvFiles
 from tf_syncdist.keras_hooks.keras_call import KerasCall
@@ -23,12 +24,11 @@ class KerasResult(TrainingResult):
 
     Attributes:
         end_epoch: The epoch after the last one that has begun.
-        is_from_peer: Whether the result to restore is a peer's, rather than a checkpoint's.
     """
 
     def __init__(self, setting: Setting, call: KerasCall, files: SharedFiles | None) -> None:
         super().__init__(setting, TrainedModel(call.model, call))
-        self.end_epoch, self.is_from_peer = call.first_epoch, True
+        self.end_epoch = call.first_epoch
         self._call, self._files = call, files
         self._has_restored_files = False
         self._csv = CsvFiles(self._trainee.callbacks(), self.callbacks)
@@ -75,6 +75,7 @@ class KerasResult(TrainingResult):
             saves.write_private_copies(saves.paths)
 
     def _skip_input(self, epochs: range) -> None:
+        replay_validations(self._call.arguments, epochs)
         if (data := self._call.py_dataset) is not None:
             data.replay_epochs(epochs, self._call.steps_in_epoch)
         elif isinstance(self._call.arguments.get("x"), types.GeneratorType):

@@ -240,6 +240,14 @@ def variables_in_training(model: Any) -> list[tuple[tf.Variable, str]]:
     return [(v, v.name) if is_legacy else (v.value, v.path) for v in held]
 
 
+def refresh_normalizations(*roots: Any) -> None:
+    """Call it after assigning weights, because `Normalization` computes with copies of its own."""
+    for root in roots:
+        for layer in adapter.all_layers(root) if isinstance(root, keras.Layer) else ():
+            if isinstance(layer, keras.layers.Normalization) and layer.built:
+                layer.finalize_state()
+
+
 def recurrent_states(model: Any) -> list[tf.Variable]:
     """Returns the states of stateful recurrent layers, which `model.variables` leaves out."""
     layers = (layer for layer in adapter.all_layers(model) if isinstance(layer, keras.layers.RNN))

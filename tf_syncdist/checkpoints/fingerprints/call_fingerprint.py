@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import keras
 import tensorflow as tf
 
-from tf_syncdist.checkpoints.experiment import RANDOM_SEED, Examples, Experiment
+from tf_syncdist.checkpoints.experiment import LAYERS, OPTIMIZER, RANDOM_SEED, Examples, Experiment
 from tf_syncdist.checkpoints.fingerprints import (
     array_hashes,
     experiment_parts,
@@ -49,7 +49,6 @@ from tf_syncdist.tf_internals.known_code import project_files
 
 _DATA_ARGUMENTS = {"x": DATA, "y": DATA, "sample_weight": DATA, "validation_data": VALIDATION_DATA}
 _BATCHING = ("batch_size", "shuffle", "steps_per_epoch", "validation_split")
-_LAYERS = "the layers"
 _ONLY_REPORTING = (
     keras.callbacks.CSVLogger,
     keras.callbacks.History,
@@ -124,7 +123,9 @@ class CallInputs:
         given, steps = self._arguments.get("x"), ValueWalk(skips_layers=True)
         changing = experiment_parts.that_change_training(self._callbacks)
         settings = experiment_parts.settings_of(self._models, self._optimizers, changing, model)
-        settings |= {name: call.inputs[name] for name in (_LAYERS, RANDOM_SEED)}
+        settings |= {name: call.inputs[name] for name in (LAYERS, RANDOM_SEED)}
+        # With other indices, the backup's embeddings would belong to other words.
+        settings["a vocabulary"] = experiment_parts.of_vocabularies(self._layers(), given)
         if self._is_loop:
             settings["the training step"] = steps.digest([*experiment_parts.training_steps()])
 
@@ -248,11 +249,11 @@ class CallInputs:
         models = self._models
         optimizers = [found for one in models for found in variables.optimizers_of(one).values()]
         others = [one for one in self._trained if not isinstance(one, keras.Layer)]
-        inputs["the optimizer"] = model.digest(optimizers + others)
+        inputs[OPTIMIZER] = model.digest(optimizers + others)
         inputs["the arguments of `compile`"] = model.digest(
             [*map(keras_configs.compile_arguments, models)]
         )
-        inputs[_LAYERS] = model.digest([layers, shapes])
+        inputs[LAYERS] = model.digest([layers, shapes])
         walks, inputs["the callbacks"] = self._describe_callbacks(walk_type)
         values: dict[str, int] = {}
         walks = [data, model, *walks]

@@ -9,7 +9,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist.checkpoints.experiment import LEARNING_RATE
+from tf_syncdist.checkpoints.experiment import LEARNING_RATE, OPTIMIZER
 from tf_syncdist.checkpoints.fingerprints import keras_configs, pipeline_graphs, restart_hazards
 from tf_syncdist.checkpoints.fingerprints.python_values import ValueWalk
 from tf_syncdist.checkpoints.fit_results import call_identity
@@ -52,7 +52,7 @@ def _of_optimizers(optimizers: Sequence[keras.Optimizer], walk: ValueWalk) -> di
     return {
         LEARNING_RATE: stable_hash(rate for rate in rates if isinstance(rate, float)),
         "the learning rate schedule": walk.digest([r for r in rates if not isinstance(r, float)]),
-        "the optimizer": walk.digest([*map(_attributes_of, inner)]),
+        OPTIMIZER: walk.digest([*map(_attributes_of, inner)]),
     }
 
 
@@ -97,7 +97,16 @@ def of_pipeline(data: Any) -> int:
         names = np.ravel(array).tolist() if array.dtype == tf.string else []
         return os.path.dirname(os.path.commonprefix(names) or b"")
 
-    return pipeline_graphs.outline(data, common_folder) if isinstance(data, tf.data.Dataset) else 0
+    is_pipeline = isinstance(data, tf.data.Dataset)
+    return pipeline_graphs.outline(data, common_folder, skips_tuning=True) if is_pipeline else 0
+
+
+def of_vocabularies(layers: Sequence[keras.Layer], data: Any) -> int:
+    """Hashes the lookup tables of the model and of a tf.data input, which no checkpoint holds."""
+    lookups = (keras.layers.StringLookup, keras.layers.IntegerLookup)
+    of_model = [[*map(str, one.get_vocabulary())] for one in layers if isinstance(one, lookups)]
+    of_input = pipeline_graphs.tables(data) if isinstance(data, tf.data.Dataset) else ()
+    return stable_hash([*of_model, *of_input])
 
 
 def varying_folders(data: Any) -> list[str]:

@@ -14,7 +14,9 @@ _IGNORED_TEXT = re.compile(r"/|[_-]\d+$|^(?=.*\d).{13}")
 
 
 class _ThirdRulesWalk(ValueWalk):
-    """Misses the `mode` of Keras 3.10's `ModelCheckpoint`."""
+    """Misses the `mode` of Keras 3.10's `ModelCheckpoint`, and hashes a pipeline's tuning."""
+
+    skips_tuning = False
 
     def _attributes(self, value: Any) -> Mapping[str, Any]:
         return attributes_of(value)

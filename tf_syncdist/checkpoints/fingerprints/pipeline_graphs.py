@@ -29,6 +29,7 @@ def digest(
     dataset: tf.data.Dataset,
     of_python: Callable[[Any], int],
     shuffles: DirectoryShuffles | None = None,
+    skips_tuning: bool = False,
 ) -> int:
     """Returns the hash of a pipeline.
 
@@ -36,11 +37,17 @@ def digest(
         dataset: The pipeline.
         of_python: Hashes the Python functions that it calls.
         shuffles: The shuffles whose order is left out.
+        skips_tuning: Whether to leave out `prefetch` and `num_parallel_calls`.
     """
-    return _of_pipeline(dataset, checksum, lambda one: _of_function(one, of_python), shuffles)
+    of_function = functools.partial(_of_function, of_python=of_python)
+    return _of_pipeline(dataset, checksum, of_function, shuffles, skips_tuning)
 
 
-def outline(dataset: tf.data.Dataset, of_array: Callable[[Any], object] = describe_input) -> int:
+def outline(
+    dataset: tf.data.Dataset,
+    of_array: Callable[[Any], object] = describe_input,
+    skips_tuning: bool = False,
+) -> int:
     """Returns a hash of a pipeline that survives moving its files and rounding its tensors."""
 
     def of_tensor(tensor: Any) -> object:
@@ -51,7 +58,14 @@ def outline(dataset: tf.data.Dataset, of_array: Callable[[Any], object] = descri
         graph = _of_graph(function.graph, lambda _: 0, skips_paths=True)
         return stable_hash([graph, *map(of_tensor, function.captures)])
 
-    return _of_pipeline(dataset, of_tensor, of_function, DirectoryShuffles(dataset, True))
+    shuffles = DirectoryShuffles(dataset, True)
+    return _of_pipeline(dataset, of_tensor, of_function, shuffles, skips_tuning)
+
+
+def tables(dataset: tf.data.Dataset) -> Iterator[int]:
+    """Yields a hash of each lookup table that a pipeline's functions read."""
+    for function in (one for node in nodes.walk(dataset) for one in nodes.functions(node)):
+        yield from filter(None, map(_of_table, function.captures))
 
 
 def folders(dataset: tf.data.Dataset) -> Iterator[str]:
@@ -66,6 +80,7 @@ def _of_pipeline(
     of_tensor: Callable[[Any], object],
     of_function: Callable[[DatasetFunction], int],
     shuffles: DirectoryShuffles | None,
+    skips_tuning: bool,
 ) -> int:
     def of_setting(value: Any) -> object:
         if not isinstance(value, tf.Tensor):
@@ -74,13 +89,17 @@ def _of_pipeline(
 
     found: dict[int, int] = {}
     for node in nodes.walk(dataset):
-        settings = [(name, [*map(of_setting, values)]) for name, values in nodes.settings(node)]
+        kind, held = nodes.kind(node), dict(nodes.settings(node))
         sources = [found[id(source)] for source in nodes.inputs(node)]
+        if skips_tuning and kind == "Prefetch":
+            found[id(node)] = sources[0]
+            continue
+        if skips_tuning and kind in (*nodes.MAPS, *nodes.BATCHES):
+            kind, held = nodes.without_parallelism(kind, held)
+        settings = [(name, [*map(of_setting, values)]) for name, values in held.items()]
         functions = [*map(of_function, nodes.functions(node))]
         seed = None if shuffles and id(node) in shuffles.seeds else _chosen_seed(node)
-        found[id(node)] = stable_hash(
-            [nodes.kind(node), node.element_spec, sources, settings, functions, seed]
-        )
+        found[id(node)] = stable_hash([kind, node.element_spec, sources, settings, functions, seed])
     return found[id(dataset)]
 
 
@@ -113,6 +132,10 @@ def _of_variable(variable: tf.Variable) -> int | None:
 
 
 def _of_capture(tensor: tf.Tensor) -> int:
+    return _of_table(tensor) or checksum(tensor)
+
+
+def _of_table(tensor: tf.Tensor) -> int | None:
     for key_type, value_type in _TABLE_TYPES if tensor.dtype == tf.resource else ():
         # A handle does not reveal whether it is a lookup table, nor of which types.
         with contextlib.suppress(tf.errors.OpError), tf.device("/CPU:0"):
@@ -121,7 +144,7 @@ def _of_capture(tensor: tf.Tensor) -> int:
             )
             order = np.argsort(keys.numpy())
             return stable_hash([checksum(keys.numpy()[order]), checksum(values.numpy()[order])])
-    return checksum(tensor)
+    return None
 
 
 def _of_graph(graph: tf.Graph, of_python: Callable[[Any], int], skips_paths: bool = False) -> int:

@@ -80,9 +80,11 @@ class ValueWalk:
         shuffles: The shuffles whose order was left out, for each dataset.
         is_trained_on: See `DirectoryShuffles`. The caller may change it between calls of `digest`.
         skipped_arguments: The arguments of `fit` that are not data. `self` is the model.
+        skips_tuning: See `pipeline_graphs.digest`.
     """
 
     skipped_arguments: Collection[str] = ("self",)
+    skips_tuning = True
 
     def __init__(self, is_data: bool = False, skips_layers: bool = False) -> None:
         self.names: set[str] = set()
@@ -94,7 +96,7 @@ class ValueWalk:
         self.shuffles: list[DirectoryShuffles] = []
         self.has_varying_files = False
         self.is_trained_on = True
-        self._varying_text = restart_hazards.varying_text()
+        self._varying_text = restart_hazards.varying_text(has_short_ids=not is_data)
         # The name of each field of a dataclass that holds a text, by its key in `values`.
         self._text_fields: dict[str, str] = {}
         # Like `names`, without the methods that `dataclass` generates, which mention every field.
@@ -165,7 +167,7 @@ class ValueWalk:
             map(self._varying_text.search, pipeline_graphs.folders(dataset))
         )
         self.shuffles.append(DirectoryShuffles(dataset, self.is_trained_on))
-        return pipeline_graphs.digest(dataset, self.digest, self.shuffles[-1])
+        return pipeline_graphs.digest(dataset, self.digest, self.shuffles[-1], self.skips_tuning)
 
     def _of_object(self, value: Any, names: Collection[str]) -> object:
         if isinstance(value, np.ndarray) and value.size:
@@ -359,16 +361,18 @@ class ValueWalk:
                 outer, self._key = self._key, _key_of(name, owner)
                 if type(value) in (bool, int, float):
                     self.with_numbers.add(self._key)
-                if type(value) is float and _is_clock_reading(value, names):
+                if _is_reading_of_system(value, names):
                     self.varying.add(self._key)
                 described = stable_hash([self._describe(value, names)])
                 self._values[self._key].append(described)
                 self._key = outer
 
 
-def _is_clock_reading(value: float, names: Collection[str]) -> bool:
+def _is_reading_of_system(value: Any, names: Collection[str]) -> bool:
     """A mistake only leaves a setting out of the comparison of experiments."""
-    reads_clock = "monotonic" in names or "perf_counter" in names
+    if type(value) is int:
+        return "getpid" in names and value == os.getpid()
+    reads_clock = type(value) is float and ("monotonic" in names or "perf_counter" in names)
     return reads_clock and 0 <= time.monotonic() - value <= process_age()
 
 

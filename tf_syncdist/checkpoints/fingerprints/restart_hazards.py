@@ -13,8 +13,11 @@ import time
 from collections.abc import Iterator, Mapping
 
 from tf_syncdist import parsing
+from tf_syncdist.cluster.departures import process_age
 
 _DRAW = re.compile(r"((np|numpy|tf)\.)?random\.(?!get|set|seed|stateless_)[a-z_]+")
+# A whole word of at least six hexadecimal digits, among them a letter and a decimal digit.
+_HEXADECIMAL_ID = r"(?<![^\W_])(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{6,}(?![^\W_])"
 _GENERATORS = {"default_rng", "RandomState", "Random"}
 # Whether each of these functions of scikit-learn, pandas and Keras shuffles by default.
 _SPLITTERS = {
@@ -24,8 +27,13 @@ _SPLITTERS = {
 }
 
 
-def varying_text() -> re.Pattern[str]:
-    """Returns a pattern for today's date, the Unix time, a UUID or the ID of the Slurm job."""
+def varying_text(has_short_ids: bool = False) -> re.Pattern[str]:
+    """Returns a pattern for today's date, the Unix time, a UUID or the ID of the Slurm job.
+
+    Args:
+        has_short_ids: Whether to add the time of day and short hexadecimal IDs, as in the name of a
+            run. In the path of an input, such an ID may be the version of the data.
+    """
     patterns = [
         time.strftime("%Y[-_./]?%m[-_./]?%d"),
         rf"(?<!\d){int(time.time()) // 10**5}\d{{5}}",
@@ -33,6 +41,11 @@ def varying_text() -> re.Pattern[str]:
     ]
     if job := os.environ.get("SLURM_JOB_ID"):
         patterns.append(rf"(?<!\d){re.escape(job)}(?!\d)")
+    if has_short_ids:
+        now, start = time.time(), time.time() - process_age()
+        for moment in map(time.localtime, (start, start + 60, now - 60, now)):
+            patterns.append(time.strftime(r"(?<!\d)%H[-_:.]?%M[-_:.]?\d\d(?!\d)", moment))
+        patterns.append(_HEXADECIMAL_ID)
     return re.compile("|".join(patterns))
 
 

@@ -30,6 +30,7 @@ class TrainingResult:
         backup: The name of the final checkpoint, if the script must delete that when it ends.
         earlier_backups: Those of the earlier calls, if the result has been restored.
         is_training: False if this process only restores the `fit`.
+        is_from_peer: Whether the result to restore is a peer's, rather than a checkpoint's.
     """
 
     def __init__(self, setting: Setting, trainee: Trainee) -> None:
@@ -39,7 +40,7 @@ class TrainingResult:
         self.order: InputOrder | None = None
         self.backup: tuple[int, int] | None = None
         self.earlier_backups: list[tuple[str, Any]] = []
-        self.is_training = True
+        self.is_training = self.is_from_peer = True
         self._setting, self._worker, self._trainee = setting, setting.worker, trainee
         self._generators = [(g, stable_hash([g.get_state()])) for g in common_seed.generators]
 
@@ -95,7 +96,9 @@ class TrainingResult:
 
     def restore(self, result: FitResult) -> None:
         trained = self._trainee.variables(result["optimizers"])
-        if difference := Checkpoint(0, variables=result["variables"]).difference_from(trained):
+        stored = Checkpoint(0, variables=result["variables"])
+        # `Resumer` has compared the names in a backup, if they matter.
+        if difference := stored.difference_from(trained, ignores_names=not self.is_from_peer):
             raise ModelMismatchError(
                 f"The result of `fit` call {self._worker.fit} does not match this model: "
                 f"{difference}. A restarted worker must make the same calls as the others."

@@ -22,7 +22,7 @@ import numpy as np
 from tf_syncdist.keras_hooks.script_checks import column_order
 from tf_syncdist.propagation.variable_names import renumbered
 from tf_syncdist.tf_internals import adapter
-from tf_syncdist.tf_internals.variables import optimizers_of
+from tf_syncdist.tf_internals.variables import optimizers_of, refresh_normalizations
 
 _MOST_BYTES = 2**22
 _MOST_ITEMS = 64
@@ -162,8 +162,7 @@ def normalize_by(model: keras.Model, values: Sequence[np.ndarray]) -> None:
     """Assigns another worker's `statistics` to the model's adapted `Normalization` layers."""
     for variable, value in zip(statistics(model), values, strict=True):
         variable.assign(value)
-    for layer in _adapted(model):
-        layer.finalize_state()
+    refresh_normalizations(model)
 
 
 def _flat(value: Any, path: str) -> Iterator[tuple[str, Any]]:

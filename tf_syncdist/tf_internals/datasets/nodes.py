@@ -102,6 +102,7 @@ _NOT_SETTINGS = {
     *("_name", "_seed", "_seed2", "_variant_tensor_attr", "_num_parallel_calls"),
     *("_num_parallel_reads", "_buffer_output_elements", "_prefetch_input_elements"),
 }
+_PARALLELISM = {"_deterministic", "_force_synchronous", "_use_unbounded_threadpool"}
 # Limits recursive rewrites, which could otherwise reach Python's recursion limit.
 MAX_NODES = 200
 # More than any machine's default `cycle_length`.
@@ -207,6 +208,12 @@ def settings(dataset: tf.data.Dataset) -> Iterator[tuple[str, list[Any]]]:
             leaves = tf.nest.flatten(value) if isinstance(value, list | tuple | dict) else [value]
             if found := [leaf for leaf in leaves if isinstance(leaf, _SETTING_TYPES)]:
                 yield name, found
+
+
+def without_parallelism(name: str, held: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Returns the kind and the `settings` of a `map` or `batch` without `num_parallel_calls`."""
+    kept = {key: value for key, value in held.items() if key not in _PARALLELISM}
+    return name.removeprefix("Parallel"), kept
 
 
 def reshuffles(dataset: tf.data.Dataset) -> bool:
