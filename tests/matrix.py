@@ -102,7 +102,7 @@ def _parse(pair: str) -> tuple[str, str]:
     versions = pair.strip().split(":")
     if len(versions) != 2 or not all(_VERSION.fullmatch(v) for v in versions):
         raise app.UsageError(
-            "Expected pairs of TENSORFLOW:KERAS, such as 2.18.1:3.10.0 or newest:newest. "
+            "Expected pairs of TENSORFLOW:KERAS, such as 2.22.0:3.12.0 or newest:newest. "
             f"Received: {pair!r}."
         )
     return versions[0], versions[1]

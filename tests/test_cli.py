@@ -27,7 +27,7 @@ def run(tmp_path: Path) -> Run:
     script.write_text(f"import sys\nfrom {module} import {function}\nsys.exit({function}())\n")
     environment = {**os.environ, "PYTHONPATH": str(Path(tf_syncdist.__file__).parents[1])}
 
-    def run_script(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    def run_script(*arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, str(script), *arguments]
         return subprocess.run(
             command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100

@@ -36,7 +36,7 @@ FLOORS = [
     {"transport"},
     {"control"},
     {"balancing", "cluster", "propagation", "mixing", "cutoff", "observability"},
-    {"errors", "former_modules", "hashing", "option_table", "parsing", "proto"},
+    {"errors", "former_modules", "hashing", "option_table", "proto"},
 ]
 
 # The modules that other subpackages may import. The lists only shrink.

@@ -87,10 +87,9 @@ def test_the_workflow_runs_every_tier():
     assert f".ci/run --only={tiers.RELEASE}" in (ROOT / ".github/workflows/release.yml").read_text()
 
 
-def test_the_workflow_runs_every_python_that_pip_accepts():
-    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+def test_ci_runs_the_python_that_pip_accepts():
     setup = (ROOT / "setup.cfg").read_text()
     first, end = re.search(r"python_requires = >=3\.(\d+),<3\.(\d+)", setup).groups()
     accepted = [f"3.{minor}" for minor in range(int(first), int(end))]
-    assert workflow["jobs"]["pythons"]["strategy"]["matrix"]["python"] == accepted
+    assert (ROOT / ".python-version").read_text().split() == accepted
     assert re.findall(r"Python :: (3\.\d+)", setup) == accepted

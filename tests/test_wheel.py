@@ -27,8 +27,6 @@ def build(source: Path, kind: str, directory: Path) -> Path:
 def test_sdist_and_wheel_hold_the_package_and_its_manual(tmp_path: Path) -> None:
     shutil.copytree(ROOT, tmp_path / "checkout", ignore=NOT_IN_GIT)
     with tarfile.open(build(tmp_path / "checkout", "sdist", tmp_path)) as sdist:
-        # Python has `filter=` only from 3.10.12 and 3.11.4 on.
-        sdist.extraction_filter = getattr(tarfile, "data_filter", None)
         sdist.extractall(tmp_path / "sdist")
     (source,) = (tmp_path / "sdist").iterdir()
     assert {path.name for path in source.iterdir()} == {
@@ -59,7 +57,7 @@ def check_installed_manual(wheel: Path, prefix: Path) -> None:
     (folder,) = prefix.rglob("share/doc/tf-syncdist")
     environment = {**os.environ, "PYTHONPATH": str(next(prefix.rglob("tf_syncdist")).parent)}
 
-    def docs(*arguments: str) -> "subprocess.CompletedProcess[bytes]":
+    def docs(*arguments: str) -> subprocess.CompletedProcess[bytes]:
         command = [sys.executable, script, "docs", *arguments]
         return subprocess.run(command, env=environment, capture_output=True, timeout=30)
 

@@ -24,7 +24,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Allow the namespaces that isolate the S3 and Ray tests
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run --only=${{ matrix.tier }}
@@ -33,7 +33,6 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.10", "3.11", "3.12", "3.13"]
         build: [standard, conda]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -42,11 +41,11 @@ jobs:
       - if: matrix.build == 'standard'
         uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - if: matrix.build == 'conda'
         run: |
           "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/python" \
-            --override-channels --channel conda-forge python=${{ matrix.python }}
+            --override-channels --channel conda-forge "python=$(cat .python-version)"
           echo "$RUNNER_TEMP/python/bin" >> "$GITHUB_PATH"
       - run: .ci/run --only=jobs
 
@@ -65,7 +64,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.10"
+          python-version-file: .python-version
       - run: pip install absl-py
       - run: python -m tests.matrix --pairs=oldest -- -n 3 --dist loadfile -m 'core and not slow'
 
@@ -76,6 +75,6 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: pip install .
       - run: python tests/platforms/programs/single_process.py

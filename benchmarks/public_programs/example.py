@@ -70,7 +70,7 @@ class Example:
         for statement in filter(_is_definition, self._statements):
             try:
                 self._execute(statement)
-            except (NameError, ImportError):
+            except NameError, ImportError:
                 # It needs the real data or an older Keras. If the model uses it, `run` fails.
                 continue
 

@@ -1,4 +1,4 @@
-FROM python:3.12-slim
+FROM python:3.14-slim
 WORKDIR /job
 COPY README.md pyproject.toml setup.cfg ./
 COPY tf_syncdist tf_syncdist

@@ -94,7 +94,7 @@ def test_the_others_train_on_and_warn_if_one_worker_is_preempted(tmp_path):
 def is_running(pid):
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

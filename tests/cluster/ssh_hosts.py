@@ -128,7 +128,7 @@ class SshHosts:
             self.hosts.close()
             raise
 
-    def __enter__(self) -> "SshHosts":
+    def __enter__(self) -> SshHosts:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -48,7 +48,7 @@ def test_flags_end_where_the_command_begins() -> None:
     ]
 
 
-def run_launcher(tmp_path: Path, *args: str) -> "subprocess.CompletedProcess[str]":
+def run_launcher(tmp_path: Path, *args: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "tf_syncdist.launch", *args],
         cwd=tmp_path,

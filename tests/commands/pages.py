@@ -62,7 +62,9 @@ def overlooked(text: str) -> list[str]:
         for language, block, _ in _parts(text)
         if language not in _SHELLS
     ]
-    return [line for part in rest for line in part.splitlines() if re.search("python3? -m", line)]
+    return [
+        line for part in rest for line in part.splitlines() if re.search(r"python[\d.]* -m", line)
+    ]
 
 
 def _parts(text: str) -> Iterator[tuple[str | None, str, bool]]:

@@ -25,7 +25,7 @@ ADDED = {
     "python -m benchmarks.fill": "",
     "python -m benchmarks.papers": "--quick --only=p3",
     "python -m benchmarks.scale": "--machines=3",
-    "python3 -m venv ": "",
+    "python3.14 -m venv ": "",
     "python -m tests.matrix": "--reuse -- tests/test_errors.py",
     "python -m tf_syncdist.aggregator": "--max_seconds=1",
     "python -m tf_syncdist.launch": "",

@@ -1,6 +1,5 @@
 """With each form of input, a job trains on every example exactly once per pass."""
 
-import importlib.metadata
 import importlib.util
 
 import numpy as np
@@ -11,8 +10,7 @@ from ..multi_worker.programs.counted_inputs import BATCH, BATCHES, COUNT, EPOCHS
 pytestmark = pytest.mark.timeout(400)
 
 HAS_TORCH = importlib.util.find_spec("torch") is not None
-# Keras 3.10 does not accept Grain.
-HAS_GRAIN = importlib.util.find_spec("grain") and importlib.metadata.version("keras") >= "3.11"
+HAS_GRAIN = importlib.util.find_spec("grain") is not None
 # Each case costs about three CPU seconds, so test_resumed_loaders.py has the other combinations.
 FORKED = [
     *("arrays", "known length", "unknown length", "generator"),

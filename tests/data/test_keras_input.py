@@ -2,7 +2,6 @@
 
 import contextlib
 from collections.abc import Callable, Iterator
-from importlib.metadata import version
 from typing import Any
 
 import keras
@@ -126,8 +125,6 @@ def results(kind: str, scope: Any) -> list[np.ndarray]:
 def test_what_keras_takes_gives_the_same_bits(
     kind: str, strategy: tf_syncdist.SyncReplicasStrategy
 ) -> None:
-    if kind.endswith("left_out") and tuple(map(int, version("keras").split(".")[:2])) < (3, 12):
-        pytest.skip("Keras before 3.12 takes no input that is left out")
     plain = results(kind, contextlib.nullcontext())
     for received, expected in zip(results(kind, strategy.scope()), plain, strict=True):
         np.testing.assert_array_equal(received, expected)

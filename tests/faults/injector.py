@@ -57,44 +57,44 @@ class Faults:
         self.planned: list[Fault] = []
         self._left: list[Fault] | None = None
 
-    def kill(self, *, at_round: int, worker: int | None = None, ps: int | None = None) -> "Faults":
+    def kill(self, *, at_round: int, worker: int | None = None, ps: int | None = None) -> Faults:
         """Kills a task, for good unless `restart` follows."""
         return self._add(Fault(KILL, _task(worker, ps), at_round))
 
-    def kill_child(self, *, worker: int, at_round: int) -> "Faults":
+    def kill_child(self, *, worker: int, at_round: int) -> Faults:
         """Kills what a worker has started, such as the service."""
         return self._add(Fault(KILL_CHILD, _task(worker, None), at_round))
 
-    def end_child(self, *, worker: int, at_round: int) -> "Faults":
+    def end_child(self, *, worker: int, at_round: int) -> Faults:
         """Asks what a worker has started to end, as `kill` does."""
         return self._add(Fault(END_CHILD, _task(worker, None), at_round))
 
-    def restart(self, *, after_seconds: float = 0.3) -> "Faults":
+    def restart(self, *, after_seconds: float = 0.3) -> Faults:
         """Starts the task that was killed last again."""
         assert self.planned and self.planned[-1].action == KILL, "a restart follows a kill"
         self.planned[-1] = self.planned[-1]._replace(restart_seconds=after_seconds)
         return self
 
-    def sparing(self, workers: int) -> "Faults":
+    def sparing(self, workers: int) -> Faults:
         """Lets the last fault wait until so many other workers are sound."""
         self.planned[-1] = self.planned[-1]._replace(spare=workers)
         return self
 
     def stop(
         self, *, at_round: int, seconds: float, worker: int | None = None, ps: int | None = None
-    ) -> "Faults":
+    ) -> Faults:
         """Stops a task as a debugger does, and lets it go on after some time."""
         return self._add(Fault(STOP, _task(worker, ps), at_round, seconds))
 
-    def cut(self, *, worker: int, at_round: int, seconds: float) -> "Faults":
+    def cut(self, *, worker: int, at_round: int, seconds: float) -> Faults:
         """Cuts a worker off from the service for some time."""
         return self._add(Fault(CUT, _task(worker, None), at_round, seconds))
 
-    def reset(self, *, worker: int, at_round: int) -> "Faults":
+    def reset(self, *, worker: int, at_round: int) -> Faults:
         """Breaks a worker's connections to the service."""
         return self._add(Fault(RESET, _task(worker, None), at_round))
 
-    def _add(self, fault: Fault) -> "Faults":
+    def _add(self, fault: Fault) -> Faults:
         self.planned.append(fault)
         return self
 

@@ -48,7 +48,7 @@ class Proxy:
         self._thread = threading.Thread(target=self._accept, name="proxy", daemon=True)
         self._thread.start()
 
-    def __enter__(self) -> "Proxy":
+    def __enter__(self) -> Proxy:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -106,7 +106,7 @@ class Proxy:
             source.settimeout(None)
             threading.Thread(target=self._pump, args=(source, sink, memory), daemon=True).start()
 
-    def _pump(self, source: socket.socket, sink: socket.socket, memory: "_Memory") -> None:
+    def _pump(self, source: socket.socket, sink: socket.socket, memory: _Memory) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(_CHUNK_BYTES):
                 while not self._flowing.wait(_POLL_SECONDS):

@@ -82,7 +82,7 @@ class ForkedProcess:
         self._socket.settimeout(timeout)
         try:
             answer = self._socket.recv(32)
-        except (TimeoutError, BlockingIOError):
+        except TimeoutError, BlockingIOError:
             raise subprocess.TimeoutExpired("a forked worker", timeout) from None
         except ConnectionResetError:
             answer = b""

@@ -118,7 +118,7 @@ class Processes:
         self._mark = uuid.uuid4().hex
         self._began_at = time.monotonic()
 
-    def __enter__(self) -> "Processes":
+    def __enter__(self) -> Processes:
         return self
 
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:

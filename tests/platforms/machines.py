@@ -58,7 +58,7 @@ class Machines:
             command = [sys.executable, str(_NAME_SERVER), server, json.dumps(told)]
             self._hosts.start(len(names), command, directory / "names.log")
 
-    def __enter__(self) -> "Machines":
+    def __enter__(self) -> Machines:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -91,7 +91,7 @@ class Slurm:
             self.__exit__()
             raise
 
-    def __enter__(self) -> "Slurm":
+    def __enter__(self) -> Slurm:
         return self
 
     def __exit__(self, *_: object) -> None:

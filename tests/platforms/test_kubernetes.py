@@ -91,7 +91,7 @@ class Cluster:
         }
         self._machines = machines.Machines([pod.names for pod in found], directory, common)
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Cluster:
         return self
 
     def __exit__(self, *_: object) -> None:

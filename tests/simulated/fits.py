@@ -109,7 +109,7 @@ class DeferringProgram(FitProgram):
     variables = frozenset()
 
     @property
-    def deferral(self) -> "DeferringProgram":
+    def deferral(self) -> DeferringProgram:
         return self
 
     def apply_pending(self, results: Sequence[np.ndarray], settings: object = None) -> None:
@@ -141,7 +141,7 @@ class FitHost(Host):
         outcomes: For each `fit` of the newest process, what it returned or raised.
     """
 
-    job: "FitJob"
+    job: FitJob
 
     def _train(self) -> None:
         self._join()

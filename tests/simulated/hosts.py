@@ -38,7 +38,7 @@ class Director(Protocol):
     has_common_input: bool
     checkpoint_runs: int
 
-    def open_session(self, host: "Host", say: Callable[[str], None]) -> Session:
+    def open_session(self, host: Host, say: Callable[[str], None]) -> Session:
         """Connects a worker to the job."""
         ...
 
@@ -50,23 +50,23 @@ class Director(Protocol):
         """Blocks the calling worker's script if a fault has ordered that."""
         ...
 
-    def read_input(self, host: "Host", program: Program) -> None:
+    def read_input(self, host: Host, program: Program) -> None:
         """Reads the batch of a worker's next step."""
         ...
 
-    def ran(self, host: "Host", program: Program) -> None:
+    def ran(self, host: Host, program: Program) -> None:
         """Takes note that a worker has done a run."""
         ...
 
-    def saved(self, host: "Host", program: Program) -> None:
+    def saved(self, host: Host, program: Program) -> None:
         """Records that a worker has written a checkpoint."""
         ...
 
-    def validated(self, host: "Host", members: tuple[int, ...]) -> None:
+    def validated(self, host: Host, members: tuple[int, ...]) -> None:
         """Takes note of who a worker thinks has had a part of a validation."""
         ...
 
-    def ended(self, host: "Host", program: Program) -> None:
+    def ended(self, host: Host, program: Program) -> None:
         """Takes note that a worker's program is done."""
         ...
 

@@ -93,7 +93,7 @@ class Settings(NamedTuple):
             return self.workers - self.b
         return least_count(self.policy.min_fraction, self.workers)
 
-    def mixed(self, seed: int) -> "Settings":
+    def mixed(self, seed: int) -> Settings:
         """Returns settings with the same faults, and the rest as chance has it."""
         dice = random.Random(seed)
         workers = dice.choice((3, 3, 3, 3, 4, 5))
@@ -109,7 +109,7 @@ class Settings(NamedTuple):
             period=dice.choice((1, 1, 1, 20)),
         )
 
-    def harsher(self, seed: int) -> "Settings":
+    def harsher(self, seed: int) -> Settings:
         """Returns the same with few workers, many backup workers, and faults at any time."""
         dice = random.Random(seed)
         mixed = self.mixed(seed)

@@ -143,7 +143,7 @@ class Network:
     def check_server(self, address: str) -> None:
         """Stands for `Credentials.check_server`; simulated hosts have one account."""
 
-    def channel(self, address: str, *_: object, **__: object) -> "Channel":
+    def channel(self, address: str, *_: object, **__: object) -> Channel:
         """Stands for `Credentials.channel`."""
         return Channel(self, address)
 
@@ -164,13 +164,13 @@ class Network:
                 raise AggregatorUnreachableError(f"Expected an aggregator at {address}.")
             world.sleep(min(_POLL_SECONDS, max(0.0, end - world.now)))
 
-    def connect(self, *args: Any) -> "Connection":
+    def connect(self, *args: Any) -> Connection:
         """Stands for `Connection`."""
         made = Connection(self, *args)
         self._connections.append(made)
         return made
 
-    def forget(self, connection: "Connection") -> None:
+    def forget(self, connection: Connection) -> None:
         """Takes note that a connection has ended."""
         if connection in self._connections:
             self._connections.remove(connection)
@@ -182,7 +182,7 @@ class Channel:
     def __init__(self, network: Network, address: str) -> None:
         self._network, self._address = network, address
 
-    def __enter__(self) -> "Channel":
+    def __enter__(self) -> Channel:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -191,7 +191,7 @@ class Channel:
     def close(self) -> None:
         pass
 
-    def unary_unary(self, *_: object) -> "Channel":
+    def unary_unary(self, *_: object) -> Channel:
         return self
 
     def future(self, request: Any, timeout: float, **_: object) -> concurrent.futures.Future:

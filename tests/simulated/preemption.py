@@ -81,7 +81,7 @@ class _Snapshots:
     A worker's own state is whether all its steps had the gradients of all workers.
     """
 
-    def __init__(self, host: "PreemptedHost") -> None:
+    def __init__(self, host: PreemptedHost) -> None:
         self._host = host
         self._collectives, self._controller = host.session.collectives, host.program.controller
 
@@ -116,7 +116,7 @@ class _Snapshots:
 class _Disk:
     """Stands for `CheckpointStore`."""
 
-    def __init__(self, host: "PreemptedHost") -> None:
+    def __init__(self, host: PreemptedHost) -> None:
         self._host = host
 
     def write(self, checkpoint: Checkpoint, plan: SavePlan, result: dict | None) -> None:
@@ -137,7 +137,7 @@ class _Sigterm:
 
     is_deferred = True
 
-    def __init__(self, host: "PreemptedHost") -> None:
+    def __init__(self, host: PreemptedHost) -> None:
         self.signaled_at: float | None = None
         self._host = host
         self._save: Callable[[], None] | None = None
@@ -163,7 +163,7 @@ class _Sigterm:
 class _SavingProgram(FitProgram):
     """Trains for several epochs, and sends the events of `fit` to a `SaveMachine`."""
 
-    host: "PreemptedHost"
+    host: PreemptedHost
     has_all_gradients = True
 
     def _train_epoch(self, fit, compute, on_batch_end) -> None:
@@ -205,7 +205,7 @@ class _SavingProgram(FitProgram):
 class PreemptedHost(Host):
     """A machine whose worker defers SIGTERM."""
 
-    job: "PreemptedJob"
+    job: PreemptedJob
     is_leaving = False
 
     def reach(self, point: str) -> None:

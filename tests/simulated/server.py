@@ -109,7 +109,7 @@ class Server(AggregatorServer):
         self._network.world.start(functools.partial(self._serve, call), self._process)
         return Pipe(self._network, (host, self._process.host), self._process, call.receive)
 
-    def _serve(self, call: "Call") -> None:
+    def _serve(self, call: Call) -> None:
         try:
             if len(self.streams) >= self._max_calls:
                 call.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "Concurrent RPC limit exceeded!")
@@ -123,7 +123,7 @@ class Server(AggregatorServer):
 class Call:
     """A stream on gRPC's side, and the two sockets on which it goes on."""
 
-    def __init__(self, network: Network, down: Pipe, peer: str, port: "Port") -> None:
+    def __init__(self, network: Network, down: Pipe, peer: str, port: Port) -> None:
         self.down = down
         self._port = port
         self._peer = peer

@@ -57,7 +57,7 @@ class _Sleeper:
 
     __slots__ = ("_process", "_thread", "_world", "is_awake", "was_told")
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world, self._process = world, world.process
         self._thread = greenlet.getcurrent()
         self.is_awake = self.was_told = False
@@ -382,7 +382,7 @@ class Pool:
     def __init__(self, world: World) -> None:
         self._world = world
 
-    def __enter__(self) -> "Pool":
+    def __enter__(self) -> Pool:
         return self
 
     def __exit__(self, *_: object) -> None:

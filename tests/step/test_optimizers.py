@@ -2,7 +2,6 @@
 
 from typing import Any
 
-import keras
 import numpy as np
 import pytest
 
@@ -22,11 +21,10 @@ ADAPTIVE = 2e-5
 # out of gradients that are nearly zero.
 TOLERANCES = {"float16_adam": 2e-2}
 
-# Classes with an unusual state, and one option of each kind. Keras 3.10 cannot train with Muon in
-# one process either: it asks TensorFlow's variables for a path.
+# Classes with an unusual state, and one option of each kind.
 ALL = [
     "class_Adafactor",
-    *(["class_Muon"] if not keras.__version__.startswith("3.10.") else []),
+    "class_Muon",
     "accumulation_scaled_sgd",
     "float16_adam",
     "eager_accumulation_sgd",

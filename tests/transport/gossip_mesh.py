@@ -31,7 +31,7 @@ def value_of(values: list[np.ndarray]) -> float:
 class Peer:
     """One worker without a program, which is its own session."""
 
-    def __init__(self, mesh: "Mesh", worker: int, mode: str, candidates: list[int]) -> None:
+    def __init__(self, mesh: Mesh, worker: int, mode: str, candidates: list[int]) -> None:
         self.notices: list[str] = []
         self.mesh = mesh
         self.worker = worker

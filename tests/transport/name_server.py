@@ -29,7 +29,7 @@ class NameServer:
         self._thread = threading.Thread(target=self._serve, name="names", daemon=True)
         self._thread.start()
 
-    def __enter__(self) -> "NameServer":
+    def __enter__(self) -> NameServer:
         return self
 
     def __exit__(self, *_: object) -> None:

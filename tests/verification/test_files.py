@@ -33,7 +33,7 @@ def _contents(folder: Path) -> dict[Path, tuple]:
     }
 
 
-def _python(folder: Path, *arguments: object) -> "subprocess.CompletedProcess[str]":
+def _python(folder: Path, *arguments: object) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, *map(str, arguments)]
     return subprocess.run(
         command, cwd=folder, env=environment(), capture_output=True, text=True, timeout=120

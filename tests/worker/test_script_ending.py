@@ -34,8 +34,6 @@ atexit.register(lambda: print(last_line.is_reached, last_line.fault))
     ],
 )
 def test_only_the_last_line_counts(command, ending, has_run_out, fault, tmp_path):
-    if not has_run_out and sys.version_info < (3, 12):
-        fault = pb.UNKNOWN_STATUS
     (tmp_path / "train.py").write_text(START + ending)
     options = {"capture_output": True, "text": True, "timeout": 100, "cwd": tmp_path}
     ended = subprocess.run([sys.executable, *command], check=False, **options)

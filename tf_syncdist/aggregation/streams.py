@@ -44,7 +44,7 @@ class StreamHost(Protocol):
     limits: Limits
     refusals: Refusals
     sockets: SocketPort
-    streams: set["TrainStream"]
+    streams: set[TrainStream]
 
 
 class TrainStream:
@@ -202,7 +202,7 @@ class TrainStream:
         """Returns the next message, or `None` at the end of the stream."""
         try:
             data = self._sockets[0].receive() if self._is_on_sockets else next(self._requests, None)
-        except (messages.WireError, MemoryError):
+        except messages.WireError, MemoryError:
             raise
         except Exception as e:  # noqa: BLE001 - gRPC raises a bare Exception when a stream breaks
             self._why = f"its connection broke: {type(e).__name__}"

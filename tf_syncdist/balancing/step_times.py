@@ -42,7 +42,7 @@ class Pace(NamedTuple):
     def seconds_for(self, fraction: float) -> float:
         return self.seconds * (self.overhead + fraction) / (self.overhead + self.fraction)
 
-    def updated(self, fraction: float, seconds: float) -> "Pace":
+    def updated(self, fraction: float, seconds: float) -> Pace:
         """Returns the pace after another measurement.
 
         Example:

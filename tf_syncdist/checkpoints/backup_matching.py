@@ -75,13 +75,13 @@ class BackupOwner(NamedTuple):
     keeps_result: bool = True
 
     @classmethod
-    def parse(cls, stored: Sequence) -> "BackupOwner":
+    def parse(cls, stored: Sequence) -> BackupOwner:
         owner = cls(CallIdentity(*stored[0]), *stored[1:])
         if owner.fingerprint is None:
             return owner
         return owner._replace(fingerprint=RunFingerprint.parse(owner.fingerprint))
 
-    def has_variables_of(self, other: "BackupOwner") -> bool:
+    def has_variables_of(self, other: BackupOwner) -> bool:
         """Returns whether the layers and the optimizers are known to be equal, apart from names."""
         own, theirs = (one.fingerprint and one.fingerprint.experiment for one in (self, other))
         return bool(own and theirs and {LAYERS, OPTIMIZER}.isdisjoint(own.changes(theirs)))

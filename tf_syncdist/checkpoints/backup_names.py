@@ -40,10 +40,10 @@ class BackupName(NamedTuple):
         return f"backup-{self.number:08d}{suffix}.npz"
 
     @property
-    def successor(self) -> "BackupName":
+    def successor(self) -> BackupName:
         return BackupName(self.number + 1, self.training)
 
-    def supersedes(self, other: "BackupName") -> bool:
+    def supersedes(self, other: BackupName) -> bool:
         """Returns whether `other` is this checkpoint or an earlier one of the same training."""
         return other.training == self.training and other.number <= self.number
 

@@ -10,7 +10,6 @@ import dataclasses
 import math
 import os
 from collections.abc import Collection, Mapping
-from typing import TypeVar
 
 # Kubernetes and Slurm send SIGKILL 30 s after SIGTERM by default.
 GRACE_SECONDS = 25.0
@@ -19,8 +18,6 @@ SAVE_SECONDS = 600.0
 
 # The signals that end a job reach its machines within this time.
 SIGNAL_SKEW_SECONDS = 10.0
-
-_State = TypeVar("_State")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -128,9 +125,9 @@ class BackupSchedule:
         return True
 
 
-def complete_epoch(
-    at_last_step: Mapping[int, _State], at_end: Mapping[int, _State]
-) -> tuple[dict[int, _State], bool]:
+def complete_epoch[State](
+    at_last_step: Mapping[int, State], at_end: Mapping[int, State]
+) -> tuple[dict[int, State], bool]:
     """Returns each worker's state for an epoch's checkpoint, and whether any worker has left.
 
     Between the last step and the epoch's end, a signaled worker leaves without announcing it. It

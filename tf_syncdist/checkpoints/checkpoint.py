@@ -14,7 +14,6 @@ from typing import IO, Any
 
 import numpy as np
 
-from tf_syncdist import parsing
 from tf_syncdist.checkpoints import state_tree
 from tf_syncdist.propagation.variable_names import unnumbered
 
@@ -80,7 +79,7 @@ class Checkpoint:
         """Whether its format has the attributes of callbacks and the outside variables."""
         return "attributes" in self.script
 
-    def with_result(self, result: dict[str, Any]) -> "Checkpoint":
+    def with_result(self, result: dict[str, Any]) -> Checkpoint:
         """Returns a copy with a result, in which unchanged variables take no further space."""
         variables = [
             (path, own if np.array_equal(own, final) else final)
@@ -105,7 +104,7 @@ class Checkpoint:
         state_tree.write(file, {"format": _LATER_FORMATS[-1], **vars(self)})
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> "Checkpoint":
+    def from_bytes(cls, data: bytes) -> Checkpoint:
         """Parses a file in the current or an older format; raises a `ValueError` if it cannot."""
         try:
             with np.load(io.BytesIO(data), allow_pickle=False) as archive:
@@ -117,7 +116,7 @@ class Checkpoint:
             raise ValueError(f"{type(error).__name__}: {error}") from error
 
     @classmethod
-    def _read(cls, archive: Mapping[str, np.ndarray]) -> "Checkpoint":
+    def _read(cls, archive: Mapping[str, np.ndarray]) -> Checkpoint:
         document = state_tree.document_of(archive)
         if document.get("format") == _FORMAT_1:
             return _from_format_1(document, archive)
@@ -151,7 +150,7 @@ def _is_same_path(first: str, second: str) -> bool:
 def _from_format_1(document: Mapping[str, Any], archive: Mapping[str, np.ndarray]) -> Checkpoint:
     """Parses a checkpoint in format 1: only the epoch and model and optimizer variables."""
     variables = [
-        (path, parsing.read_array(archive, f"variable_{index}").view(dtype).reshape(shape))
+        (path, archive[f"variable_{index}"].view(dtype).reshape(shape))
         for index, (path, dtype, shape) in enumerate(document["variables"])
     ]
     return Checkpoint(int(document["epoch"]), variables=variables)

@@ -21,10 +21,10 @@ class Examples(NamedTuple):
     sequence: int = 0
     smallest: Sequence[int] = ()
 
-    def overlaps(self, other: "Examples") -> bool:
+    def overlaps(self, other: Examples) -> bool:
         return not set(self.smallest).isdisjoint(other.smallest)
 
-    def reorders_or_extends(self, other: "Examples") -> bool:
+    def reorders_or_extends(self, other: Examples) -> bool:
         if self.total <= other.total:
             return self.sum == other.sum and self.sequence != other.sequence
         return {one for one in other.smallest if one <= self.smallest[-1]} <= {*self.smallest}
@@ -54,16 +54,16 @@ class Experiment(NamedTuple):
     is_random: bool = False
 
     @classmethod
-    def parse(cls, stored: Sequence) -> "Experiment":
+    def parse(cls, stored: Sequence) -> Experiment:
         found = cls(*stored)
         return found._replace(examples=Examples(*found.examples))
 
-    def changes(self, stored: "Experiment") -> list[str]:
+    def changes(self, stored: Experiment) -> list[str]:
         """Returns all that differs."""
         own, theirs = ({**one.settings, **one.batching, **one.data} for one in (self, stored))
         return changed_entries(theirs, own)
 
-    def conflicts(self, stored: "Experiment", is_edited: bool, has_same_outline: bool) -> list[str]:
+    def conflicts(self, stored: Experiment, is_edited: bool, has_same_outline: bool) -> list[str]:
         """Returns the differences that make this another experiment.
 
         Args:
@@ -81,7 +81,7 @@ class Experiment(NamedTuple):
         return found if is_explained else found + changed_entries(stored.data, self.data)
 
     def _explains_other_data(
-        self, stored: "Experiment", is_edited: bool, has_same_outline: bool
+        self, stored: Experiment, is_edited: bool, has_same_outline: bool
     ) -> bool:
         own, theirs = self.examples, stored.examples
         if is_edited:

@@ -44,7 +44,7 @@ class Loaded(NamedTuple):
     place: str = ""
 
 
-def choose_participant(setting: Setting, fit: Fit | None) -> "Participant":
+def choose_participant(setting: Setting, fit: Fit | None) -> Participant:
     worker = setting.worker
     if worker is None:
         return Participant(setting, StoreAccess())

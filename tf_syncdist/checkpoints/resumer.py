@@ -139,8 +139,8 @@ class Resumer:
         return self._participant.worker_state(self._trainee, checkpoint.optimizers, outside)
 
     def _why_not_usable(self, checkpoint: Checkpoint, data: TrainingInput) -> str:
-        stored = checkpoint.owner and BackupOwner.parse(checkpoint.owner)
-        ignores_names = bool(stored and stored.has_variables_of(self._store.backups.owner))
+        stored = None if checkpoint.owner is None else BackupOwner.parse(checkpoint.owner)
+        ignores_names = stored is not None and stored.has_variables_of(self._store.backups.owner)
         try:
             trained = self._trainee.variables(checkpoint.optimizers)
             difference = checkpoint.difference_from(trained, ignores_names)

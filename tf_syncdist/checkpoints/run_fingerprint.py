@@ -72,12 +72,12 @@ class RunFingerprint(NamedTuple):
     experiment: Experiment | None = None
 
     @classmethod
-    def parse(cls, stored: Sequence) -> "RunFingerprint":
+    def parse(cls, stored: Sequence) -> RunFingerprint:
         found = cls(*stored)
         experiment = found.experiment and Experiment.parse(found.experiment)
         return found._replace(run=RunId(*found.run), experiment=experiment)
 
-    def migrated(self, old: "RunFingerprint", new: "RunFingerprint") -> "RunFingerprint":
+    def migrated(self, old: RunFingerprint, new: RunFingerprint) -> RunFingerprint:
         """Converts this stored fingerprint to the current rules, as far as it matches a call.
 
         Args:
@@ -107,15 +107,15 @@ class RunFingerprint(NamedTuple):
         )
         return stable_hash([sorted(self.inputs.items()), values])
 
-    def changed_sources(self, stored: "RunFingerprint") -> list[str]:
+    def changed_sources(self, stored: RunFingerprint) -> list[str]:
         return changed_entries(stored.sources, self.sources)
 
-    def changed_inputs(self, stored: "RunFingerprint") -> list[str]:
+    def changed_inputs(self, stored: RunFingerprint) -> list[str]:
         names = {**self.inputs, **stored.inputs}
         changed = [name for name in names if self.inputs.get(name) != stored.inputs.get(name)]
         return changed + changed_entries(stored.values, self.values)
 
-    def conflicts(self, stored: "RunFingerprint") -> list[str]:
+    def conflicts(self, stored: RunFingerprint) -> list[str]:
         """Returns the differences that make this call another experiment than the stored one."""
         is_edited, own, theirs = (
             bool(self.changed_sources(stored)),
@@ -133,7 +133,7 @@ class RunFingerprint(NamedTuple):
             harmless.update(own.data)
         return found + [name for name in self.changed_inputs(stored) if name not in harmless]
 
-    def changed_start(self, stored: "RunFingerprint") -> list[str]:
+    def changed_start(self, stored: RunFingerprint) -> list[str]:
         """Returns the differences in what has happened before the call."""
         # A resumed script may skip finished calls, so it can have made fewer.
         if not set(self.earlier_calls) <= set(stored.earlier_calls):

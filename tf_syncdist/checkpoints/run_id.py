@@ -23,7 +23,7 @@ class RunId(NamedTuple):
     is_explicit: bool = False
 
     @classmethod
-    def from_environment(cls, environment: Mapping[str, str]) -> "RunId":
+    def from_environment(cls, environment: Mapping[str, str]) -> RunId:
         if name := environment.get(RUN_ID_VARIABLE):
             return cls(name, _process_token(), is_explicit=True)
         job = environment.get("SLURM_JOB_ID")
@@ -39,7 +39,7 @@ class RunId(NamedTuple):
     def may_be_restart(self) -> bool:
         return self.start != 0
 
-    def restarts(self, stored: "RunId") -> bool:
+    def restarts(self, stored: RunId) -> bool:
         """Returns whether `stored` is an earlier start of this run."""
         return self.may_be_restart and self.name == stored.name and self.start != stored.start
 

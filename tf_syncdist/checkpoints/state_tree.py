@@ -8,7 +8,6 @@ from typing import IO, Any, cast
 
 import numpy as np
 
-from tf_syncdist import parsing
 from tf_syncdist.transport.collectives import value_trees
 
 _CONTENTS = "contents"
@@ -62,14 +61,14 @@ def write(file: IO[bytes], tree: Any) -> None:
 
 def document_of(archive: Mapping[str, np.ndarray]) -> Any:
     """Returns the JSON document of an archive."""
-    return json.loads(parsing.read_array(archive, _CONTENTS).tobytes())
+    return json.loads(archive[_CONTENTS].tobytes())
 
 
 def read(archive: Mapping[str, np.ndarray]) -> Any:
     """Returns the tree in an archive that `write` has produced."""
 
     def load(reference: dict[str, Any]) -> np.ndarray:
-        flat = np.ravel(parsing.read_array(archive, reference["name"]))
+        flat = np.ravel(archive[reference["name"]])
         return flat.view(reference["dtype"]).reshape(reference["shape"])
 
     return value_trees.from_document(document_of(archive), load)

@@ -68,14 +68,14 @@ class ScriptState(NamedTuple):
     lost_histories: list[str] = []
 
     @classmethod
-    def of_old_result(cls, result: Mapping[str, Any]) -> "ScriptState":
+    def of_old_result(cls, result: Mapping[str, Any]) -> ScriptState:
         """Converts the result in a checkpoint of format 3 or 4."""
         callbacks = result["callbacks"]
         attributes = callback_attributes.from_format_4(callbacks["attributes"])
         return cls(callbacks["states"], attributes, traced=result["other_variables"])
 
     @property
-    def gaps(self) -> "Gaps":
+    def gaps(self) -> Gaps:
         """What no process will be able to restore."""
         return Gaps(dict(self.lost_attributes), self.lost_variables, self.lost_histories)
 

@@ -195,7 +195,7 @@ def seed_of(environment: Mapping[str, str]) -> int | None:
     """
     try:
         role = role_of(environment)
-    except (ClusterConfigError, ValueError, TypeError, AttributeError):
+    except ClusterConfigError, ValueError, TypeError, AttributeError:
         # Creating the strategy reports the error.
         return None
     # Workers may join a cluster of one, and a joining worker is in no cluster.

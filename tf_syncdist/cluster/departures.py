@@ -79,7 +79,7 @@ def is_error_status(status: int) -> bool:
     return -status in _CRASH_SIGNALS if status <= 0 else status not in _STOPPED_STATUSES
 
 
-class Ending(str, enum.Enum):
+class Ending(enum.StrEnum):
     """How a worker's script has ended."""
 
     RETURNED = "it has run its last line"

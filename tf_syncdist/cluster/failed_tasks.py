@@ -58,6 +58,6 @@ def _entries(environment: Mapping[str, str] = os.environ) -> list[tuple[str, str
     try:
         with open(environment[_VARIABLE], encoding="utf-8") as file:
             pairs = [line.partition(" ") for line in file.read().splitlines()]
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return []
     return [(who, text) for who, _, text in pairs]

@@ -102,11 +102,11 @@ class InterruptWatcher:
 class _Watch:
     """What is installed in this process: signal handlers, a wake-up descriptor, and a thread."""
 
-    _instance: "_Watch | None" = None
-    last: "_Watch | None" = None
+    _instance: _Watch | None = None
+    last: _Watch | None = None
 
     @classmethod
-    def acquire(cls) -> "_Watch | None":
+    def acquire(cls) -> _Watch | None:
         if cls._instance is None and threading.current_thread() is threading.main_thread():
             before = signal.set_wakeup_fd(-1)
             if before == -1:

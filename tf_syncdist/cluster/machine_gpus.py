@@ -8,7 +8,7 @@ import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 VISIBLE_VARIABLE = "CUDA_VISIBLE_DEVICES"
 
@@ -122,10 +122,8 @@ def _output(program: str, environment: Mapping[str, str], seconds: float) -> str
 OWN_GPUS_VARIABLE = "TF_SYNCDIST_OWN_GPUS"
 """Environment variable that is "1" if all visible GPUs are assigned to this worker."""
 
-T = TypeVar("T")
 
-
-def divide(gpus: Sequence[T], workers: int, per_worker: int) -> list[Sequence[T]]:
+def divide[T](gpus: Sequence[T], workers: int, per_worker: int) -> list[Sequence[T]]:
     """Returns each worker's GPUs. With too few GPUs, assigns one per worker, round-robin."""
     if workers * per_worker > len(gpus):
         return [[gpus[worker % len(gpus)]] for worker in range(workers)]

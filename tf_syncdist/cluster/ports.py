@@ -33,7 +33,7 @@ def addresses_of(host: str, flags: int = 0) -> list[str]:
     """Returns the IP addresses of a name; none if it cannot be resolved."""
     try:
         return [str(info[4][0]) for info in socket.getaddrinfo(host, None, flags=flags)]
-    except (OSError, UnicodeError):  # The latter for a name with an empty part, as in "a..b".
+    except OSError, UnicodeError:  # The latter for a name with an empty part, as in "a..b".
         return []
 
 

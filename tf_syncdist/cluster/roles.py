@@ -55,7 +55,7 @@ def slurm_step(environment: Mapping[str, str], may_grow: bool = False) -> dict[s
         places = _places(environment)
         workers = [f"{nodes[node]}:{first_port + task}" for node, task in places]
         is_known = places[index] == own_place
-    except (KeyError, ValueError, IndexError):
+    except KeyError, ValueError, IndexError:
         is_known = False
     if not is_known:
         received = {name: value for name, value in environment.items() if _TELLS.match(name)}
@@ -151,7 +151,7 @@ class ClusterRole(NamedTuple):
         return self.aggregators or self.workers[:1]
 
     @property
-    def standbys(self) -> tuple["Standby", ...]:
+    def standbys(self) -> tuple[Standby, ...]:
         """Where the service can be: the `ps` tasks, then the first worker of each other machine.
 
         Empty if there is one machine.
@@ -248,7 +248,7 @@ def role_of(environment: Mapping[str, str]) -> ClusterRole:
     return _role(_config_in(environment))
 
 
-def resolver_of(role: ClusterRole) -> "tf.distribute.cluster_resolver.ClusterResolver":
+def resolver_of(role: ClusterRole) -> tf.distribute.cluster_resolver.ClusterResolver:
     """Returns a cluster resolver that tells what the environment says now, whatever it says later.
 
     Programs ask a strategy's resolver for `task_type` and `task_id` to find out who writes files.

@@ -101,7 +101,7 @@ def seconds_since_prompt() -> float:
     """Returns how long ago worker 0 last waited for the user; infinity if it never has."""
     try:
         (prompted_at,) = _TIME.unpack(Path(os.environ[_VARIABLE]).read_bytes())
-    except (KeyError, OSError, struct.error):
+    except KeyError, OSError, struct.error:
         return math.inf
     return time.monotonic() - float(prompted_at)
 

@@ -62,7 +62,7 @@ class ShardConfig:
     detection_seconds: float = 3.0
 
     @classmethod
-    def from_hello(cls, hello: pb.Hello) -> "ShardConfig":
+    def from_hello(cls, hello: pb.Hello) -> ShardConfig:
         return cls(
             shard=hello.shard,
             num_workers=hello.num_workers,

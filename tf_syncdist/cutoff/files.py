@@ -8,8 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from tf_syncdist import parsing
-
 
 def save(path: str | os.PathLike, kind: str, version: int, arrays: Mapping[str, Any]) -> None:
     """Writes arrays to a file that says what it is.
@@ -40,7 +38,7 @@ def load(
     """
     try:
         with np.load(path, allow_pickle=False) as file:
-            arrays = {name: parsing.read_array(file, name) for name in file.files}
+            arrays = {name: file[name] for name in file.files}
     except FileNotFoundError as e:
         raise error(
             f"Expected the file of a {kind}. Received: {str(path)!r}, which does not exist."

@@ -35,7 +35,7 @@ class RoundTimes(NamedTuple):
     late_seconds: np.ndarray | None = None
     shares: tuple[int, ...] = ()
 
-    def with_late_workers(self) -> "RoundTimes":
+    def with_late_workers(self) -> RoundTimes:
         """Returns the round with the times that late workers would need after a punctual start."""
         if self.late_seconds is None:
             return self

@@ -44,7 +44,7 @@ class Trace(NamedTuple):
         for run, (seconds, closed, present) in enumerate(zip(*self, strict=True)):
             yield RoundTimes(run, seconds, float(closed), present)
 
-    def part(self, begin: int, end: int | None = None) -> "Trace":
+    def part(self, begin: int, end: int | None = None) -> Trace:
         """Returns the rounds from `begin` up to, without, `end`."""
         return Trace(*(array[begin:end] for array in self))
 

@@ -70,7 +70,7 @@ class JobInputs:
         source: source_plan.SourcePlan | None = None,
         has_turns: bool = False,
         is_sample: bool = True,
-    ) -> "OpenInput":
+    ) -> OpenInput:
         """Sets up the sharding of a dataset, and the order in which all workers read it.
 
         `is_sample` says whether an epoch need not use each example of a worker's own data once.

@@ -56,8 +56,7 @@ class CsvFiles:
         rows = [*merged.before, *merged.own, *merged.after] if logger.append else merged.own
         if not known and rows == found:
             return merged
-        # Keras 3.10 sets the attribute only when training begins.
-        file = getattr(logger, "csv_file", None)
+        file = logger.csv_file
         is_open = file is not None and not getattr(file, "closed", False)
         is_writing = is_open and is_last and logger not in self._state.saves.silenced
         if is_writing:

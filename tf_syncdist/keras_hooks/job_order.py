@@ -43,10 +43,10 @@ class _Totals(NamedTuple):
     sequence: int
 
     @classmethod
-    def of(cls, sketch: pb.ExampleSketch) -> "_Totals":
+    def of(cls, sketch: pb.ExampleSketch) -> _Totals:
         return cls(sketch.count, sketch.sum, sketch.sequence)
 
-    def is_permutation_of(self, other: "_Totals") -> bool:
+    def is_permutation_of(self, other: _Totals) -> bool:
         return self[:2] == other[:2] and self.sequence != other.sequence
 
 

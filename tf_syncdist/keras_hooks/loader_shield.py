@@ -1,7 +1,7 @@
 """Adjusts how Keras' `PyDataset` and torch's `DataLoader` start their processes.
 
-They must outlive SIGTERM, because a worker needs them to complete its step before it saves. And
-they must not be forked from one of TensorFlow's threads. Other child processes are left alone.
+They must outlive SIGTERM, because a worker needs them to complete its step before it saves.
+Other child processes are left alone.
 """
 
 import contextlib
@@ -12,7 +12,6 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tf_syncdist.cluster.loaders.pools import start_processes
 from tf_syncdist.cluster.loaders.signal_shield import ShieldedProcess, shielded
 from tf_syncdist.tf_internals import adapter
 
@@ -25,11 +24,6 @@ def shielding_loaders(defers_sigterm: bool) -> Iterator[None]:
         return
     with _wrapped(adapter.PY_DATASETS, adapter.POOL_CLASS, _pool_class), _torch_wrapped(_iterate):
         yield
-
-
-def starting_loaders() -> contextlib.AbstractContextManager[None]:
-    """Returns a context in which a `DataLoader` may start on any thread; see `start_processes`."""
-    return _torch_wrapped(_iterate_on_thread)
 
 
 def _torch_wrapped(wrapper: Callable) -> contextlib.AbstractContextManager[None]:
@@ -57,11 +51,6 @@ def _pool_class(original: Callable, use_multiprocessing: bool) -> Any:
     pool_class = original(use_multiprocessing)
     uses_threads = pool_class is multiprocessing.dummy.Pool
     return pool_class if uses_threads else shielded(multiprocessing).Pool
-
-
-def _iterate_on_thread(original: Callable, loader: Any) -> Any:
-    start = functools.partial(original, loader)
-    return start_processes(start) if loader.num_workers else start()
 
 
 def _iterate(original: Callable, loader: Any) -> Any:

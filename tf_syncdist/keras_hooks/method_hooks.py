@@ -17,14 +17,12 @@ import tensorflow as tf
 
 from tf_syncdist.checkpoints.fit_results import private_copies
 from tf_syncdist.checkpoints.model_saving.writers import writers
-from tf_syncdist.data.call_input import LOOPING_METHODS
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.keras_hooks import building, keras_call
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks, hooks_of
 from tf_syncdist.keras_hooks.frame_filter import filter_frames
 from tf_syncdist.keras_hooks.inference_functions import AfterUpdate
 from tf_syncdist.keras_hooks.keras_call import TRAINING_METHODS, KerasCall
-from tf_syncdist.keras_hooks.loader_shield import starting_loaders
 from tf_syncdist.step import custom_optimizers, scaled_updates
 from tf_syncdist.step.update import accumulating
 from tf_syncdist.tf_internals import adapter, epoch_iterators
@@ -85,8 +83,7 @@ def call_method(method: str, original: Callable, model: Any, /, *args: Any, **kw
     call.check_input()
     token = _in_wrapper.set(call)
     try:
-        loaders = starting_loaders() if method in LOOPING_METHODS else contextlib.nullcontext()
-        with keras_call.in_progress(call), loaders, hooks.around(call):
+        with keras_call.in_progress(call), hooks.around(call):
             if method != "train_on_batch" or is_legacy:
                 return _pass_on(original, bound, 1 + len(args))
             wants_dict, bound.arguments["return_dict"] = bound.arguments.get("return_dict"), True

@@ -28,7 +28,7 @@ Permanent:
 * `logging.getLogger("absl")`: a filter hides the notice that the input was made deterministic.
 * `mallopt`: glibc keeps up to 1 GiB of freed memory, so that message buffers are reused.
 * `threading._register_atexit`: backups are deleted or set aside when the script ends.
-* `sys.monitoring`: from Python 3.12, a tool ID shows whether the script reaches its end.
+* `sys.monitoring`: a tool ID shows whether the script reaches its end.
 
 Until the strategy is closed:
 * `SIGINT`, `SIGTERM`, `SIGHUP`, `signal.set_wakeup_fd`: unless the script has its own handler, a
@@ -38,9 +38,7 @@ Temporary:
 * `sys.settrace`, `os._exit`: after such a signal, its exception is raised in the script's code, and
   the process ends after 3 s.
 * `py_dataset_adapter.get_pool_class`, `DataLoader.__iter__`: while training with backups, the
-  input's processes survive SIGTERM. In `fit`, `evaluate` and `predict`, a `DataLoader` forks them
-  from one of Python's threads.
-* The garbage collector: it is off while a failure of Python 3.11's parser is retried.
+  input's processes survive SIGTERM.
 """
 
 import functools

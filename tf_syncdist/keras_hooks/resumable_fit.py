@@ -48,7 +48,7 @@ class BackupCallback(keras.callbacks.Callback):
     """
 
     options: BackupOptions
-    fit: "ResumableFit | None" = None
+    fit: ResumableFit | None = None
 
 
 class TrainedModel:

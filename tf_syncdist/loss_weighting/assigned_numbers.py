@@ -95,6 +95,8 @@ def _names_in(code: types.CodeType) -> _CodeNames:
                 names.attributes.add(instruction.argval)
             elif instruction.opname == "STORE_SUBSCR":
                 names.keys.update(key for key in part.co_consts if type(key) in (int, str))
+                # Small integers are operands instead of constants.
+                names.keys.update(code_objects.operands_of(part, "LOAD_SMALL_INT"))
     return names
 
 

@@ -28,7 +28,7 @@ from tf_syncdist.tf_internals.variables import optimizers_of
 _STATIC_SIZES = (5, 7)
 
 # For each train or test function of Keras, the plans by the signature of the batch.
-_plans: weakref.WeakKeyDictionary[Any, dict[tuple, "StepPlan"]] = weakref.WeakKeyDictionary()
+_plans: weakref.WeakKeyDictionary[Any, dict[tuple, StepPlan]] = weakref.WeakKeyDictionary()
 
 
 @dataclasses.dataclass

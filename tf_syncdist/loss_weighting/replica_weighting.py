@@ -102,7 +102,7 @@ class ReplicaWeighting:
         self._follows_plan = True
         self._seed: tf.Tensor | None = None
 
-    def for_replica(self) -> "ReplicaWeighting":
+    def for_replica(self) -> ReplicaWeighting:
         """Returns a copy for a replica that begins its step."""
         scale = ReplicaWeighting(
             self.replicas,

@@ -41,7 +41,7 @@ class ExampleCount(NamedTuple):
     rescaling: float = 0.0
 
     @classmethod
-    def of(cls, message: Any) -> "ExampleCount":
+    def of(cls, message: Any) -> ExampleCount:
         """Converts the protobuf message of the same name."""
         return cls(*(getattr(message, name) for name in cls._fields))
 

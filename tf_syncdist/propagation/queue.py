@@ -1,9 +1,7 @@
 """What waits to be sent, by urgency, and how much may be on its way. Pure."""
 
 import heapq
-from typing import Generic, NamedTuple, TypeVar
-
-Item = TypeVar("Item")
+from typing import NamedTuple
 
 # Of slices that leave in the order in which they were made, whatever the credit.
 IN_ORDER = 2**32 - 1
@@ -17,7 +15,7 @@ class Urgency(NamedTuple):
     priority: int
 
 
-class CreditQueue(Generic[Item]):
+class CreditQueue[Item]:
     """Hands over the most urgent item, as long as less than the credit is on its way.
 
     Stop-and-wait (a credit of one byte) leaves a fast network idle between two items, and without a

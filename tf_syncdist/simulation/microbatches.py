@@ -6,7 +6,6 @@ import os
 
 import numpy as np
 
-from tf_syncdist import parsing
 from tf_syncdist.cutoff.policies.compute_threshold import ComputeThreshold, is_begun
 from tf_syncdist.errors import TraceError
 from tf_syncdist.simulation.jobs import SimulatedJob
@@ -81,7 +80,7 @@ def load(path: str | os.PathLike) -> np.ndarray | None:
         with np.load(path, allow_pickle=False) as file:
             if file.files != ["seconds"]:
                 return None
-            seconds = parsing.read_array(file, "seconds")
+            seconds = file["seconds"]
     except Exception:  # noqa: BLE001 - NumPy and zipfile raise anything about other files
         return None
     if seconds.ndim != 3 or 0 in seconds.shape or seconds.dtype.kind not in "fiu":

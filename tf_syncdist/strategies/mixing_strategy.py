@@ -37,7 +37,7 @@ from tf_syncdist.worker.worker import Worker
 class MixingFitHooks(FitHooks):
     """The hooks of a strategy whose learners take whole batches."""
 
-    def __init__(self, worker: Worker, tracer: LearnerTracer, strategy: "MixingStrategy") -> None:
+    def __init__(self, worker: Worker, tracer: LearnerTracer, strategy: MixingStrategy) -> None:
         super().__init__(worker, tracer, worker.role.num_workers)
         self._strategy = strategy
 

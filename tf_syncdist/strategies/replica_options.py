@@ -159,7 +159,7 @@ class ReplicaOptions:
         options.check_choice("compression", self.compression, (*options.COMPRESSIONS, "low_rank"))
         return LowRankCompression() if self.compression == "low_rank" else None
 
-    def in_cluster(self, role: ClusterRole) -> "ReplicaOptions":
+    def in_cluster(self, role: ClusterRole) -> ReplicaOptions:
         """Checks the options against a cluster; returns them with their effective values."""
         check(self._received(role), are_in_effect=False)
         cutoff, pieces = self.cutoff, options.pieces(self.elastic, self.pieces, role.num_workers)

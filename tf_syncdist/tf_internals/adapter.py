@@ -1,6 +1,6 @@
 """Imports the private parts of TensorFlow and Keras; `early_adapter.py` has the only others.
 
-Every use below says why no public way exists. Tried with TensorFlow 2.18 to 2.22 and Keras 3.10 to
+Every use below says why no public way exists. Tried with TensorFlow 2.22 and Keras 3.12 to
 3.16; with another version that has moved one of them, the error names what has moved.
 """
 

@@ -19,7 +19,7 @@ def private(owner: Any, name: str) -> Any:
     """
     try:
         return getattr(importlib.import_module(owner) if isinstance(owner, str) else owner, name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         kind = owner if isinstance(owner, type) else type(owner)
         place = owner if isinstance(owner, str) else f"{kind.__module__}.{kind.__name__}"
         library = "TensorFlow" if place.startswith("tensorflow.") else "Keras"

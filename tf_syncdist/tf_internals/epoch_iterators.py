@@ -32,7 +32,7 @@ class CountedBatches:
 
 
 def is_validation(arguments: dict[str, Any]) -> bool:
-    """Returns whether `fit` has called `evaluate`, from a private argument (Keras 3.10 to 3.16)."""
+    """Returns whether `fit` has called `evaluate`, from a private argument (Keras 3.12 to 3.16)."""
     return bool(arguments.get("kwargs", {}).get("_use_cached_eval_dataset"))
 
 
@@ -77,7 +77,7 @@ def validating(model: keras.Model, dataset: Any) -> Iterator[Any]:
         "data_adapter": CountedBatches(batches.data_adapter, None),
         "steps_per_epoch": None,
         "_num_batches": None,
-        # Keras 3.10 would warn that the input ran out of data.
+        # Keras 3.12 would warn that the input ran out of data.
         "_interrupted_warning": lambda: None,
     }
     with adapter.changed(batches, as_unknown):
@@ -148,7 +148,7 @@ def read_until_told(iterator: Any) -> Callable[[], None]:
     """
     batches: Any = weakref.proxy(iterator)
     batches._num_batches = sys.maxsize
-    # Keras 3.10 would warn that the input ran out of data.
+    # Keras 3.12 would warn that the input ran out of data.
     batches._interrupted_warning = lambda: None
     return lambda: setattr(batches, "_num_batches", batches._steps_seen)
 

@@ -18,7 +18,7 @@ from tf_syncdist.errors import UnsupportedVersionError
 from tf_syncdist.tf_internals import adapter
 
 # The first and the last minor version that were tested; setup.cfg has the same ranges.
-TESTED = {"Keras": ((3, 10), (3, 16)), "TensorFlow": ((2, 18), (2, 22))}
+TESTED = {"Keras": ((3, 12), (3, 16)), "TensorFlow": ((2, 22), (2, 22))}
 
 _UNTESTED_VARIABLE = "TF_SYNCDIST_UNTESTED_VERSIONS"
 
@@ -69,7 +69,7 @@ def _minor_of(version: str) -> tuple[int, ...]:
 
 
 def _range_of(library: str) -> str:
-    return " to ".join(".".join(map(str, version)) for version in TESTED[library])
+    return " to ".join(".".join(map(str, version)) for version in dict.fromkeys(TESTED[library]))
 
 
 def _names_in(module: str) -> set[str]:

@@ -55,7 +55,7 @@ class RunPlan:
         return json.dumps(dataclasses.asdict(self))
 
     @classmethod
-    def decode(cls, text: str) -> "RunPlan":
+    def decode(cls, text: str) -> RunPlan:
         return cls(**json.loads(text))
 
 

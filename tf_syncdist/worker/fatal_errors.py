@@ -78,8 +78,7 @@ class ExitCause(NamedTuple):
     is_clean_exit: bool = False
     is_mismatch: bool = False
     is_wrong_input: bool = False
-    # Python 3.10 accepts only types here, which an enum of protobuf is not.
-    fault: "pb.Fault" = pb.NO_FAULT
+    fault: pb.Fault = pb.NO_FAULT
 
 
 def cause_of(error: BaseException) -> ExitCause:

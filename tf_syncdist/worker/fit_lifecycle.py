@@ -51,7 +51,7 @@ class FitStart:
     latest_fit: int = 0
 
     @classmethod
-    def rejoining(cls, begun: pb.EpochBegun) -> "FitStart":
+    def rejoining(cls, begun: pb.EpochBegun) -> FitStart:
         return cls(StartKind.REJOINING, begun.epoch, latest_fit=begun.latest_fit)
 
     @property
@@ -97,7 +97,7 @@ class Fit:
     number: int
     owner: ResultOwner
     decisions: LocalDecisions
-    outer: "Fit | None" = None
+    outer: Fit | None = None
     start: FitStart = FitStart()
     begun: pb.EpochBegun | None = None
     result: FitResult | None = None

@@ -95,7 +95,7 @@ class ScriptEnd(NamedTuple):
 class Membership:
     """Connects a worker to its job, starting the service where that is this worker's duty."""
 
-    _open: ClassVar[set["Membership"]] = set()
+    _open: ClassVar[set[Membership]] = set()
     # The services of jobs that this process has left.
     _left: ClassVar[set[int]] = set()
     # `None` while this worker is connecting.
@@ -498,6 +498,6 @@ class Membership:
         self.is_exiting = True
         try:
             self.close()
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             # Python would print what is raised here, and end with the status it had before.
             exit_now(self.interrupted or signal.SIGINT)

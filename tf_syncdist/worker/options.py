@@ -172,7 +172,7 @@ class ConnectionOptions(NamedTuple):
     status_port: int
 
     @classmethod
-    def checked(cls, arguments: Mapping[str, Any]) -> "ConnectionOptions":
+    def checked(cls, arguments: Mapping[str, Any]) -> ConnectionOptions:
         """Validates a strategy's common arguments, and completes them from the environment.
 
         `arguments` are its constructor's `locals()`, so that only this method lists their names.

@@ -17,7 +17,7 @@ class LastLine:
     """Tells how the script's code has ended, because exit handlers see no `SystemExit`."""
 
     def __init__(self) -> None:
-        self._is_watching = self._had_file = self._has_returned = False
+        self._is_watching = self._has_returned = False
         self._exit_fault = pb.UNKNOWN_STATUS
 
     def watch(self) -> None:
@@ -25,13 +25,7 @@ class LastLine:
         if self._is_watching:
             return
         self._is_watching = True
-        if sys.version_info >= (3, 12):
-            self._monitor_return()
-        else:
-            self._had_file = _main_has_file()
-
-    def _monitor_return(self) -> None:
-        monitoring = vars(sys)["monitoring"]
+        monitoring = sys.monitoring
         frames = (f for f, _ in traceback.walk_stack(None) if f.f_code.co_name == "<module>")
         script = next((f.f_code for f in frames if f.f_globals.get("__name__") == "__main__"), None)
         tool = next((tool for tool in _TOOL_IDS if monitoring.get_tool(tool) is None), None)
@@ -53,19 +47,13 @@ class LastLine:
 
     @property
     def fault(self) -> pb.Fault:
-        """What is known of the exit status. Before Python 3.12, that of `sys.exit` is unknown."""
+        """What is known of the exit status."""
         return pb.NO_FAULT if self.is_reached else self._exit_fault
 
     @property
     def is_reached(self) -> bool:
         """`False` while the script runs, after `SystemExit`, and if that is unknown."""
-        # Python 3.10 and 3.11 remove `__file__` after running a script, unless `SystemExit` has
-        # ended the interpreter first. It stays with `python -m`.
-        return self._has_returned or (self._had_file and not _main_has_file())
-
-
-def _main_has_file() -> bool:
-    return hasattr(sys.modules.get("__main__"), "__file__")
+        return self._has_returned
 
 
 last_line = LastLine()

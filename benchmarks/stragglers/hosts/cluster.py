@@ -38,7 +38,7 @@ class Durations(NamedTuple):
     settling: float
     paused: float
 
-    def of(self, trial: Trial) -> "Durations":
+    def of(self, trial: Trial) -> Durations:
         """Shortens the phases that a trial does not need in full."""
         if trial.scenario != "throttled_host":
             return self._replace(settling=0.0)

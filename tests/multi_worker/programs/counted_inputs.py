@@ -7,7 +7,6 @@ A spawned loader imports this file again, so only `main` imports TensorFlow.
 
 import contextlib
 import multiprocessing
-import threading
 import time
 
 import numpy as np
@@ -79,15 +78,7 @@ def pairs():
 def torch_loader(**options):
     import torch
 
-    class Loader(torch.utils.data.DataLoader):
-        def _get_iterator(self):
-            # Before Python 3.11.8, a child of a foreign thread exits with status 1. Torch raises
-            # an error only if it sees that status in time.
-            is_foreign = isinstance(threading.current_thread(), threading._DummyThread)
-            assert not (self.num_workers and is_foreign), "forked from a thread of TensorFlow"
-            return super()._get_iterator()
-
-    return Loader(pairs(), BATCH, shuffle=True, **options)
+    return torch.utils.data.DataLoader(pairs(), BATCH, shuffle=True, **options)
 
 
 def grain_pipeline():

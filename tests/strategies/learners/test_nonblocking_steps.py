@@ -24,11 +24,11 @@ class Model:
         self.is_alive = True
         self.common = self.own = 0.0
 
-    def is_like(self, other: "Model") -> bool:
+    def is_like(self, other: Model) -> bool:
         """See `MixedModel`, as for the others."""
         return self.variable == other.variable
 
-    def includes(self, other: "Model") -> bool:
+    def includes(self, other: Model) -> bool:
         return other.variable in self.variable.split()
 
     def has(self, variable: object) -> bool:

@@ -78,7 +78,7 @@ class CutoffPlans(JobPart):
         if closed and self._reasons is not None and not self._rounds.follows:
             self._explain(closed[-1], self._reasons)
 
-    def _explain(self, closed: Closed, reasons: "Reasons") -> None:
+    def _explain(self, closed: Closed, reasons: Reasons) -> None:
         if not self._is_planned:
             self._reason = closed.reason
         if reasons.is_news(closed.reason, self._clock()):

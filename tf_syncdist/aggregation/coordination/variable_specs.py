@@ -19,7 +19,7 @@ class Variable(NamedTuple):
     shape: tuple[int, ...]
 
     @staticmethod
-    def all_of(message: pb.Manifest | pb.CenterOpen) -> "tuple[Variable, ...]":
+    def all_of(message: pb.Manifest | pb.CenterOpen) -> tuple[Variable, ...]:
         return tuple(Variable(v.name, v.dtype, tuple(v.shape)) for v in message.variables)
 
     def __str__(self) -> str:

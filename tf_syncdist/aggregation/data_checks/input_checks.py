@@ -1,7 +1,6 @@
 """Applies the rules of this package to the workers' reports, and sends warnings and errors."""
 
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
 
 from tf_syncdist.aggregation.data_checks import (
     differences,
@@ -21,10 +20,8 @@ _MAX_RECORDS = 8
 # A worker is refused for this many different batches, because a stale report may cause one.
 _MISMATCHES = 2
 
-Report = TypeVar("Report")
 
-
-class _FirstReports(Generic[Report]):
+class _FirstReports[Report]:
     """The first report about each of the latest places, and the worker that sent it."""
 
     def __init__(self, capacity: int) -> None:

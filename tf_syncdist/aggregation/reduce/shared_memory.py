@@ -30,7 +30,7 @@ class Block(NamedTuple):
     data: np.ndarray
     loans: list[weakref.ref]
 
-    def part(self, start: int, nbytes: int) -> "Block":
+    def part(self, start: int, nbytes: int) -> Block:
         return self._replace(offset=self.offset + start, data=self.data[start : start + nbytes])
 
     def lend(self) -> memoryview:

@@ -196,7 +196,7 @@ class Outbox:
         """Calls something on the stream's thread when all that is queued has been sent."""
         self._append(act, _MESSAGE_BYTES)
 
-    def wait_for(self, others: Iterable["Outbox"]) -> None:
+    def wait_for(self, others: Iterable[Outbox]) -> None:
         """Lets what is put from now on leave when others have been sent what is in theirs.
 
         A worker that is on the service's machine begins the next exchange only then. So its

@@ -63,7 +63,7 @@ def _of_losses(compiled: Sequence[keras_configs.CompileArguments], walk: ValueWa
 
 
 def _attributes_of(value: Any) -> tuple[type, dict[str, Any]]:
-    """Replaces `get_config`, which fails for many schedules, and in Keras 3.10 omits `delta`."""
+    """Replaces `get_config`, which fails for many schedules, and in Keras 3.12 omits `delta`."""
     public = {name: one for name, one in vars(value).items() if not name.startswith("_")}
     if isinstance(value, keras.Loss):
         public |= {name: one for name, one in vars(value).items() if isinstance(one, dict)}

@@ -1,25 +1,20 @@
 """Earlier versions of the hashing rules, used only to check the backups that they described."""
 
 import re
-from collections.abc import Mapping
 from typing import Any
 
 import tensorflow as tf
 
 from tf_syncdist.checkpoints.fingerprints import pipeline_graphs
 from tf_syncdist.checkpoints.fingerprints.python_values import ValueWalk
-from tf_syncdist.tf_internals.known_code.code_objects import attributes_of
 
 _IGNORED_TEXT = re.compile(r"/|[_-]\d+$|^(?=.*\d).{13}")
 
 
 class _ThirdRulesWalk(ValueWalk):
-    """Misses the `mode` of Keras 3.10's `ModelCheckpoint`, and hashes a pipeline's tuning."""
+    """Also hashes a pipeline's `prefetch` and `num_parallel_calls`."""
 
     skips_tuning = False
-
-    def _attributes(self, value: Any) -> Mapping[str, Any]:
-        return attributes_of(value)
 
 
 class _SecondRulesWalk(_ThirdRulesWalk):

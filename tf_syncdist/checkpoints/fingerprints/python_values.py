@@ -32,7 +32,6 @@ from tf_syncdist.checkpoints.fingerprints import (
     restart_hazards,
 )
 from tf_syncdist.checkpoints.fingerprints.directory_shuffles import DirectoryShuffles
-from tf_syncdist.checkpoints.fit_results.call_identity import local_variables
 from tf_syncdist.cluster.departures import process_age
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.tf_internals import adapter, variables
@@ -178,7 +177,7 @@ class ValueWalk:
             return self._checksums[id(value)][1]
         if isinstance(value, os.PathLike):
             return self._of_scalar(os.fspath(value))
-        if isinstance(value, enum.Enum | range | np.dtype | tf.DType):
+        if isinstance(value, enum.Enum | range | slice | np.dtype | tf.DType):
             return str(value)
         if isinstance(value, keras.Variable | tf.Variable):
             return _of_variable(value)
@@ -238,7 +237,7 @@ class ValueWalk:
         if isinstance(value, types.GeneratorType):
             self.has_data_source = True
             frame = getattr(value, "gi_frame", None)
-            return frame and self._of_code(frame.f_code, frame.f_globals, local_variables(frame))
+            return frame and self._of_code(frame.f_code, frame.f_globals, dict(frame.f_locals))
         if isinstance(value, type):
             return value.__name__, self._of_class(value, names)[0]
         if isinstance(value, flags.FlagValues):
@@ -249,7 +248,7 @@ class ValueWalk:
             return entropy if isinstance(entropy, int) and entropy < _MIN_SYSTEM_ENTROPY else None
         self.has_data_source |= isinstance(value, keras.utils.PyDataset)
         code, own_names = self._of_class(type(value), names)
-        attributes = self._attributes(value)
+        attributes = attributes_of(value)
         is_read = is_of_project(type(value).__module__) or isinstance(value, _NAMESPACES)
         read = _named(attributes, own_names) if is_read else {}
         parameters = _named(attributes, self._parameters_that_count(value) - self._drawn(value))
@@ -262,13 +261,6 @@ class ValueWalk:
         settings = {k: v for k, v in (parameters | read).items() if k not in outputs}
         self._record(type(value).__name__, settings, own_names)
         return code, self._of_configured(value, attributes)
-
-    def _attributes(self, value: Any) -> Mapping[str, Any]:
-        attributes = attributes_of(value)
-        if isinstance(value, keras.callbacks.ModelCheckpoint) and "mode" not in attributes:
-            # Keras 3.10 keeps only the comparison that `mode` has selected.
-            return {**attributes, "mode": "max" if value.monitor_op is np.greater else "min"}
-        return attributes
 
     def _drawn(self, value: Any) -> set[str]:
         """Keras draws an initializer's seed unless its configuration has one."""

@@ -12,7 +12,6 @@ import re
 import time
 from collections.abc import Iterator, Mapping
 
-from tf_syncdist import parsing
 from tf_syncdist.cluster.departures import process_age
 
 _DRAW = re.compile(r"((np|numpy|tf)\.)?random\.(?!get|set|seed|stateless_)[a-z_]+")
@@ -90,7 +89,7 @@ def _calls_in(sources: tuple[tuple[str, str], ...]) -> list[tuple[str, str, ast.
     pending: list[tuple[str, ast.AST]] = []
     for file, source in sources:
         with contextlib.suppress(SyntaxError):
-            pending.append((file, parsing.syntax_tree(source)))
+            pending.append((file, ast.parse(source)))
     functions = collections.defaultdict(list)
     for file, tree in pending:
         for name, function in _functions_in(tree):

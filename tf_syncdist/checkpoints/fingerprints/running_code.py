@@ -31,7 +31,7 @@ def differs_from_file(path: str, module: object) -> bool:
             # The import has shown them.
             warnings.simplefilter("ignore")
             compiled = compile(Path(path).read_bytes(), path, "exec", dont_inherit=True)
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return True
     return not set(parts_of(compiled)).issuperset(loaded)
 

@@ -8,7 +8,6 @@ these hashes, so the formulas must not change.
 
 import ast
 import functools
-import inspect
 import linecache
 import numbers
 import os
@@ -22,7 +21,6 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tf_syncdist import parsing
 from tf_syncdist.checkpoints.backup_matching import CallIdentity
 from tf_syncdist.hashing import stable_hash
 from tf_syncdist.tf_internals.datasets import nodes
@@ -31,8 +29,6 @@ _LAUNCHERS = ("IPython", "absl", "ipykernel", "ray", "tornado")
 _LIBRARIES = {"keras", "tensorflow", "tf_syncdist", *_LAUNCHERS, *sys.stdlib_module_names}
 # These limit the time for describing large values.
 _MAX_ITEMS, _MAX_ROWS, _MAX_DEPTH = 32, 64, 3
-# To a snapshot of local variables: from its frame, a variable and the argument of `getrefcount`.
-_OWN_REFERENCES = 3
 
 
 class _Statement(NamedTuple):
@@ -55,9 +51,9 @@ def identify(model: object, data: Any, epochs: object, progress: object) -> Call
         found = _statement_of(frame)
         statements.append((found.text, found.repetition))
         names = [*found.loop_variables, *found.in_conditions]
-        own = local_variables(frame) if names else {}
+        own = dict(frame.f_locals) if names else {}
         if frame.f_code.co_name == "<module>":
-            # In a comprehension, Python 3.13 shows only the variables of that comprehension.
+            # In a comprehension, Python shows only the variables of that comprehension.
             own = {name: frame.f_globals.get(name) for name in names} | own
         loops += [_plain(own.get(name)) for name in found.loop_variables]
         # The condition of a `while` loop may also name a deadline or a loss.
@@ -95,31 +91,17 @@ def loop_paths() -> list[str]:
     found = []
     for frame in _frames_of_script():
         if names := _statement_of(frame).loop_variables:
-            found += [*map((frame.f_globals | local_variables(frame)).get, names)]
+            found += [*map((frame.f_globals | dict(frame.f_locals)).get, names)]
     return [os.path.basename(value) for value in found if isinstance(value, os.PathLike)]
 
 
 def named_values() -> list[Any]:
     """Returns the variables that the innermost frame of the script mentions."""
     for frame in _frames_of_script():
-        known, code = frame.f_globals | local_variables(frame), frame.f_code
+        known, code = frame.f_globals | dict(frame.f_locals), frame.f_code
         names = {*code.co_names, *code.co_varnames, *code.co_cellvars, *code.co_freevars}
         return [*map(known.get, sorted(names))]
     return []
-
-
-def local_variables(frame: types.FrameType) -> dict[str, Any]:
-    """Returns a frame's variables, without keeping their values alive afterwards."""
-    snapshot = frame.f_locals
-    found = dict(snapshot)
-    # Before Python 3.13, a function's frame keeps the snapshot, so `del` would free nothing. It
-    # must stay if the script holds it too, from `locals()`.
-    is_snapshot = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-    if is_snapshot and sys.getrefcount(snapshot) <= _OWN_REFERENCES:
-        code = frame.f_code
-        for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
-            snapshot.pop(name, None)
-    return found
 
 
 def _statement_of(frame: types.FrameType) -> _Statement:
@@ -137,7 +119,7 @@ def _frames_of_script() -> Iterator[types.FrameType]:
 @functools.lru_cache(maxsize=256)
 def _statement_at(source: str, line: int) -> _Statement:
     try:
-        tree = parsing.syntax_tree(source)
+        tree = ast.parse(source)
         statements = [node for node in ast.walk(tree) if isinstance(node, ast.stmt)]
     except SyntaxError:
         statements = []

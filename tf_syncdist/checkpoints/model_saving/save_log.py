@@ -83,7 +83,7 @@ def _lock(log: IO[str]) -> None:
             # Unlike `flock`, this lock is not inherited by a forked data loader.
             fcntl.lockf(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             time.sleep(_POLL_SECONDS)
         except OSError:
             return  # The file system has no locks.

@@ -51,7 +51,7 @@ class _Original:
 
     identity: int
     summary: Any = None
-    parts: dict[Hashable, "_Original"] | None = None
+    parts: dict[Hashable, _Original] | None = None
     is_encoded: bool = False
     is_state: bool = False
     held: Any = None

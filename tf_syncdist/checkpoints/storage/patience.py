@@ -6,9 +6,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent import futures
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 # Errors that need a person. All others, such as EIO, ESTALE or a lost connection, may pass.
 _PERMANENT_CLASSES = (FileNotFoundError, FileExistsError, PermissionError, NotADirectoryError)
@@ -53,7 +50,7 @@ class Patience:
         self._on_retry = on_retry
         self._hung: list[threading.Thread] = []
 
-    def call(self, action: Callable[[], _T], nbytes: int = 0) -> _T:
+    def call[T](self, action: Callable[[], T], nbytes: int = 0) -> T:
         """Returns the result of an action that may be repeated, and that transfers `nbytes`.
 
         Raises:
@@ -71,12 +68,12 @@ class Patience:
             time.sleep(pause)
         return self._attempt(action, seconds).result()
 
-    def _attempt(self, action: Callable[[], _T], seconds: float) -> "futures.Future[_T]":
+    def _attempt[T](self, action: Callable[[], T], seconds: float) -> futures.Future[T]:
         """Returns a completed future, or raises `TimeoutError` after `seconds`."""
         self._hung = [thread for thread in self._hung if thread.is_alive()]
         if len(self._hung) >= _MAX_HUNG_CALLS:
             raise TimeoutError(f"the storage has not answered {len(self._hung)} earlier calls")
-        outcome: futures.Future[_T] = futures.Future()
+        outcome: futures.Future[T] = futures.Future()
 
         def run() -> None:
             try:

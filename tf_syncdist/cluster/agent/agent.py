@@ -228,7 +228,7 @@ class Agent:
         file.flush()
 
     def _fetch_status(self, request: protocol.FetchStatus) -> protocol.HttpResponse:
-        # From Python 3.13, the default context rejects certificates that the job's tasks accept.
+        # The default context rejects certificates that the job's tasks accept.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(self._environment["TF_SYNCDIST_TLS_CA"])
         headers = {"Authorization": f"Bearer {self._environment['TF_SYNCDIST_TOKEN']}"}

@@ -4,7 +4,6 @@ Both sides run identical source code (`boot.py` checks that), so the protocol ha
 """
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from tf_syncdist.cluster.departures import Departure
 
@@ -14,10 +13,8 @@ HEARTBEAT_SECONDS = 1.0
 CHUNK_BYTES = 1 << 20
 """Files are sent in chunks of this size, so that a slow link does not look like a dead one."""
 
-ReplyT = TypeVar("ReplyT")
 
-
-class AgentRequest(Generic[ReplyT]):
+class AgentRequest[ReplyT]:
     """A message that the agent answers with a `ReplyT`."""
 
 
@@ -34,7 +31,7 @@ class KeepAlive:
 @dataclass(frozen=True)
 class NumberedMessage:
     number: int
-    message: "ToAgent | ToLauncher"
+    message: ToAgent | ToLauncher
 
 
 @dataclass(frozen=True)

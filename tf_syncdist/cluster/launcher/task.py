@@ -82,10 +82,10 @@ class Place(Protocol):
         """Whether the latest login has succeeded."""
 
     def start(
-        self, task: "Task", environment: Mapping[str, str], workers: int, stdout: int, stderr: int
+        self, task: Task, environment: Mapping[str, str], workers: int, stdout: int, stderr: int
     ) -> Process: ...
 
-    def announce_failure(self, task: "Task") -> None:
+    def announce_failure(self, task: Task) -> None:
         """Notifies the tasks of all hosts that `task` has failed permanently."""
 
     def program(self, module: str) -> list[str]:

@@ -6,9 +6,7 @@ A process gets the script's dataset and the numbers of its batches, and no state
 import threading
 from collections.abc import Callable
 from multiprocessing.pool import AsyncResult, Pool
-from typing import Any, TypeVar
-
-_Result = TypeVar("_Result")
+from typing import Any
 
 # The dataset of a loader process.
 _dataset: Any = None
@@ -21,33 +19,6 @@ def _install(dataset: Any) -> None:
 
 def _create(number: int) -> Any:
     return _dataset[number]
-
-
-def start_processes(start: Callable[[], _Result]) -> _Result:
-    """Calls a function that may fork, on a thread of Python's own.
-
-    tf.data runs Python code on TensorFlow's threads. Before Python 3.11.8, a process that was
-    forked from such a thread exits with status 1 (CPython issue gh-102512).
-    """
-    if threading.get_ident() == threading.main_thread().ident:
-        return start()
-    results: list[_Result] = []
-    errors: list[BaseException] = []
-
-    def run() -> None:
-        try:
-            results.append(start())
-        except BaseException as error:  # noqa: BLE001 - the caller raises it
-            errors.append(error)
-
-    # A process that was forked from an executor's thread would fail too, when it joins itself.
-    thread = threading.Thread(target=run, name="tf_syncdist_loader_start", daemon=True)
-    thread.start()
-    # No deadline: the caller would wait for the same call.
-    thread.join()
-    if errors:
-        raise errors.pop()
-    return results.pop()
 
 
 class LoaderPool:
@@ -74,7 +45,7 @@ class LoaderPool:
 
     def request(self, number: int) -> AsyncResult:
         if self._pool is None:
-            self._pool = start_processes(self._start)
+            self._pool = self._start()
         create = _create if self.uses_processes else self._dataset.__getitem__
         result = self._pool.apply_async(create, (number,))
         self._pending = [*(each for each in self._pending if not each.ready()), result]

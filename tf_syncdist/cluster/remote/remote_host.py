@@ -50,7 +50,7 @@ class RemoteHost:
         options: ssh_command.LoginOptions,
         request: boot.BootRequest,
         local_request: boot.BootRequest,
-        recheck: "Callable[[RemoteHost], bool]",
+        recheck: Callable[[RemoteHost], bool],
     ) -> None:
         self.spec = spec
         self.name = spec.name
@@ -109,14 +109,14 @@ class RemoteHost:
                 "    fix: check the host and its network, then start the job again"
             ) from None
 
-    def wait_for(self, reply: futures.Future[protocol.ReplyT], seconds: float) -> protocol.ReplyT:
+    def wait_for[ReplyT](self, reply: futures.Future[ReplyT], seconds: float) -> ReplyT:
         """Waits for a reply from this host; raises `HostLostError` on a timeout or disconnect."""
         with self.naming_errors():
             return reply.result(seconds)
 
     def join_job(
         self,
-        hosts: "Sequence[RemoteHost]",
+        hosts: Sequence[RemoteHost],
         files: Mapping[str, bytes],
         variables: Mapping[str, str],
     ) -> None:

@@ -6,7 +6,7 @@ import os
 import site
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import IO, Any, NoReturn, TypeVar
+from typing import IO, Any, NoReturn
 
 from tf_syncdist.cluster import unnamed_files
 from tf_syncdist.cluster.launcher import call_files
@@ -17,8 +17,6 @@ from tf_syncdist.cluster.run_function import records, serialization
 from tf_syncdist.cluster.run_function.launcher_process import LauncherExit, run_launcher
 from tf_syncdist.cluster.run_function.records import CallHeader, ResultKind
 from tf_syncdist.errors import JobFailedError, RemoteError, SyncDistError
-
-ResultT = TypeVar("ResultT")
 
 _WORKER_MODULE = "tf_syncdist.cluster.run_function.worker_main"
 # The launcher's longest default, which applies after SIGTERM.
@@ -32,7 +30,7 @@ _FAILURE_PREFIXES = (
 )
 
 
-def run(
+def run[ResultT](
     fn: Callable[..., ResultT],
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,

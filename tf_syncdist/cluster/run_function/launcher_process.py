@@ -116,7 +116,7 @@ def run_launcher(
             # A second interrupt skips the wait, and the launcher is killed with all its tasks.
             stop(signal.SIGINT)
             raise KeyboardInterrupt from None
-        except (OSError, SystemExit):
+        except OSError, SystemExit:
             # The output has closed, or the caller's own signal handler is exiting.
             stop(signal.SIGTERM)
             raise

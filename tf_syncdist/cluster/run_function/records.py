@@ -18,7 +18,7 @@ class CallHeader(NamedTuple):
         return json.dumps(self).encode() + b"\n"
 
     @classmethod
-    def read(cls, file: IO[bytes]) -> "CallHeader":
+    def read(cls, file: IO[bytes]) -> CallHeader:
         return cls(*json.loads(file.readline()))
 
 

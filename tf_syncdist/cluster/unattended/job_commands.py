@@ -75,7 +75,7 @@ def _parse(command: str, argv: Sequence[str]) -> argparse.Namespace:
 def _find_record(directory: Path) -> JobRecord | None:
     try:
         return log_directory.find_record(directory)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise _CommandError(
             f"No job was launched with the log directory {directory}. Pass the job's --log_dir."
         ) from None
@@ -100,7 +100,7 @@ def _ask(directory: Path, record: JobRecord, request: bytes) -> Any:
             return json.load(connection.makefile("rb"))
     except TimeoutError:
         advice = "It may be suspended; resume it with `fg` or SIGCONT"
-    except (OSError, ValueError):
+    except OSError, ValueError:
         advice = "Run the command on that host, in the same container"
     is_present = log_directory.is_locked(directory) or log_directory.is_listening(record)
     if _read(directory).status is not None:

@@ -66,7 +66,7 @@ def is_listening(record: JobRecord) -> bool:
         private_socket.connect(record.socket_name, _CONNECT_SECONDS).close()
     except ConnectionRefusedError:
         return False
-    except (BlockingIOError, TimeoutError):
+    except BlockingIOError, TimeoutError:
         pass  # The backlog of a suspended launcher is full.
     return True
 

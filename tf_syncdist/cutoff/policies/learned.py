@@ -97,7 +97,7 @@ class LearnedCutoff(PlannedPolicy):
         check_min_gain(self.min_gain)
 
     @classmethod
-    def load(cls, path: str | os.PathLike, **arguments: Any) -> "LearnedCutoff":
+    def load(cls, path: str | os.PathLike, **arguments: Any) -> LearnedCutoff:
         """Creates the policy with a pretrained step time model.
 
         Args:
@@ -122,7 +122,7 @@ class LearnedCutoff(PlannedPolicy):
             return decision._replace(ask_at=least)
         return decide_by_limit(view, plan.count, plan.limit_seconds, self.min_gain or 0.0)
 
-    def planner(self, num_workers: int) -> "LearnedPlanner":
+    def planner(self, num_workers: int) -> LearnedPlanner:
         """Returns a new planner, with the pretrained model if there is one.
 
         Raises:

@@ -26,7 +26,7 @@ class PauseLimit(LearnedCutoff):
         plan = view.plan and view.plan._replace(count=view.num_workers)
         return super().decide(view._replace(plan=plan))
 
-    def planner(self, num_workers: int) -> "PausePlanner":
+    def planner(self, num_workers: int) -> PausePlanner:
         model = None if self.model is None else models.load(self.model)
         return PausePlanner(self, num_workers, model)
 

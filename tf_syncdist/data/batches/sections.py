@@ -18,6 +18,6 @@ class Section(enum.IntEnum):
         return self in (Section.HEAD, Section.UNSHUFFLED_HEAD)
 
     @property
-    def rest(self) -> "Section":
+    def rest(self) -> Section:
         """The section that follows a head."""
         return Section(self + 1)

@@ -7,12 +7,11 @@ import os
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tf_syncdist.cluster import skip_count
 
 _log = logging.getLogger("tf_syncdist")
-_Element = TypeVar("_Element")
 
 LIMIT_VARIABLE = "TF_SYNCDIST_SKIP_SECONDS"
 # The time until the first progress message, and between later ones.
@@ -65,7 +64,7 @@ class SkipProgress:
                 )
         self.is_spent |= now >= self._deadline
 
-    def over(self, elements: Collection[_Element]) -> Iterator[_Element]:
+    def over[Element](self, elements: Collection[Element]) -> Iterator[Element]:
         """Yields the elements that a loop skips, until the limit is reached."""
         for done, element in enumerate(elements, start=1):
             if self.is_spent:

@@ -85,7 +85,7 @@ class Deferred:
             element = stage.apply(element, site)
         return element
 
-    def deterministic_prefix(self) -> "Deferred":
+    def deterministic_prefix(self) -> Deferred:
         """Returns the leading `map` stages, up to the first that may differ between workers."""
         count = next((n for n, s in enumerate(self.stages) if not s.is_deterministic), None)
         return dataclasses.replace(self, stages=() if any(self.is_random) else self.stages[:count])

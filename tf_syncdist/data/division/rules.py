@@ -116,7 +116,7 @@ class Rules:
         # The frozen order must not decide which examples are in the dataset, or in a split of it.
         return all(map(_keeps_all_examples, nodes.walk(self.dataset)))
 
-    def apply(self, rewrite: Callable[["Rules"], Any], result_of: Callable[[Any], Any]) -> Any:
+    def apply(self, rewrite: Callable[[Rules], Any], result_of: Callable[[Any], Any]) -> Any:
         """Returns `rewrite(self)`, ensuring that it postpones all seeded `map` calls or none.
 
         If the first attempt leaves any of them in place, a second attempt postpones none.

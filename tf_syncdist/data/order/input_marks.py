@@ -68,7 +68,7 @@ class InputParts(NamedTuple):
         return [int(self.section), self.head_steps, *self.shares]
 
     @classmethod
-    def from_numbers(cls, numbers: list[int]) -> "InputParts":
+    def from_numbers(cls, numbers: list[int]) -> InputParts:
         section, head_steps, *shares = numbers or cls().to_numbers()
         return cls(tuple(shares), Section(section), head_steps)
 

@@ -94,7 +94,7 @@ class StoredOrder:
     epoch: int
     step: int
 
-    def for_resized_input(self) -> "StoredOrder":
+    def for_resized_input(self) -> StoredOrder:
         """Drops the position within the epoch and the measured lengths, which no longer hold."""
         state = {key: value for key, value in self.state.items() if key not in (_MARKS, _PASS_END)}
         return StoredOrder(state, self.epoch, 0)

@@ -55,7 +55,7 @@ class Usage:
     is_truncated: bool = False
     caches: tuple[tf.data.Dataset, ...] = ()
 
-    def merge(self, other: "Usage") -> "Usage":
+    def merge(self, other: Usage) -> Usage:
         """Combines the iterator counts of two consumers that read the same dataset node."""
         is_endless = self.iterators is None or other.iterators is None
         return Usage(

@@ -38,7 +38,7 @@ class OwnFiles:
     tolerance: float
     unread_bytes: int = 0
 
-    def by(self, shares: Shares) -> "OwnFiles":
+    def by(self, shares: Shares) -> OwnFiles:
         return dataclasses.replace(self, shares=shares or self.shares)
 
     @functools.cached_property

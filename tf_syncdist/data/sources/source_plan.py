@@ -82,7 +82,7 @@ class OwnNode:
     """A node of the script that each worker applies to its own part of the node's inputs."""
 
     node: tf.data.Dataset
-    inputs: tuple["SourcePlan", ...]
+    inputs: tuple[SourcePlan, ...]
 
 
 SourcePlan = Cut | OwnNode

@@ -35,5 +35,5 @@ class Portion(NamedTuple):
     before: int = 0
 
     @classmethod
-    def of(cls, worker: int, shares: Sequence[int]) -> "Portion":
+    def of(cls, worker: int, shares: Sequence[int]) -> Portion:
         return cls(shares[worker], sum(shares), sum(shares[:worker]))

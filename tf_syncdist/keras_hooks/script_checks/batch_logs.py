@@ -57,11 +57,12 @@ def _reads_logs(hook: Any) -> bool:
 
 
 def _loads(instruction: dis.Instruction, name: str) -> bool:
-    # Since Python 3.13, one instruction can load two locals.
+    # One instruction can load two locals.
     names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-    is_load = "LOAD_FAST" in instruction.opname or "LOAD_DEREF" in instruction.opname
-    return (is_load or instruction.opname == "LOAD_CLOSURE") and name in names
+    return (
+        "LOAD_FAST" in instruction.opname or instruction.opname == "LOAD_DEREF"
+    ) and name in names
 
 
 def _subscripts(instruction: dis.Instruction) -> bool:
-    return instruction.opname == "BINARY_SUBSCR" or instruction.argrepr == "[]"
+    return instruction.argrepr == "[]"

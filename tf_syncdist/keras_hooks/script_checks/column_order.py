@@ -67,7 +67,7 @@ def _sample(array: Any) -> np.ndarray | None:
         return None
     try:
         values = np.asarray(rows, np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return values if values.ndim > 1 else values[:, None]
 

@@ -207,7 +207,7 @@ def _unpacked(data: bytes) -> Settings:
     """Decodes the result of `packed`; returns no settings if it is invalid or too large."""
     try:
         return dict(json.loads(zlib.decompressobj().decompress(data, _MOST_BYTES)))
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         return {}
 
 

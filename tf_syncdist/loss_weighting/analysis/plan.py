@@ -17,10 +17,10 @@ class ScaleFactor(NamedTuple):
     rows: int = 0
     replicas: int = 0
 
-    def times(self, other: "ScaleFactor") -> "ScaleFactor":
+    def times(self, other: ScaleFactor) -> ScaleFactor:
         return ScaleFactor(self.rows + other.rows, self.replicas + other.replicas)
 
-    def power(self, exponent: int) -> "ScaleFactor":
+    def power(self, exponent: int) -> ScaleFactor:
         return ScaleFactor(self.rows * exponent, self.replicas * exponent)
 
 

@@ -145,16 +145,16 @@ class TensorValue:
     is_zero: bool = False
     distribution: str = ""
 
-    def but(self, **changes: Any) -> "TensorValue":
+    def but(self, **changes: Any) -> TensorValue:
         """Returns a copy with the given attributes replaced."""
         return dataclasses.replace(self, **changes)
 
-    def inheriting(self, *histories: History) -> "TensorValue":
+    def inheriting(self, *histories: History) -> TensorValue:
         """Returns a copy that also carries the provenance (`History`) of other tensors."""
         history = merged([self.history, *histories])
         return self if history is self.history else self.but(history=history)
 
-    def doubted(self, obstacle: Obstacle, op: tf.Operation) -> "TensorValue":
+    def doubted(self, obstacle: Obstacle, op: tf.Operation) -> TensorValue:
         """Returns a copy that is marked as unproven, with the operation that caused the doubt."""
         return self.inheriting(History(Doubt(obstacle, op, self.history.edits)))
 

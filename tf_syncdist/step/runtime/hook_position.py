@@ -48,9 +48,9 @@ class HookPosition(NamedTuple):
         """Whether all callbacks have returned from the hook."""
         return self.meetings == _RETURNED
 
-    def after_meeting(self) -> "HookPosition":
+    def after_meeting(self) -> HookPosition:
         """Returns the position at a step or a collective, such as `strategy.barrier()`."""
         return self._replace(meetings=self.meetings + 1)
 
-    def after_return(self) -> "HookPosition":
+    def after_return(self) -> HookPosition:
         return HookPosition(self.fit, self.epoch, self.step, self.hook, _RETURNED)

@@ -77,7 +77,7 @@ class Step(NamedTuple):
     is_layered: bool = True
     is_past_end: bool = False
     sums: Sums = Sums()
-    previous: "Step | None" = None  # The step before, until its deferred update is applied.
+    previous: Step | None = None  # The step before, until its deferred update is applied.
 
     def defers(self, variable: int) -> bool:
         """Returns whether the previous step has yet to update a variable, given by its `id`."""

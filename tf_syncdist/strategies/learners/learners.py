@@ -99,10 +99,10 @@ class MixedVariables:
     def _common(self) -> list[tf.Variable]:
         return [ref() for ref in self._refs]
 
-    def is_like(self, other: "MixedVariables") -> bool:
+    def is_like(self, other: MixedVariables) -> bool:
         return [id(v) for v in self._common] == [id(v) for v in other._common]
 
-    def includes(self, other: "MixedVariables") -> bool:
+    def includes(self, other: MixedVariables) -> bool:
         return other.is_alive and {*map(id, other._common)} <= {*map(id, self._common)}
 
     def has(self, variable: object) -> bool:

@@ -22,13 +22,13 @@ class MissedModel:
         valid_from: The call whose weights they have instead, if any.
     """
 
-    def __init__(self, variables: "MixedVariables", fit: int, valid_from: int | None) -> None:
+    def __init__(self, variables: MixedVariables, fit: int, valid_from: int | None) -> None:
         self._variables, self._fit, self._valid_from = variables, fit, valid_from
 
     def is_valid_in(self, fit: int) -> bool:
         return self._valid_from is not None and fit >= self._valid_from
 
-    def check_replaced_by(self, trained: "MixedVariables") -> None:
+    def check_replaced_by(self, trained: MixedVariables) -> None:
         if not trained.includes(self._variables):
             raise self.error()
 

@@ -54,7 +54,7 @@ class NonblockingSteps:
 
     # Called by the graph, which takes lists of arrays.
 
-    def begin(self, model: "MixedVariables") -> list[np.ndarray]:
+    def begin(self, model: MixedVariables) -> list[np.ndarray]:
         """Begins a run; returns whether models are mixed in it."""
         with self._lock, remember_first_error(self):
             self.session.check()
@@ -161,11 +161,11 @@ class NonblockingSteps:
     # How.
 
     @property
-    def _model(self) -> "MixedVariables | None":
+    def _model(self) -> MixedVariables | None:
         """What was trained last, unless the program has thrown it away."""
         return next((model for model in self._trained[-1:] if model.is_alive), None)
 
-    def _check_new(self, model: "MixedVariables") -> None:
+    def _check_new(self, model: MixedVariables) -> None:
         """Raises a ValueError if the program goes to and fro between two sets of variables."""
         is_back = any(m.is_like(model) for m in self._trained)
         if is_back and self._key is not None and self._key[0] == self.fit():
@@ -188,7 +188,7 @@ class NonblockingSteps:
         # what it has written, they had written before.
         return key
 
-    def _start(self, model: "MixedVariables", key: Key) -> None:
+    def _start(self, model: MixedVariables, key: Key) -> None:
         # What is written from here on is not in what this begins with.
         self._was_rewritten = False
         self._begun_in = self.fit()

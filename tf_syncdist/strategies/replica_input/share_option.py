@@ -29,7 +29,7 @@ class ShareOption:
     shares: Shares = ()
 
     @classmethod
-    def checked(cls, given: Any) -> "ShareOption":
+    def checked(cls, given: Any) -> ShareOption:
         if given is None or (isinstance(given, str) and given == "auto"):
             return cls(given)
         values = given.tolist() if isinstance(given, np.ndarray) else given
@@ -52,7 +52,7 @@ class ShareOption:
     def __bool__(self) -> bool:
         return self.is_auto or bool(self.shares)
 
-    def in_cluster(self, num_workers: int) -> "ShareOption":
+    def in_cluster(self, num_workers: int) -> ShareOption:
         if num_workers == 1:
             # Users try a script in one process before they give it a cluster.
             return ShareOption()

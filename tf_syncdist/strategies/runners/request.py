@@ -50,7 +50,7 @@ class StepInput:
     key: KeyedBatch | None = None
 
     @classmethod
-    def unwrap(cls, args: tuple, kwargs: dict) -> "StepInput":
+    def unwrap(cls, args: tuple, kwargs: dict) -> StepInput:
         """Separates the arguments of `strategy.run` from the wrappers of the first one."""
         key = part = None
         if args and isinstance(args[0], KeyedBatch):
@@ -73,7 +73,7 @@ class StepInput:
             first = self.key._replace(batch=first)
         return (first, *self.args[1:])
 
-    def with_shares(self, devices: int, read_share: Callable[[], float] | None) -> "StepInput":
+    def with_shares(self, devices: int, read_share: Callable[[], float] | None) -> StepInput:
         """Splits the batch of a method such as `train_on_batch`, which bypasses the input pipeline.
 
         Args:

@@ -62,7 +62,7 @@ class DatasetFunction:
         self._kept: list[Any] = []
 
     @classmethod
-    def of(cls, wrapper: Any) -> "DatasetFunction":
+    def of(cls, wrapper: Any) -> DatasetFunction:
         """Returns the function in one of tf.data's `StructuredFunctionWrapper`s."""
         return cls(wrapper.function, wrapper._input_structure, wrapper.output_structure)
 
@@ -140,7 +140,7 @@ class DatasetFunction:
         """Whether it takes elements from an iterator or a queue."""
         return any("GetNext" in op.type or "Dequeue" in op.type for op in self.operations)
 
-    def edited(self, edit: Edit, states: Sequence[tf.Variable] = ()) -> "DatasetFunction":
+    def edited(self, edit: Edit, states: Sequence[tf.Variable] = ()) -> DatasetFunction:
         """Returns a copy of the function with `edit` applied to each of its graph nodes.
 
         Args:

@@ -1,8 +1,8 @@
 """Reads the structure of a tf.data pipeline, and copies its nodes onto other inputs.
 
 Every dataset object is a node of a graph: one transformation, with the datasets that it reads as
-its inputs. No public name exposes that graph. The private attributes used here are the same in
-TensorFlow 2.18 to 2.22. A transformation that is not listed here is never copied or rewritten.
+its inputs. No public name exposes that graph. The private attributes used here are those of
+TensorFlow 2.22. A transformation that is not listed here is never copied or rewritten.
 """
 
 import functools

@@ -159,7 +159,7 @@ class ShuffleGenerator:
         self.handle = _parsed(_serialized_handle(self._variant)) if handle is None else handle
         self._advanced = 0 if handle is None else None
 
-    def twin(self) -> "ShuffleGenerator | None":
+    def twin(self) -> ShuffleGenerator | None:
         """Copies a new generator that only `advance` has moved; `None` for an existing one."""
         if self._advanced is None:
             return None

@@ -1,16 +1,13 @@
 """Finds out which values each tensor of a traced function is computed from."""
 
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
 import tensorflow as tf
 
 from tf_syncdist.tf_internals import op_types, subgraphs
 
-Label = TypeVar("Label")
 
-
-class Dependencies(Generic[Label]):
+class Dependencies[Label]:
     """Propagates labels through a graph: a tensor gets the labels of all that it is computed from.
 
     Args:

@@ -136,7 +136,7 @@ def writes_of(
 
 def _read(
     function: Any, variables: Iterable[tf.Variable], metrics: Collection[int], follows: bool
-) -> "_Reader":
+) -> _Reader:
     handles = {id(v.handle): id(v) for v in variables}
     given: dict[str, list[Dependence]] = {
         inner.op.name: [{handles[id(outer)]: _HANDLE}]

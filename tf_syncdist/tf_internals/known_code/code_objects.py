@@ -45,7 +45,7 @@ def attributes_changed_in_place(code: types.CodeType) -> frozenset[str]:
         instructions = list(dis.get_instructions(part))
         for start, end in _ranges_of_lines(part):
             line = [each for each in instructions if start <= each.offset < end]
-            names = {each.argval for each in line if each.opname in ("LOAD_ATTR", "LOAD_METHOD")}
+            names = {each.argval for each in line if each.opname == "LOAD_ATTR"}
             if names & _MUTATORS or any(each.opname in _ITEM_STORES for each in line):
                 found |= names
     return frozenset(found)

@@ -70,7 +70,7 @@ def pack(items: Collection[Any], store: Store, has_arrays: bool = False) -> list
 
     try:
         return pack_column(items, is_nested=False)
-    except (OverflowError, RecursionError):
+    except OverflowError, RecursionError:
         raise NotPackableError from None
 
 

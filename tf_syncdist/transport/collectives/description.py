@@ -54,7 +54,7 @@ class Collective:
     patience_seconds: float = 0.0
     timeout_seconds: float | None = None
 
-    def at(self, step: int | None, *index: int) -> "Collective":
+    def at(self, step: int | None, *index: int) -> Collective:
         """Returns one use of this collective. Without an `index`, the step identifies it."""
         return dataclasses.replace(self, step=step, index=index or (step or 0,))
 

@@ -100,7 +100,7 @@ class Connection:
         guard: threading.Condition,
         limiters: tuple[Limiter, Limiter],
         on_message: Callable[[pb.ToWorker, memoryview | Buffers], None],
-        on_lost: Callable[["Connection", ServiceError, grpc.StatusCode | None], None],
+        on_lost: Callable[[Connection, ServiceError, grpc.StatusCode | None], None],
         warn_once: Callable[[str, str], None],
         destination: Callable[[pb.ToWorker, int], Buffers | None],
     ) -> None:

@@ -262,7 +262,7 @@ def endpoint_of(address: str) -> Endpoint | None:
     host, _, port = address.rpartition(":")
     try:
         return socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)[0]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

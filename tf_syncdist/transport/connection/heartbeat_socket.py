@@ -49,7 +49,7 @@ class HeartbeatSocket:
                 self._unanswered -= 1
                 if not self._unanswered:
                     return reply
-        except (OSError, messages.WireError):
+        except OSError, messages.WireError:
             self.close()
             return None
         raise TimeoutError(f"no reply to a heartbeat within {seconds:g} s")

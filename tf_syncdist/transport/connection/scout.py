@@ -6,7 +6,6 @@ import itertools
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TypeVar
 
 import grpc
 
@@ -28,8 +27,6 @@ _PADDING = bytes(2**19)
 _MEASURE_SECONDS = 10.0
 # Number of times that a slow measurement is repeated, in case a CPU was briefly busy.
 _MORE_LOOKS = 2
-
-T = TypeVar("T")
 
 
 class Scout:
@@ -142,7 +139,7 @@ class Scout:
         except grpc.RpcError as e:
             if e.code() is grpc.StatusCode.UNAVAILABLE:
                 self._refusing.add(address)
-        except (ValueError, OSError):
+        except ValueError, OSError:
             pass  # The channel was closed, or the credential files are unusable.
         return None
 
@@ -163,7 +160,7 @@ class Scout:
                 padded = pb.BeatRequest(padding=_PADDING)
                 beat(channel, self._credentials, padded, _MEASURE_SECONDS)
                 return time.monotonic() - began
-        except (grpc.RpcError, ValueError, OSError):
+        except grpc.RpcError, ValueError, OSError:
             return math.inf
 
     def _connect(self, channel: grpc.Channel, address: str) -> None:
@@ -182,7 +179,7 @@ def _is_machine_there(address: str) -> bool:
     return endpoint is not None and heartbeat.answers(endpoint, _ANSWER_SECONDS)
 
 
-def _at_once(ask: Callable[[str], T], addresses: Sequence[str]) -> list[T]:
+def _at_once[T](ask: Callable[[str], T], addresses: Sequence[str]) -> list[T]:
     try:
         with concurrent.futures.ThreadPoolExecutor(_MOST_AT_ONCE) as pool:
             return list(pool.map(ask, addresses))

@@ -65,7 +65,7 @@ class Credentials:
     insecure: bool = False
 
     @classmethod
-    def from_environment(cls, *, insecure: bool = False, **given: str | None) -> "Credentials":
+    def from_environment(cls, *, insecure: bool = False, **given: str | None) -> Credentials:
         """Returns what is given and, where nothing or `None` is, what the environment says.
 
         An empty text stands for nothing, in both. There is no variable for `insecure`, since it has

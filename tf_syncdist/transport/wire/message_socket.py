@@ -6,7 +6,6 @@ import socket
 import ssl
 import struct
 from collections.abc import Sequence
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -49,8 +48,6 @@ _UNSENT_BYTES = 2**15
 # Linux takes no more pieces in one call.
 _MOST_BUFFERS = 1000
 
-Header = TypeVar("Header", bound=Message)
-
 
 class MessageSocket(FrameReader):
     """One direction of a stream: one side sends, the other one receives.
@@ -90,7 +87,7 @@ class MessageSocket(FrameReader):
         tls: ssl.SSLContext | None,
         timeout_seconds: float,
         accept_seconds: float | None = None,
-    ) -> "MessageSocket":
+    ) -> MessageSocket:
         """Connects to a `SocketPort`, whose certificate is for the name in `host`.
 
         The greeting is the key of the stream, and the direction. The system there may have less
@@ -185,7 +182,7 @@ class MessageSocket(FrameReader):
         if not self.wait(seconds) or self.read(len(LET_IN)) != LET_IN:
             raise ConnectionRefusedError("the aggregator did not accept the connection")
 
-    def receive_header(self, cls: type[Header]) -> Header:
+    def receive_header[Header: Message](self, cls: type[Header]) -> Header:
         """Returns the header of the next frame, which must be small, as a message of type `cls`."""
         frame = self.receive(None, SMALL_BYTES)
         if not isinstance(frame, memoryview):

@@ -7,7 +7,6 @@ a message of protobuf, zeros up to a multiple of 16 bytes, and the payload, whic
 import dataclasses
 import struct
 from collections.abc import Sequence
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as AnyMessage
@@ -57,8 +56,6 @@ LENGTHS = struct.Struct("<IQ")
 
 # NumPy copies numbers before it adds them that do not begin at a multiple of their size.
 _ALIGNMENT = 16
-
-Message = TypeVar("Message", pb.ToAggregator, pb.ToWorker)
 
 
 class WireError(ValueError):
@@ -119,7 +116,9 @@ def payload_start(header_bytes: int) -> int:
     return -(-(LENGTHS.size + header_bytes) // _ALIGNMENT) * _ALIGNMENT
 
 
-def decode(cls: type[Message], frame: bytes | memoryview) -> tuple[Message, memoryview]:
+def decode[Message: (pb.ToAggregator, pb.ToWorker)](
+    cls: type[Message], frame: bytes | memoryview
+) -> tuple[Message, memoryview]:
     """Returns the header and a view of the payload of a frame.
 
     Raises a `WireError` if the bytes are no frame with such a message.
@@ -141,7 +140,9 @@ def decode(cls: type[Message], frame: bytes | memoryview) -> tuple[Message, memo
     return decode_header(cls, view[LENGTHS.size : LENGTHS.size + header_bytes]), view[start:]
 
 
-def decode_header(cls: type[Message], data: memoryview) -> Message:
+def decode_header[Message: (pb.ToAggregator, pb.ToWorker)](
+    cls: type[Message], data: memoryview
+) -> Message:
     """Returns the message in the header of a frame."""
     if len(data) > _MAX_HEADER_BYTES[cls]:
         raise WireError(

@@ -17,7 +17,7 @@ from typing import NamedTuple
 _FASTEST_SUITE = "TLS_AES_128_GCM_SHA256"
 
 # The versions of CPython whose connections start with `_ConnectionFields`.
-_KNOWN_PYTHONS = ((3, 10), (3, 11), (3, 12), (3, 13))
+_KNOWN_PYTHONS = ((3, 14),)
 _KNOWN_OPENSSLS = ("OpenSSL 1.1.1", "OpenSSL 3.")
 
 # The result type and the argument types of each function.
@@ -56,7 +56,7 @@ def load() -> ctypes.CDLL | None:
         for name, signature in _SIGNATURES.items():
             function = getattr(library, name)
             function.restype, function.argtypes = signature
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return None
     return library if library.OpenSSL_version_num() == ssl.OPENSSL_VERSION_NUMBER else None
 

@@ -31,7 +31,7 @@ _BIO_C_SET_SSL = 109
 _BIO_C_SET_BUFF_SIZE = 117
 
 
-def attach(connected: ssl.SSLSocket) -> "RecordBatches | None":
+def attach(connected: ssl.SSLSocket) -> RecordBatches | None:
     """Adds buffers to an established connection; returns `None` where that is not supported."""
     native = openssl.native_connection(connected)
     return None if native is None else RecordBatches(*native, connected.fileno())

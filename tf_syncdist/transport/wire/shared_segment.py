@@ -53,7 +53,7 @@ class Segment:
         self._fd = fd
 
     @classmethod
-    def create(cls, size: int, number: int = 0) -> "Segment":
+    def create(cls, size: int, number: int = 0) -> Segment:
         """Makes a segment that is offered by a number; all of its memory is taken at once.
 
         Raises:
@@ -85,7 +85,7 @@ class Segment:
         return cls(fd, mapping, offer)
 
     @classmethod
-    def open(cls, offer: pb.Segment, may_change: bool = False) -> "Segment":
+    def open(cls, offer: pb.Segment, may_change: bool = False) -> Segment:
         """Opens another process' segment to read it, and perhaps to change it for itself.
 
         Nothing is believed of what its creator says.

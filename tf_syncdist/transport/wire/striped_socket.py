@@ -43,7 +43,7 @@ class StripedSocket:
     def __init__(
         self,
         first: MessageSocket,
-        on_wanted: Callable[["StripedSocket", int], None] = lambda striped, wanted: None,
+        on_wanted: Callable[[StripedSocket, int], None] = lambda striped, wanted: None,
     ) -> None:
         self.is_closed = False
         self._on_wanted = on_wanted

@@ -12,8 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from tf_syncdist import parsing
-
 TRAINABLE, STATE, OPTIMIZER = "trainable", "state", "optimizer"
 
 # The length of a large variable's sketch. It estimates a norm to about 2 %. As a prime, it does not
@@ -163,10 +161,10 @@ class FitRecord:
         partial.replace(path)
 
     @classmethod
-    def load(cls, path: Path) -> "FitRecord":
+    def load(cls, path: Path) -> FitRecord:
         with np.load(path, allow_pickle=False) as file:
-            text = parsing.read_array(file, "text").tobytes()
-            numbers = parsing.read_array(file, "numbers")
+            text = file["text"].tobytes()
+            numbers = file["numbers"]
 
         def decode(value: dict[str, Any]) -> Any:
             return numbers[slice(*value["__slice__"])] if "__slice__" in value else value
@@ -208,7 +206,7 @@ class ProcessRecord:
         partial.replace(folder / _PROCESS_FILE)
 
     @classmethod
-    def load(cls, folder: Path) -> "ProcessRecord":
+    def load(cls, folder: Path) -> ProcessRecord:
         ending = folder / _PROCESS_FILE
         record = cls(**json.loads(ending.read_text())) if ending.exists() else cls()
         record.fits = [FitRecord.load(path) for path in sorted(folder.glob("fit_*.npz"))]

@@ -67,7 +67,7 @@ def install(overlay: FileOverlay) -> None:
                         _rebind(value, hooks)
 
 
-def _rebind(owner: Any, hooks: dict[int, "_Hook"]) -> None:
+def _rebind(owner: Any, hooks: dict[int, _Hook]) -> None:
     """Replaces all references that a module or a class has to the original functions."""
     for name, value in list(vars(owner).items()):
         function = value.__func__ if type(value) is staticmethod else value
@@ -212,7 +212,7 @@ class _Entries(contextlib.AbstractContextManager):
     def __init__(self, entries: list[_Entry]) -> None:
         self._entries = iter(entries)
 
-    def __iter__(self) -> "_Entries":
+    def __iter__(self) -> _Entries:
         return self
 
     def __next__(self) -> _Entry:

@@ -8,7 +8,6 @@ from typing import Any
 import keras
 import numpy as np
 
-from tf_syncdist import parsing
 from tf_syncdist.verification import internals
 from tf_syncdist.verification.comparison.records import (
     OPTIMIZER,
@@ -149,7 +148,7 @@ def restore(model: keras.Model, path: Path) -> None:
         for key, variable in variables_of(model).items():
             if key not in saved:
                 continue
-            value = parsing.read_array(saved, key)
+            value = saved[key]
             if value.shape == tuple(variable.shape):
                 variable.assign(keras.ops.cast(value, variable.dtype))
     for layer in internals.all_layers(model):

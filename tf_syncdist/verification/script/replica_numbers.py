@@ -51,7 +51,7 @@ class _OneReplica(int):
     dtype = int
     _in_job: int
 
-    def __new__(cls, in_job: int) -> "_OneReplica":
+    def __new__(cls, in_job: int) -> _OneReplica:
         self = super().__new__(cls, 1)
         self._in_job = in_job
         return self

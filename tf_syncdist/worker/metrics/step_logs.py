@@ -55,5 +55,5 @@ class StepLogs:
 def _tensor(value: Any) -> tf.Tensor | None:
     try:
         return tf.convert_to_tensor(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None

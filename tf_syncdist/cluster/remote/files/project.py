@@ -7,7 +7,6 @@ import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from tf_syncdist import parsing
 from tf_syncdist.cluster.launcher.arguments import LaunchError
 
 # Bounds the search for Python files in a folder that also holds a dataset.
@@ -31,7 +30,7 @@ class Project:
     workdir: str
 
     @classmethod
-    def of(cls, command: Sequence[str], workdir: str) -> "Project":
+    def of(cls, command: Sequence[str], workdir: str) -> Project:
         """Returns the project of a command that runs in the current directory."""
         directory, script = Path.cwd(), _script_of(command)
         root = directory
@@ -126,8 +125,8 @@ def _imports_of(file: Path, search_path: Sequence[Path]) -> Iterator[Path]:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            tree = parsing.syntax_tree(file.read_bytes())
-    except (OSError, SyntaxError, ValueError, RecursionError):
+            tree = ast.parse(file.read_bytes())
+    except OSError, SyntaxError, ValueError, RecursionError:
         # The workers will report the error.
         return
     for node in ast.walk(tree):

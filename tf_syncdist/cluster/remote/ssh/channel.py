@@ -119,9 +119,9 @@ class Channel:
         """When the agent was last known to be able to run tasks; `None` if it never was."""
         return self._stream.received_at if self.shutdown_at is None else self.shutdown_at
 
-    def call(self, request: protocol.AgentRequest[protocol.ReplyT]) -> Future[protocol.ReplyT]:
+    def call[ReplyT](self, request: protocol.AgentRequest[ReplyT]) -> Future[ReplyT]:
         """Sends a request. The future may raise `AgentError` or `HostLostError`."""
-        reply: Future[protocol.ReplyT] = Future()
+        reply: Future[ReplyT] = Future()
         with self._lock:
             if self.lost:
                 reply.set_exception(HostLostError(self.lost))

@@ -52,7 +52,7 @@ def _settings(command: Sequence[str]) -> dict[str, str]:
             errors="surrogateescape",
             timeout=_QUERY_SECONDS,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return {}
     return dict(line.split(" ", 1) for line in output.splitlines() if " " in line)
 
