@@ -32,6 +32,10 @@ def shared_bytes() -> int:
     return sum(found.values())
 
 
+def count_jobs():
+    return sum(isinstance(one, Job) for one in gc.get_objects())
+
+
 def test_memory_threads_and_jobs_go_with_a_shard() -> None:
     standbys = tuple(Standby(f"machine{i}:1", (i,)) for i in range(2))
     policy = cutoff.serialize(cutoff.OrderStatistics())
@@ -40,6 +44,7 @@ def test_memory_threads_and_jobs_go_with_a_shard() -> None:
     # Segments that earlier tests have left as garbage must not count toward the baseline.
     gc.collect()
     before, threads = shared_bytes(), threading.active_count()
+    earlier_jobs = count_jobs()
     for life in range(4):
         for worker in range(2):
             hello = config._replace(worker=worker).hello(0, 100 * life + worker + 1)
@@ -61,4 +66,4 @@ def test_memory_threads_and_jobs_go_with_a_shard() -> None:
     del left
     gc.collect()
     assert shared_bytes() == before
-    assert sum(isinstance(one, Job) for one in gc.get_objects()) <= 1
+    assert count_jobs() <= earlier_jobs + 1

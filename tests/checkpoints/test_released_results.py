@@ -17,7 +17,6 @@ from pathlib import Path
 import keras
 import numpy as np
 import pytest
-import tensorflow as tf
 
 import tf_syncdist
 
@@ -74,10 +73,6 @@ def test_a_script_may_skip_its_finished_folds(directory):
     assert not (directory / "backups").exists()
 
 
-@pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11) or not tf.__version__.startswith("2.22."),
-    reason="the fingerprints hash bytecode and graphs",
-)
 @pytest.mark.parametrize("rate", ["0.1", "0.2"])
 def test_fingerprints_by_the_first_rules_are_still_compared(rate, tmp_path):
     shutil.copytree(HERE / "released" / "7a305c9f", tmp_path, dirs_exist_ok=True)
@@ -87,20 +82,12 @@ def test_fingerprints_by_the_first_rules_are_still_compared(rate, tmp_path):
     assert expected in log, log
 
 
-@pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11) or not tf.__version__.startswith("2.22."),
-    reason="the fingerprints hash bytecode and graphs",
-)
 def test_a_backup_resumes_although_a_layer_names_a_moved_module(tmp_path):
     shutil.copytree(HERE / "released" / "66acf5f9", tmp_path, dirs_exist_ok=True)
     log = run(tmp_path, program="released_gather.py")
     assert "resuming in epoch 2" in log and "outdated" not in log and "earlier run" not in log, log
 
 
-@pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11) or not tf.__version__.startswith("2.22."),
-    reason="the fingerprints hash bytecode and graphs",
-)
 def test_format_4_restores_an_unseeded_subclassed_model_and_its_callbacks(tmp_path):
     shutil.copytree(HERE / "released" / "695d19d3", tmp_path, dirs_exist_ok=True)
     log = run(tmp_path, program="released_subclassed.py")

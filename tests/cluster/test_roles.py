@@ -1,6 +1,8 @@
 """What a process is, and where the others are."""
 
 import json
+import subprocess
+import sys
 
 import pytest
 
@@ -299,3 +301,24 @@ def test_a_slurm_resolver_yields_its_own_task(monkeypatch):
     )
     role = resolve(resolver)
     assert (role.task_index, role.num_workers) == (1, 2)
+
+
+CHILDREN = """
+import multiprocessing, os, sys
+from tf_syncdist.cluster import roles
+
+if __name__ == "__main__":
+    roles.mark_as_worker(True)
+    child = multiprocessing.get_context(sys.argv[1]).Process(target=os.getpid)
+    child.start()
+    child.join(60)
+else:
+    print(roles.is_child_of_worker(), flush=True)
+"""
+
+
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_a_process_that_imports_the_script_again_is_not_the_worker(method, tmp_path):
+    (tmp_path / "train.py").write_text(CHILDREN)
+    command = [sys.executable, str(tmp_path / "train.py"), method]
+    assert set(subprocess.check_output(command, text=True, timeout=100).split()) == {"True"}

@@ -83,15 +83,14 @@ def anything(field: object, near: tuple[int, ...]) -> st.SearchStrategy:
     """Likewise, for fields with several values, too."""
     one = numbers(field, near)
     many = st.lists(one, max_size=3) | one.map(many_copies)
-    # protobuf 7 has dropped `label`, and protobuf 5 lacks its replacement.
-    has_label = not hasattr(field, "is_repeated")
-    is_repeated = field.label == field.LABEL_REPEATED if has_label else field.is_repeated
-    return many if is_repeated else one
+    return many if field.is_repeated else one
 
 
 def bodies(descriptor: object, near: tuple[int, ...]) -> st.SearchStrategy:
     """Messages whose every field is anything."""
-    fields = {field.name: anything(field, near) for field in descriptor.fields}
+    # A field of the message's own type would recurse without end.
+    own = [field for field in descriptor.fields if field.message_type is not descriptor]
+    fields = {field.name: anything(field, near) for field in own}
     cls = descriptor._concrete_class  # noqa: SLF001
     return st.fixed_dictionaries({}, optional=fields).map(lambda f: cls(**f))
 

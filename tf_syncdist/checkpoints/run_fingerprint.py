@@ -13,6 +13,9 @@ from tf_syncdist.hashing import stable_hash
 RULES = 4
 """The version of the hashing rules. `fingerprints/older_rules.py` has the earlier ones."""
 
+OF_BYTECODE = 0
+"""Replaces a hash by the earlier rules that includes the bytecode of an older Python."""
+
 COMMAND_LINE = "the command-line arguments"
 DATA = "the training data"
 VALIDATION_DATA = "the validation data"
@@ -84,14 +87,20 @@ class RunFingerprint(NamedTuple):
             old: The call's fingerprint by the rules of this one.
             new: Its fingerprint by the current rules.
         """
+        # Unchanged sources show that the code is the same.
+        accepted = () if old.changed_sources(self) else (OF_BYTECODE,)
+
+        def convert(stored: Mapping, by_old_rules: Mapping, current: Mapping) -> dict[str, int]:
+            return {
+                name: current.get(name, one) if by_old_rules.get(name) in (one, *accepted) else one
+                for name, one in stored.items()
+            }
+
+        inputs = {name: one for name, one in self.inputs.items() if name != _MODEL_AS_DATA}
         return self._replace(
-            sources=_migrated(self.sources, old.sources, new.sources),
-            inputs=_migrated(
-                {name: value for name, value in self.inputs.items() if name != _MODEL_AS_DATA},
-                old.inputs,
-                new.inputs,
-            ),
-            values=_migrated(self.values, old.values, new.values),
+            sources=convert(self.sources, old.sources, new.sources),
+            inputs=convert(inputs, old.inputs, new.inputs),
+            values=convert(self.values, old.values, new.values),
             earlier_calls=[
                 *self.earlier_calls,
                 *([new.token] if old.token in self.earlier_calls else []),
@@ -145,12 +154,6 @@ class RunFingerprint(NamedTuple):
         compared = range(len(self.weights)) if is_seeded else {*self.loaded, *stored.loaded}
         differs = any(_differ(self.weights[index], stored.weights[index]) for index in compared)
         return [INITIAL_WEIGHTS] if differs else []
-
-
-def _migrated(
-    stored: Mapping[str, int], old: Mapping[str, int], new: Mapping[str, int]
-) -> dict[str, int]:
-    return {k: new.get(k, v) if old.get(k) == v else v for k, v in stored.items()}
 
 
 def _differ(first: Sequence[float], second: Sequence[float]) -> bool:

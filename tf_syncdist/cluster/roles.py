@@ -222,8 +222,9 @@ def is_child_of_worker() -> bool:
     pid, _, config = os.environ.get(_WORKER_VARIABLE, "").partition(" ")
     if pid in ("", str(os.getpid())) or config != os.environ.get("TF_CONFIG", ""):
         return False
-    # `parent_process` is set only after a spawned child has imported the script.
-    is_starting = any(word.startswith("from multiprocessing.") for word in sys.orig_argv)
+    # `parent_process` is set only after a spawned child has imported the script, and never in
+    # the fork server, which imports it too.
+    is_starting = any("from multiprocessing." in word for word in sys.orig_argv)
     return is_starting or multiprocessing.parent_process() is not None
 
 

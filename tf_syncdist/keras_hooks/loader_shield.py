@@ -50,7 +50,8 @@ def _wrapped(owner: Any, name: str, wrapper: Callable) -> contextlib.AbstractCon
 def _pool_class(original: Callable, use_multiprocessing: bool) -> Any:
     pool_class = original(use_multiprocessing)
     uses_threads = pool_class is multiprocessing.dummy.Pool
-    return pool_class if uses_threads else shielded(multiprocessing).Pool
+    # `Pool` is a method of the context that Keras has chosen.
+    return pool_class if uses_threads else shielded(pool_class.__self__).Pool
 
 
 def _iterate(original: Callable, loader: Any) -> Any:

@@ -62,7 +62,7 @@ def test_a_successor_of_worker_0_publishes_at_the_end_of_fit(shared, chief, cont
 
     saves = SimpleNamespace(paths=[str(shared)], reused_paths=[], write_private_copies=write)
     result = KerasResult.__new__(KerasResult)
-    result.callbacks = SimpleNamespace(saves=saves)
+    result.callbacks, result.is_training = SimpleNamespace(saves=saves), False
     result._worker = SimpleNamespace(
         session=SimpleNamespace(chief=chief), role=SimpleNamespace(task_index=1)
     )

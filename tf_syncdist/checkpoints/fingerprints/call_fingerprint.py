@@ -32,6 +32,7 @@ from tf_syncdist.checkpoints.fit_results import call_identity
 from tf_syncdist.checkpoints.run_fingerprint import (
     DATA,
     DATASET_SEED,
+    OF_BYTECODE,
     RULES,
     SEED_OF,
     VALIDATION_DATA,
@@ -157,8 +158,12 @@ class CallInputs:
     def fingerprint_by_older_rules(self, version: int) -> RunFingerprint:
         """Hashes the same call for `RunFingerprint.migrated`."""
         walk_type = WALKS_BY_VERSION[version]
-        found = self._describe(self._arguments, walk_type(is_data=True), walk_type())
-        return self._fingerprint(found, walk_type)
+        first, second = (
+            self._describe(self._arguments, walk_type(is_data=True), walk_type()) for _ in range(2)
+        )
+        inputs = {k: v if v == second.inputs[k] else OF_BYTECODE for k, v in first.inputs.items()}
+        values = {k: v if v == second.values[k] else OF_BYTECODE for k, v in first.values.items()}
+        return self._fingerprint(first._replace(inputs=inputs, values=values), walk_type)
 
     def random_inputs(self) -> list[str]:
         """Describes what the next start may draw differently; call `fingerprint` first."""

@@ -1,6 +1,9 @@
 """Earlier versions of the hashing rules, used only to check the backups that they described."""
 
 import re
+import secrets
+import types
+from collections.abc import Mapping
 from typing import Any
 
 import tensorflow as tf
@@ -15,6 +18,11 @@ class _ThirdRulesWalk(ValueWalk):
     """Also hashes a pipeline's `prefetch` and `num_parallel_calls`."""
 
     skips_tuning = False
+
+    def _of_code(self, code: types.CodeType, outer: Mapping[str, Any], own: Mapping) -> object:
+        """An older Python has hashed other bytecode. Two walks reveal which hashes that affects."""
+        super()._of_code(code, outer, own)
+        return secrets.randbits(64)
 
 
 class _SecondRulesWalk(_ThirdRulesWalk):
