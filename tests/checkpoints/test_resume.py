@@ -39,7 +39,8 @@ def resume(whole, directory, workers, positions, **more):
     # The backups are copies from a run with other arguments and other calls.
     options = {"seconds": 500, "environment": {"TF_SYNCDIST_ACCEPT_BACKUPS": "1"}}
     job = run_job("resume.py", directory, workers=workers, arguments=arguments | more, **options)
-    changes = set(re.findall(r"\(changed: (.*?)\), so", job.logs["worker 0"]))
+    changes = set(re.findall(r"\(changed: (.*?)\)", job.logs["worker 0"]))
+    assert "is outdated" not in job.logs["worker 0"]
     assert changes and changes <= {OTHER_ARGUMENTS, f"{OTHER_ARGUMENTS} and an earlier `fit` call"}
     return job
 

@@ -418,7 +418,8 @@ def test_a_launcher_without_network_says_that_the_job_will_end(
 
 READ_STATUS = """
 import json, pathlib, re, sys, time, urllib.error, urllib.request
-(link,) = re.findall(r"page is at (\\S+)", pathlib.Path(sys.argv[2]).read_text())
+log = pathlib.Path(sys.argv[2]).read_text()
+(link,) = re.findall(r"launcher] the status page is at (\\S+)", log)
 try:
     urllib.request.urlopen("http://127.0.0.1:8080/status.json", timeout=20)
     sys.exit("the page opens without its link")

@@ -83,7 +83,9 @@ def test_it_says_nothing_but_what_python_says(name: str, state: str, jobs: Jobs)
     else:
         assert log.splitlines()[-1] == "KeyboardInterrupt"
         assert log.count("Traceback") == 1
-        assert "Error" not in log.replace("OpError", "") or "tensorflow" not in log
+        # The traceback quotes these names from TensorFlow's source.
+        text = log.replace("OpError", "").replace("InterpolateRuntimeError", "")
+        assert "Error" not in text or "tensorflow" not in log
 
 
 @pytest.mark.parametrize("name", SIGNALS)

@@ -50,8 +50,8 @@ BUGS = (
     Bug(
         "new processes vote at once",
         "control/quorum.py",
-        "if processes is not None:",
-        "if False:",
+        "if processes is None:",
+        "if True:",
     ),
     Bug(
         "votes for an older state are kept",

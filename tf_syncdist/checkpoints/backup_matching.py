@@ -176,7 +176,7 @@ def match(
     own = own or [t for t in earlier if _is_usable(known[t], call, changes[t])]
     if context.accepts and not any(known[t].has_result or t in context.opened for t in own):
         # The user may have stopped a run that had begun to train again.
-        accepted = _closest(call, known) or earlier[:1]
+        accepted = _closest(call, known) or [t for t in earlier if not known[t].is_closed][:1]
         own = accepted if not own or any(known[t].has_result for t in accepted) else own
     if own:
         is_retry = own[0] in context.opened
@@ -305,6 +305,8 @@ def _before_edit(
         if owner.number == call.number
         and not (owner.identity.loops != call.identity.loops and _is_other_task(owner, call))
     }
+    if context.accepts:
+        return [*own]
     is_unfinished = any(not owner.has_result and not owner.is_closed for owner in in_use.values())
     if context.follows_outdated:
         return [t for t in own if t in context.opened]

@@ -47,9 +47,10 @@ class SharedTerminal:
     def variables(self, task: str) -> dict[str, str]:
         """Returns the environment variables that a task needs."""
         variables = {_VARIABLE: unnamed_files.path_of(self._file)}
-        if task != self.reader and os.environ.get("PYTHONBREAKPOINT") != "0":
-            variables["PYTHONBREAKPOINT"] = f"{__name__}.{skip_breakpoint.__name__}"
-        return variables
+        hook = os.environ.get("PYTHONBREAKPOINT", "pdb.set_trace")
+        if task != self.reader and hook != "0":
+            hook = f"{__name__}.{skip_breakpoint.__name__}"
+        return variables | {"PYTHONBREAKPOINT": hook}
 
     def poll(self) -> bool:
         """Returns whether the reader is waiting for input, and publishes the time if so."""

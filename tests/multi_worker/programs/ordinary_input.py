@@ -13,6 +13,8 @@ import numpy as np
 import tensorflow as tf
 from beside_plain import STRATEGY, fit, scope
 
+# Any other method would run this program again in each child.
+multiprocessing.set_start_method("fork", force=True)
 RANDOM = np.random.default_rng(0)
 X, Y = (RANDOM.normal(size=(24, width)).astype("float32") for width in (4, 1))
 WORKER = STRATEGY.worker_index if STRATEGY else 0

@@ -80,7 +80,9 @@ def is_in_loop(is_installed: Callable[[str], bool]) -> bool:
     frames = list(_frames_of_script())
     paths, commands = [f.f_code.co_filename for f in frames], sysconfig.get_path("scripts")
     own = [
-        i for i, p in enumerate(paths) if not (is_installed(p) or os.path.dirname(p) == commands)
+        index
+        for index, path in enumerate(paths)
+        if not (is_installed(path) or os.path.dirname(path) == commands or path == "<string>")
     ]
     # The outer frames of a program that runs the script, such as pytest, do not count.
     return any(_statement_of(frame).is_in_loop for frame in frames[: own[-1] + 1 if own else None])

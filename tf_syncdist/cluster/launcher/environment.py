@@ -37,6 +37,8 @@ def shared_environment(
     # The order of a set of strings must be the same on all workers. The seed is a constant, because
     # a job that resumes from a checkpoint needs that order too.
     env["PYTHONHASHSEED"] = env.get("PYTHONHASHSEED") or "0"
+    # Without standard input, pdb exits without an error that the launcher could explain.
+    env.setdefault("PYTHONBREAKPOINT", "builtins.input")
     env.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")
     if found is None:
         found = _find_package()

@@ -12,7 +12,7 @@ _FILE_ERROR = re.compile(
     r"|Failed to read all data",
     re.IGNORECASE,
 )
-_INPUT_ERROR = re.compile(r"\bBdbQuit\b|EOF when reading a line")
+_INPUT_ERROR = re.compile(r"EOF when reading a line")
 _CLUSTER_ERROR = re.compile(r"KeyError: '(chief|master|SLURM_\w+)'|Not running inside a SLURM step")
 
 

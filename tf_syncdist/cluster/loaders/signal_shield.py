@@ -7,6 +7,7 @@ starts. A loader ends when its worker terminates it, or when its queues close.
 """
 
 import multiprocessing.context
+import multiprocessing.popen_forkserver
 import multiprocessing.process
 import os
 import signal
@@ -16,6 +17,8 @@ from typing import Any
 _SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 # A loader that is suspended, or in a long C call, cannot run its handler and is killed.
 _EXIT_SECONDS = 0.5
+# What `multiprocessing` reports for every child of a fork server that has exited.
+_STATUS_WITHOUT_SERVER = 255
 
 
 class ShieldedProcess(multiprocessing.process.BaseProcess):
@@ -62,8 +65,18 @@ class _SpawnedProcess(ShieldedProcess, multiprocessing.context.SpawnProcess):
     pass
 
 
+class _ServedChild(multiprocessing.popen_forkserver.Popen):
+    """The handle of a loader that may outlive the fork server, which the signal ends."""
+
+    def poll(self, flag: int = os.WNOHANG) -> int | None:
+        # A pool would replace such a loader, and never terminate it.
+        if super().poll(flag) == _STATUS_WITHOUT_SERVER and os.path.exists(f"/proc/{self.pid}"):
+            self.returncode = None
+        return self.returncode
+
+
 class _ServedProcess(ShieldedProcess, multiprocessing.context.ForkServerProcess):
-    pass
+    _Popen = _ServedChild  # type: ignore[assignment]
 
 
 _PROCESSES = {"fork": LoaderProcess, "spawn": _SpawnedProcess, "forkserver": _ServedProcess}
