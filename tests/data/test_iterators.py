@@ -30,8 +30,8 @@ def values(element: object) -> list[int]:
     return [int(adapter.select_replica(n, element)) for n in range(2)]
 
 
-def test_it_reads_as_many_elements_as_it_has_parts_and_leaves_a_rest_out() -> None:
-    assert [values(e) for e in numbers(7, 2)] == [[0, 1], [2, 3], [4, 5]]
+def test_it_reads_as_many_elements_as_it_has_parts_and_completes_the_last_group() -> None:
+    assert [values(e) for e in numbers(7, 2)] == [[0, 1], [2, 3], [4, 5], [6, 6]]
     endless = numbers(100, 2, runs=2)
     assert [values(e) for e in endless] == [[0, 1], [2, 3]]
     assert [values(e) for e in endless] == [[4, 5], [6, 7]]
@@ -93,7 +93,7 @@ def test_a_loop_in_a_function_ends() -> None:
             total.assign_add(adapter.select_replica(0, element))
             total.assign_add(adapter.select_replica(1, element))
 
-    run(iter(numbers(7, 2)))
+    run(iter(numbers(6, 2)))
     assert int(total) == sum(range(6))
     run(iter(numbers(100, 2, runs=4)))
     assert int(total) == sum(range(6)) + sum(range(8))

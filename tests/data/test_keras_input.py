@@ -1,6 +1,7 @@
 """One worker reads whatever Keras takes, each example once: nothing is read ahead and dropped."""
 
 import contextlib
+import multiprocessing
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -103,6 +104,15 @@ KINDS: dict[str, tuple[Callable[[], Any], Callable[[], tuple]]] = {
     "threads": (dense_model, lambda: (Slices(workers=2, max_queue_size=3),)),
     "processes": (dense_model, lambda: (Slices(workers=1, use_multiprocessing=True),)),
 }
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _forked_loaders():
+    """A process that is not forked could not import this module."""
+    before = multiprocessing.get_start_method(allow_none=True)
+    multiprocessing.set_start_method("fork", force=True)
+    yield
+    multiprocessing.set_start_method(before, force=True)
 
 
 def results(kind: str, scope: Any) -> list[np.ndarray]:

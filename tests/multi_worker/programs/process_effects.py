@@ -40,6 +40,8 @@ def import_dependencies():
             for name in [node.module] if isinstance(node, ast.ImportFrom) else names:
                 if name.partition(".")[0] in WATCHED:
                     importlib.import_module(name)
+    # These load a helper into their module on the first call.
+    random.Random(ast.unparse(ast.Constant(0)))
 
 
 def is_class(value):

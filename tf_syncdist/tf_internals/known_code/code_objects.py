@@ -16,6 +16,9 @@ _MUTATORS = {"add", "append", "discard", "extend", "fill", "insert", "pop", "rem
 
 def parts_of(code: types.CodeType) -> Iterator[types.CodeType]:
     """Yields a function's code, and that of the functions and comprehensions in it."""
+    if code.co_name == "__annotate__":
+        # Python compiles annotations into such a function, which names every annotated field.
+        return
     yield code
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
