@@ -38,6 +38,17 @@ def test_each_cause_is_counted_with_the_size_of_its_batch():
     assert count.trained == 35 and ledger.counts[0].absent_workers == [1]
 
 
+@pytest.mark.parametrize("steps_per_update", [1, 3])
+def test_an_update_that_a_failover_hides_precedes_the_loss_of_the_chief(steps_per_update):
+    before, after = ExampleLedger(2, 2), ExampleLedger(2, 2)
+    for step in range(steps_per_update):
+        before.add_round(1, report(step, all_reduces=step + 1 == steps_per_update), {}, {0, 1})
+    after.restore(before.counts)
+    after.add_round(1, report(3 * steps_per_update - 1), {0: LACKS}, present={1})
+    total, absent = 3 * steps_per_update * 96, steps_per_update * 48
+    assert counted(after) == [ExampleCount(1, total, absent=absent)]
+
+
 def test_a_worker_without_a_share_is_not_missed():
     ledger = ExampleLedger(4, 4)
     ledger.shares = (3, 0, 4, 1)

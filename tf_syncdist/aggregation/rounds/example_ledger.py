@@ -60,9 +60,12 @@ class ExampleLedger:
             self._held_examples += size or 1
             return count
         # The update includes the steps that have accumulated gradients, or that a failover hides.
+        usual = round((count.next_step - count.first_step) / count.updates) if count.updates else 0
         steps, count.next_step = max(report.step + 1 - count.next_step, 0), report.step + 1
         # In batches of this step's size, because the last one of an epoch may be short.
         batches = steps and steps - self._held_steps + self._held_examples / (size or 1)
+        # The hidden updates precede the failover, and thus the loss that may have caused it.
+        hidden = max(steps - max(usual, self._held_steps + 1), 0) if usual else 0
         self._held_steps = self._held_examples = 0
         # With backup workers, a step reads more than one batch.
         read = 1.0 if self._is_elastic else self._num_workers / self._parts
@@ -75,14 +78,16 @@ class ExampleLedger:
         dropped = sum(missing.values()) / (size or 1) / read
         for worker in filter(missing.get, missing):
             cause = "nonfinite" if unused[worker][1] else "late"
+            missed = batches
             if worker in self.absent:
                 cause = "absent"
                 if worker not in count.absent_workers:
                     count.absent_workers.append(worker)
+                    missed -= hidden
             examples = missing[worker]
             if report.input.reads_next_pass:
                 examples *= _dropped_in_other_passes(dropped, read) / read
-            setattr(count, cause, getattr(count, cause) + batches * examples)
+            setattr(count, cause, getattr(count, cause) + missed * examples)
             used -= examples
         if report.input.has_overflowed and batches:
             # Loss scaling skips only this step, and keeps the gradients that were accumulated.
