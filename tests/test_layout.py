@@ -79,8 +79,8 @@ ENTRIES = {
     """,
     "data": """
         batches/rows call_input elastic_batches input_plan input_warnings iterators job_inputs
-        learner_input lone_input order/input_order own_batches py_datasets sharding
-        shares/shares training_input validation_input
+        learner_input lone_input order/input_order own_batches sharding shares/shares
+        training_input validation_input
     """,
     "tf_internals": """
         adapter datasets/composite_inputs datasets/eager_seeds datasets/functions

@@ -19,7 +19,7 @@ from tf_syncdist.data.order import own_data, own_generators, reordering
 from tf_syncdist.data.order.input_order import InputOrder, Inputs
 from tf_syncdist.data.order.outline import Outline, outline_of
 from tf_syncdist.data.peeking import first_without_caches, read_first
-from tf_syncdist.data.py_datasets import OrderedPyDataset
+from tf_syncdist.data.py_datasets import OrderedPyDataset, replay_validations
 from tf_syncdist.data.py_datasets import Window as Window
 from tf_syncdist.data.seeking.pipeline_facts import can_be_restarted, has_generator_source
 from tf_syncdist.data.sources.batch_turns import Turns
@@ -94,6 +94,9 @@ class CallInput:
         """The training input, once a `PyDataset` has been given the common order."""
         data = self.arguments.get("x")
         return data if isinstance(data, OrderedPyDataset) else None
+
+    def replay_validations(self, epochs: range) -> None:
+        replay_validations(self.arguments, epochs)
 
     @property
     def has_torch_loader(self) -> bool:

@@ -11,8 +11,8 @@ import tensorflow as tf
 from tf_syncdist.balancing.proportions import holders
 from tf_syncdist.checkpoints.checkpointer import TrainingState
 from tf_syncdist.data import input_warnings
+from tf_syncdist.data.call_input import OrderedPyDataset
 from tf_syncdist.data.order.input_order import SELECTION, InputMarks, InputPosition, PassEnd
-from tf_syncdist.data.py_datasets import OrderedPyDataset, replay_validations
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.tf_internals import epoch_iterators, py_dataset_readers, variables
 from tf_syncdist.worker.fit_lifecycle import Fit
@@ -48,7 +48,7 @@ class FitPosition:
         is_first = completed == call.input_start.epochs
         self._share_selection(epoch)
         if is_first:
-            replay_validations(call.arguments, range(call.first_epoch, epoch))
+            call.replay_validations(range(call.first_epoch, epoch))
         if data is not None:
             self._position_py_dataset(data, epoch, batches_per_step, is_first)
         elif not is_first:

@@ -8,7 +8,6 @@ from tf_syncdist.checkpoints.fit_results import displaced_files, private_copies
 from tf_syncdist.checkpoints.fit_results.training_result import TrainingResult
 from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.cluster import departures
-from tf_syncdist.data.py_datasets import replay_validations
 from tf_syncdist.errors import ResultUnavailableError
 from tf_syncdist.keras_hooks.csv_files import CsvFiles
 from tf_syncdist.keras_hooks.keras_call import KerasCall
@@ -75,7 +74,7 @@ class KerasResult(TrainingResult):
             saves.write_private_copies(saves.paths)
 
     def _skip_input(self, epochs: range) -> None:
-        replay_validations(self._call.arguments, epochs)
+        self._call.replay_validations(epochs)
         if (data := self._call.py_dataset) is not None:
             data.replay_epochs(epochs, self._call.steps_in_epoch)
         elif isinstance(self._call.arguments.get("x"), types.GeneratorType):
