@@ -16,7 +16,7 @@ from . import selection
 GATE, RELEASE = "gate", "release"
 # The folders of tests/ in each part. A file belongs to the innermost folder that is listed.
 PARTS = {
-    "launch": (".", "checkpoints/fit_results"),
+    "launch": (".", "checkpoints/fit_results", "worker"),
     "steps": (
         "capabilities",
         "keras_hooks",
@@ -43,7 +43,7 @@ PARTS = {
         "strategies",
         "transport",
     ),
-    "data": ("balancing", "checkpoints", "data", "step/runtime", "tf_internals/datasets", "worker"),
+    "data": ("balancing", "checkpoints", "data", "step/runtime", "tf_internals/datasets"),
 }
 _PART_OF_FOLDER = {folder: part for part, folders in PARTS.items() for folder in folders}
 # A push usually has several commits, and CI does not know how many.

@@ -15,6 +15,7 @@ MIRRORED, HOROVOD_FIT, HOROVOD_LOOP = re.findall(r"```python\n(.*?)```", PAGE, r
 PROGRAMS = Path(__file__).parent / "programs"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "script", [MIRRORED, HOROVOD_FIT, HOROVOD_LOOP], ids=["mirrored", "fit", "loop"]
 )

@@ -8,7 +8,7 @@ from ..multi_worker import comparison
 from ..multi_worker.harness import Jobs
 from .gpu_jobs import on_gpus
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 PROGRAM = "combinations.py"
 # An elastic step compiles the stages between the all-reduces of these features.

@@ -61,6 +61,7 @@ def test_verify_finds_the_quickstart_equal_to_plain_keras(tmp_path: Path) -> Non
     run_module(tmp_path, "tf_syncdist.verify", str(EXAMPLES / "quickstart.py"))
 
 
+@pytest.mark.release
 @pytest.mark.slow("benchmark")
 def test_the_hardware_check_passes(tmp_path: Path) -> None:
     output = run_module(tmp_path, "benchmarks.gpu", "--quick", "--json_out=gpu.json")
