@@ -42,7 +42,8 @@ def test_each_cause_is_counted_with_the_size_of_its_batch():
 def test_an_update_that_a_failover_hides_precedes_the_loss_of_the_chief(steps_per_update):
     before, after = ExampleLedger(2, 2), ExampleLedger(2, 2)
     for step in range(steps_per_update):
-        before.add_round(1, report(step, all_reduces=step + 1 == steps_per_update), {}, {0, 1})
+        is_update = step + 1 == steps_per_update
+        before.add_round(1, report(step, all_reduces=int(is_update)), {}, {0, 1})
     after.restore(before.counts)
     after.add_round(1, report(3 * steps_per_update - 1), {0: LACKS}, present={1})
     total, absent = 3 * steps_per_update * 96, steps_per_update * 48
