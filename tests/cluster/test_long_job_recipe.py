@@ -40,6 +40,7 @@ print("weights", tf_syncdist.variables_sha256(model.weights))
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.timeout(3 * _SECONDS)
 def test_the_job_survives_a_reset_stops_and_resumes(hosts: SshHosts, tmp_path: Path) -> None:

@@ -35,6 +35,7 @@ keras.Sequential = Paced
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.timeout(3 * _SECONDS)
 def test_the_job_loses_the_host_of_its_chief_and_gets_it_back(

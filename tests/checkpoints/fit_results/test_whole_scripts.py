@@ -106,6 +106,7 @@ def test_a_restarted_chief_that_skips_finished_folds_joins_the_right_one(uninter
     assert not (tmp_path / "backups").exists()
 
 
+@pytest.mark.release
 @pytest.mark.slow("other-scripts")
 @pytest.mark.parametrize(("victim", "phase", "ps"), [(1, "fold 2 begin", 0), (0, "fold 1 step", 1)])
 def test_the_chief_may_rename_the_best_model_of_each_fold(
@@ -133,6 +134,7 @@ def test_status_0_means_that_a_chief_has_saved_all_files(phase, status, uninterr
     assert_close(saved, uninterrupted("distillation", is_elastic=True), log)
 
 
+@pytest.mark.release
 @pytest.mark.slow("other-scripts")
 def test_peers_wait_for_the_chief_after_a_caught_exception(uninterrupted, tmp_path):
     faults = {"victims": [0], "phases": ["trial 1 step", "trial 2 save"]}
@@ -145,8 +147,9 @@ def assert_workers_agree(log):
     assert len(hashes) == 2 and len(set(hashes)) == 1 and "diverged" not in log, log
 
 
+@pytest.mark.release
 @pytest.mark.slow("other-scripts")
-@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.release), 10])
+@pytest.mark.parametrize("period", [1, 10])
 def test_model_averaging_survives_a_restart_between_two_calls(period, tmp_path):
     job = {
         "script": "fine_tuning",
@@ -158,6 +161,7 @@ def test_model_averaging_survives_a_restart_between_two_calls(period, tmp_path):
     assert saved["all"]["loss"][-1] < saved["head"]["loss"][-1]
 
 
+@pytest.mark.release
 @pytest.mark.slow("other-scripts")
 def test_a_custom_loop_does_not_restore_the_namesakes_of_an_earlier_fit(tmp_path):
     faults = {"victims": [0], "phases": ["loop 20"]}
@@ -165,10 +169,11 @@ def test_a_custom_loop_does_not_restore_the_namesakes_of_an_earlier_fit(tmp_path
     assert_workers_agree(log)
 
 
+@pytest.mark.release
 @pytest.mark.slow("other-scripts")
 @pytest.mark.parametrize(
     ("strategy", "units"),
-    [("ElasticAveragingStrategy", 1), pytest.param("GossipStrategy", 2, marks=pytest.mark.release)],
+    [("ElasticAveragingStrategy", 1), ("GossipStrategy", 2)],
 )
 def test_an_asynchronous_chief_saves_no_model_that_it_has_missed(strategy, units, tmp_path):
     job = {"script": "two_models", "strategy": strategy, "units": units, "options": {}}
@@ -178,6 +183,7 @@ def test_an_asynchronous_chief_saves_no_model_that_it_has_missed(strategy, units
     assert [path.name for path in tmp_path.glob("*.keras")] == ["first.keras"]
 
 
+@pytest.mark.release
 @pytest.mark.slow("other-scripts")
 def test_a_self_shuffling_dataset_continues_across_calls(uninterrupted, tmp_path):
     job = {"script": "stages", **WITH_DROPOUT}
@@ -186,6 +192,7 @@ def test_a_self_shuffling_dataset_continues_across_calls(uninterrupted, tmp_path
     assert saved == uninterrupted("stages", is_elastic=False), log
 
 
+@pytest.mark.release
 @pytest.mark.slow("other-scripts")
 def test_a_suspended_chief_and_its_stand_in_share_their_files(tmp_path):
     arguments = {"script": "suspended_chief", "backup_workers": 1, "options": {}}
