@@ -40,6 +40,7 @@ REPAIRED = [
     "samples, on_epoch_begin",
 ]
 CORRECT = ["augmented", "sampled", "sampled, finite", "sampled, own data", "synthetic", "constant"]
+CORRECT += ["sampled, threads"]
 CASES = [*REPAIRED, "samples between splits", *WRONG, *CORRECT]
 JOBS = {"all": {"workers": 2, "arguments": {"cases": CASES}}}
 

@@ -109,7 +109,7 @@ class JobInputs:
             if not order.is_finished:
                 self.session.input_reports.send_pass(summary)
 
-        return ExampleTally(send, batches)
+        return ExampleTally(send, batches, order.has_threads and not is_own)
 
     def checked(self, own_batches: tf.data.Dataset, key: int) -> tf.data.Dataset:
         """Returns the result of a dataset function, and compares it with other workers' batches."""

@@ -1,6 +1,7 @@
 """Trains on inputs that differ between workers: by mistake, repairably, or on purpose."""
 
 import sys
+import time
 from pathlib import Path
 
 import keras
@@ -72,6 +73,17 @@ class Batches(keras.utils.PyDataset):
 
     def on_epoch_end(self):
         self.ids = self.end(self.ids)
+
+
+class Sampled(keras.utils.PyDataset):
+    """Its threads draw the numbers of the common generator in another order on each worker."""
+
+    def __len__(self):
+        return STEPS
+
+    def __getitem__(self, index):
+        time.sleep(0.02 * ((index + worker) % 3))
+        return ledger.arrays(np.random.choice(COUNT, BATCH))
 
 
 def from_function(examples):
@@ -161,6 +173,7 @@ CASES = {
     "augmented": lambda: fit(Batches(augment=lambda y: y + own.integers(2, size=len(y)))),
     "sampled": lambda: fit(endless(lambda: own.choice(COUNT, COUNT)), steps_per_epoch=STEPS),
     "sampled, finite": lambda: fit(Batches(begin=lambda _: own.choice(COUNT, COUNT))),
+    "sampled, threads": lambda: fit(Sampled(workers=3)),
     "sampled, own data": lambda: fit(
         from_function(ledger.examples(ALL).shuffle(COUNT).repeat()), steps_per_epoch=STEPS
     ),

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.cluster.common_seed import common_seed
 from tf_syncdist.data.batches import example_hashes, rows
 from tf_syncdist.data.batches.elements import map_elements, python_int
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
@@ -54,9 +55,14 @@ class ExampleTally:
     Args:
         send: Is given the number of a pass, and its examples.
         batches: How many batches of a pass are compared; `None` for all that it yields.
+        has_threads: Whether several threads create the batches. If they sample at random, they
+            receive the same numbers in another order on each worker, which is no fault.
     """
 
-    def __init__(self, send: Callable[[int, pb.ExampleSketch], None], batches: int | None) -> None:
+    def __init__(
+        self, send: Callable[[int, pb.ExampleSketch], None], batches: int | None, has_threads: bool
+    ) -> None:
+        self._has_threads, self._first_states = has_threads, _random_states()
         self._send, self._batches = send, min(batches or _MAX_BATCHES, _MAX_BATCHES)
         with tf.init_scope(), tf.device("/CPU:0"):
             self._limit = adapter.plain_variable(self._batches, dtype=tf.int64, trainable=False)
@@ -94,6 +100,8 @@ class ExampleTally:
         if position != len(self._hashes) or len(set(map(len, of_tensors))) != 1:
             self._hashes = None
             return
+        if position == 0:
+            self._first_states = _random_states()
         factors = np.arange(1, 2 * len(of_tensors), 2, dtype=np.uint64)
         self._hashes.append(factors @ np.stack(of_tensors).view(np.uint64))
         self._examples += len(of_tensors[0])
@@ -105,4 +113,12 @@ class ExampleTally:
         # A single random batch from a small dataset looks like a shuffled pass.
         if hashes is not None and len(hashes) > 1:
             self._reports += 1
+            if self._has_threads:
+                if _random_states() != self._first_states:
+                    return
+                hashes.sort(key=np.ndarray.tobytes)
             self._send(self._pass, example_hashes.sketch_of(np.concatenate(hashes)))
+
+
+def _random_states() -> list[list[int]]:
+    return [generator.get_state() for generator in common_seed.twisters]
