@@ -93,7 +93,8 @@ def train(options: dict[str, Any], step_seconds: np.ndarray, seed: int) -> dict[
     """
     steps, workers = step_seconds.shape
     data = load_digits()
-    strategy = tf_syncdist.SyncReplicasStrategy(**options, print_report=False)
+    # The job cannot prove that the Python code in `Paced`'s backward pass only sleeps.
+    strategy = tf_syncdist.SyncReplicasStrategy(**options, exact=False, print_report=False)
     with contextlib.closing(strategy):
         keras.utils.set_random_seed(seed)
         pacer = Pacer(step_seconds[:, strategy.worker_index] * workers / BATCH_SIZE)

@@ -46,7 +46,7 @@ ENTRIES = {
         sync_replicas
     """,
     "keras_hooks": """
-        compiled_inference compiled_steps fit_hooks frame_filter keras_call legacy_keras
+        building compiled_inference compiled_steps fit_hooks frame_filter keras_call legacy_keras
         loader_shield method_hooks patches resumable_fit script_checks/layer_means
         script_checks/task_type script_checks/training_settings
     """,
@@ -74,8 +74,8 @@ ENTRIES = {
         step_tracing table_rows trace_keys traced_step update
     """,
     "loss_weighting": """
-        counts_ahead denominators derivatives layer_test/example_mixing loss_hooks loss_warnings
-        planning probe replica_count replica_weighting weighting whole_batch
+        counts_ahead denominators derivatives doubts layer_test/example_mixing loss_hooks planning
+        probe replica_count replica_weighting weighting whole_batch
     """,
     "data": """
         batches/rows call_input elastic_batches input_plan input_warnings iterators job_inputs

@@ -31,6 +31,7 @@ class Trait(enum.Enum):
     PRIORITIES = "`propagation`"
     DETERMINISTIC = "`deterministic=True`"
     NONFINITE = "`nonfinite`"
+    INEXACT = "`exact=False`"
 
     # The cluster.
     SEVERAL_DEVICES = "several devices per worker"

@@ -24,6 +24,8 @@ def _strategy(options: set[str], pack_mb: float) -> tf.distribute.Strategy:
         "priority": propagation.PriorityPropagation(),
     }
     return tf_syncdist.SyncReplicasStrategy(
+        # The peers do not synchronize it either.
+        synchronize_batch_norm=False,
         propagation=next((policies[name] for name in options & policies.keys()), None),
         insecure="insecure" in options,
         print_report=False,

@@ -103,7 +103,9 @@ def _strategy(layout: str, suffixes: list[str]) -> Any:
         return tf.distribute.get_strategy()
     import tf_syncdist
 
-    return tf_syncdist.SyncReplicasStrategy(**dict(_OPTIONS[s] for s in suffixes if s in _OPTIONS))
+    options = dict(_OPTIONS[s] for s in suffixes if s in _OPTIONS)
+    # The tiny batches stand for ordinary ones, whose normalization is not synchronized.
+    return tf_syncdist.SyncReplicasStrategy(**options, synchronize_batch_norm=False)
 
 
 def main(_: list[str]) -> None:

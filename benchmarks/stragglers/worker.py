@@ -89,7 +89,9 @@ def _train(job: Job, cluster: Cluster, index: int, barrier: Barrier) -> Row:
     if job.system == "elastic":
         # The job would otherwise start without a worker that is slow to connect.
         options["min_workers"] = scenario.workers
-    strategy = tf_syncdist.SyncReplicasStrategy(**options, connect_timeout_seconds=240)
+    # The job cannot prove that the Python code in a paced backward pass only sleeps.
+    exact = not scenario.is_paced_by_layer
+    strategy = tf_syncdist.SyncReplicasStrategy(**options, exact=exact, connect_timeout_seconds=240)
     with contextlib.closing(strategy):
         result = keras_job.train(strategy, scenario, data, job.seed, pacer, wait)
         # The report must include a straggler's last steps.

@@ -38,8 +38,8 @@ _WARNINGS = {
     "masked_loss": "needs an all-reduce over the global batch",
     "nonlinear_loss": "needs an all-reduce over the global batch",
     "contrastive_loss": "combines different examples",
-    "whole_batch_metric": "is computed from each worker's part of a training batch",
-    "changed_gradients": "changes each worker's gradients before the all-reduce",
+    "whole_batch_metric": "the metric 'spread' needs the whole batch",
+    "changed_gradients": "Use the optimizer's clipping options",
     "train_on_batch": "`train_on_batch` gives some workers the same part of the batch",
     "run_eagerly": "`run_eagerly=True` has no effect",
 }

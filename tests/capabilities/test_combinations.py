@@ -95,7 +95,7 @@ def test_gpu_hosts_train_as_one_process_and_compile_by_default(jobs, workers, na
 def test_devices_share_statistics_but_not_dropout_masks(jobs, workers):
     state = jobs[f"gpus-{workers}"].results[0]["device_state"]
     assert state["means"][0] == state["means"][1] and state["seeds"][0] != state["seeds"][1]
-    assert f"the statistics of {4 // workers} example(s)" in state["messages"]
+    assert f"a replica has only {4 // workers} example(s)" in state["messages"]
 
 
 @pytest.mark.parametrize("workers", ON_GPU_HOSTS)

@@ -38,8 +38,8 @@ def job(tmp_path_factory):
             "own generator",
             "same",
             "reordered",
-            "normalize",
             "loop",
+            "normalize",
         ],
         "options": {"whole_batches": True},
     }
@@ -87,9 +87,9 @@ def test_a_dataset_that_ignores_its_index_gives_other_batches_or_an_error(job):
     assert "reorders its examples in `__getitem__`" in job.logs["worker 0"]
 
 
-def test_only_workers_with_different_classes_get_a_warning(job):
-    shuffled, skewed = job.logs["worker 0"].split("the skewed input follows")
-    assert "different classes" not in shuffled and skewed.count("different classes") == 1
+def test_systematically_different_parts_fail_a_model_with_batch_normalization(job):
+    error = job.common("normalize")
+    assert "systematically different" in error and "synchronize_batch_norm=True" in error
 
 
 def test_validation_and_messages(job):

@@ -24,7 +24,8 @@ EXACT = (
     "new_regularizer",
 )
 WARNED = ("untraceable", "lazy_optimizer", "lazy_optimizer_eager", "hidden_teacher")
-FAILING = ("constant_size", "stateful", "one_example", "squeezed_labels", "other_mistake")
+WARNED += ("constant_size", "stateful")
+FAILING = ("one_example", "squeezed_labels", "other_mistake")
 JOBS = comparison.jobs_for({2: (*EXACT, *WARNED, *FAILING)})
 
 
@@ -49,10 +50,9 @@ def test_workers_draw_different_numbers_from_a_generator_that_the_step_creates(j
 
 
 @pytest.mark.parametrize("case", ["constant_size", "stateful"])
-def test_a_constant_batch_size_is_explained(jobs, case):
-    error = jobs["2"].common(case, "error")
-    assert "works for 8 examples, but not for this worker's 4" in error
-    assert "keras.ops.shape(x)[0]" in error
+def test_a_step_with_a_constant_batch_size_is_not_divided(jobs, case):
+    (message,) = comparison.warnings_of(jobs["2"], case)
+    assert "computes the whole batch" in message and "constant batch size" in message
 
 
 @pytest.mark.parametrize("case", ["one_example", "squeezed_labels"])

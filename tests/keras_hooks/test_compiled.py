@@ -43,7 +43,7 @@ def test_compiled_steps_train_as_uncompiled_ones(jobs: Jobs) -> None:
 
 def test_words_that_are_not_masked_are_counted_in_the_whole_batch(jobs: Jobs) -> None:
     job = jobs["all_needed"]
-    assert job.common("masked", "compiled") is True and "may differ" not in job.logs["worker 0"]
+    assert job.common("masked", "compiled") is True and "docs/keras" not in job.logs["worker 0"]
     for name in ("weights", "loss"):
         pairs = zip(job.common("masked", name), job.common("masked_uncompiled", name), strict=True)
         for value, wanted in pairs:

@@ -48,11 +48,11 @@ def test_metrics_are_right_with_two_devices_in_each_worker(jobs, case):
     assert jobs["devices"].common(case) == pytest.approx(expected, rel=1e-5)
 
 
-def test_only_metrics_that_may_differ_get_a_warning(jobs):
-    log = jobs["workers"].logs["worker 0"]
-    untraceable, scalars = (line for line in log.splitlines() if "may differ from that of" in line)
-    assert "'needs_static_size'" in untraceable and "cannot be traced" in untraceable
-    assert "'steps' is not updated with tensors of examples" in scalars
+def test_only_steps_that_cannot_be_traced_stay_undivided(jobs):
+    lines = jobs["workers"].logs["worker 0"].splitlines()
+    of_metric, of_numpy = (line for line in lines if "Steps that cannot be divided" in line)
+    assert "computes the whole batch" in of_metric and "'needs_static_size'" in of_metric
+    assert "computes the whole batch" in of_numpy and "to a numpy array" in of_numpy
 
 
 def test_a_worker_says_that_it_uses_another_initial_epoch(jobs):

@@ -1,4 +1,4 @@
-"""Training on ragged and sparse tensors gives the weights of plain Keras, or a warning."""
+"""Training on ragged and sparse tensors gives the weights of plain Keras."""
 
 import numpy as np
 import pytest
@@ -15,41 +15,45 @@ EXACT = (
     "fixed_width",
     "ragged_text",
     "flat_token_labels",
-    "token_mean",
     "sparse_row_sums",
 )
-WARNED = {
+UNDIVIDED = {
     "padded": "pads to the longest example",
     "padded_text": "pads to the longest example",
-    "token_labels": "the loss may differ",
+    "token_labels": "ragged.py:",
     "batch_softmax": "combines different examples",
-    "position_mean": "the loss may differ",
-    "centered": "the loss may differ",
-    "sparse_column_sums": "the loss may differ",
+    "token_mean": "mixes the examples",
+    "position_mean": "ragged.py:",
+    "centered": "ragged.py:",
+    "sparse_column_sums": "ragged.py:",
     "row_count": "combines different examples",
 }
+CASES = [*EXACT, *UNDIVIDED]
+# An undivided step is the same mechanism for all causes.
+COMPARED = [*EXACT, "token_mean"]
 JOBS = {
-    "plain": {"workers": 0, "arguments": {"plain": True, "cases": EXACT}},
+    "plain": {"workers": 0, "arguments": {"plain": True, "cases": COMPARED}},
     "workers": {
         "workers": 2,
-        "arguments": {"plain": False, "cases": [*EXACT, *WARNED], "warned": [*WARNED]},
+        "arguments": {"plain": False, "cases": CASES, "only_verdict": [*{*CASES} - {*COMPARED}]},
     },
 }
 
 
-@pytest.mark.parametrize("case", EXACT)
+@pytest.mark.parametrize("case", COMPARED)
 def test_two_workers_train_as_one_process(case: str, jobs: Jobs) -> None:
     expected = jobs["plain"].results[0][case]
     assert expected["error"] is None, expected["error"]
     for received in jobs["workers"].each(case):
         assert received["error"] is None, received["error"]
-        assert not received["warnings"], "\n".join(received["warnings"])
         for ours, plain in zip(received["weights"], expected["weights"], strict=True):
             np.testing.assert_allclose(ours, plain, rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.parametrize("case", WARNED)
-def test_a_size_that_depends_on_the_replica_gets_a_warning(case: str, jobs: Jobs) -> None:
-    chief = jobs["workers"].results[0][case]
-    assert chief["error"] is None, chief["error"]
-    assert WARNED[case] in "\n".join(chief["warnings"])
+@pytest.mark.parametrize("case", CASES)
+def test_a_step_is_divided_unless_a_size_depends_on_the_replica(case: str, jobs: Jobs) -> None:
+    messages = "\n".join(jobs["workers"].results[0][case]["warnings"])
+    if case in UNDIVIDED:
+        assert "computes the whole batch" in messages and UNDIVIDED[case] in messages
+    else:
+        assert not messages

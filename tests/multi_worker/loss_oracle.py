@@ -42,7 +42,7 @@ def verdicts_of(directory, first, count, workers, **arguments):
 
 def kind_of(result):
     kind = result["verdict"].partition(":")[0]
-    return kind if kind in ("right", "warned") else "fault"
+    return kind if kind in ("right", "undivided") else "fault"
 
 
 def main():

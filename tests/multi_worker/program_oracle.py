@@ -28,13 +28,15 @@ _PROGRAMS_PER_JOB = 20
 # Relative to the change of the weights, and to the loss.
 _TOLERANCE = 1e-3
 # No other message excuses a different result.
-_WARNINGS = ("may differ from that of one process", "`run_eagerly=True` has no effect")
+_NOT_EAGER = "`run_eagerly=True` has no effect"
+_UNDIVIDED, _REFUSED = "computes the whole batch", "The step needs the whole batch"
 
 
 def verdicts_of(directory, cases, setup):
     """Returns each case's program and verdict. `cases` maps names to seeds or to fields.
 
-    A verdict is "right", or begins with "invalid" if plain Keras fails, "warned" or "fault".
+    A verdict is "right", or begins with "undivided", "refused", "warned", "fault", or "invalid" if
+    plain Keras fails.
     """
     plain = _run(directory / "plain", cases, workers=0).results[0]
     valid = {name: case for name, case in cases.items() if _is_valid(plain[name])}
@@ -61,12 +63,13 @@ def _is_valid(result):
 
 def _verdict(plain, workers):
     if errors := [worker["error"] for worker in workers if "error" in worker]:
-        return f"fault: {errors[0][-1200:]}"
+        is_refused = sum(_REFUSED in error for error in errors) == len(workers)
+        return f"{'refused' if is_refused else 'fault'}: {errors[0][-1200:]}"
     lines = [line for worker in workers for line in worker["messages"].splitlines()]
     difference = _difference(plain, workers, lines)
-    if warnings := [line for line in lines if any(phrase in line for phrase in _WARNINGS)]:
-        return f"warned: {difference or 'needlessly'}; {warnings[0]}"
-    return f"fault: {difference}" if difference else "right"
+    if difference:
+        return f"{'warned' if any(_NOT_EAGER in line for line in lines) else 'fault'}: {difference}"
+    return next((f"undivided: {line}" for line in lines if _UNDIVIDED in line), "right")
 
 
 def _difference(plain, workers, messages):

@@ -1,4 +1,4 @@
-"""Batch normalization and global clipping give the result of one process, or the chief says why."""
+"""Batch normalization and global clipping give the result of one process."""
 
 import pytest
 
@@ -7,11 +7,10 @@ import tf_syncdist
 from ..multi_worker import comparison
 
 JOBS = comparison.jobs_for(
-    {3: ("loaded", "masked"), 2: ("local", "masked_synchronized", "frozen_clipped")}
+    {3: ("loaded", "masked"), 2: ("few_examples", "masked_synchronized", "frozen_clipped")}
 )
 JOBS["3"]["arguments"]["options"] = {"synchronize_batch_norm": True}
 JOBS["2"]["arguments"]["prioritized"] = True
-JOBS["plain"]["arguments"]["cases"].remove("local")
 JOBS["elastic"] = {
     "workers": 2,
     "arguments": {
@@ -39,14 +38,14 @@ def test_a_layer_costs_one_all_reduce_in_each_direction(jobs):
 def test_masks_and_deferred_updates_do_not_change_the_result(jobs, plain, case):
     job = jobs["2"]
     comparison.assert_same_state(job, case, plain[case])
-    assert "BatchNormalization layer(s)" not in job.results[0][case]["messages"]
+    assert "own statistics" not in job.results[0][case]["messages"]
 
 
-def test_the_chief_says_once_that_statistics_are_local(jobs):
-    chief, other = jobs["2"].each("local", "messages")
-    assert chief.count("BatchNormalization layer(s)") == 1
-    assert "2 BatchNormalization layer(s) use the statistics of 4 example(s)" in chief
-    assert "synchronize_batch_norm=True" in chief and "BatchNormalization" not in other
+def test_the_statistics_of_few_examples_are_synchronized_by_default(jobs, plain):
+    comparison.assert_same_state(jobs["2"], "few_examples", plain["few_examples"])
+    chief, other = jobs["2"].each("few_examples", "messages")
+    assert chief.count("is synchronized across replicas, because a replica has only 4") == 1
+    assert "BatchNormalization" not in other
 
 
 def test_the_option_is_refused_if_steps_do_not_wait_for_all_examples(monkeypatch):

@@ -65,10 +65,11 @@ PROGRAMS = {
     },
     "devices": {"own_clipping": {"optimizer": "own_clipping"}, "schedule": {"option": "schedule"}},
 }
-WARNINGS = {
-    "integer_branch": "takes another branch",
-    "noisy_optimizer": "reads a value that differs between workers",
-    "gathered_loss": "without a static batch size",
+# The verdict and the cause of each program whose step cannot be divided.
+DOUBTED = {
+    "integer_branch": ("undivided", "takes another branch"),
+    "gathered_loss": ("undivided", "without a static batch size"),
+    "noisy_optimizer": ("refused", "reads a value that differs between workers"),
 }
 
 
@@ -80,9 +81,10 @@ def verdicts(tmp_path_factory):
 
 
 @pytest.mark.parametrize(("setup", "name"), [(s, name) for s in PROGRAMS for name in PROGRAMS[s]])
-def test_a_program_equals_plain_keras_or_gets_its_warning(verdicts, setup, name):
+def test_a_program_equals_plain_keras_or_is_refused_with_the_cause(verdicts, setup, name):
     _, verdict = verdicts(setup)[name]
-    if name in WARNINGS:
-        assert verdict.startswith("warned") and WARNINGS[name] in verdict, verdict
+    if name in DOUBTED:
+        kind, cause = DOUBTED[name]
+        assert verdict.startswith(kind) and cause in verdict, verdict
     else:
         assert verdict == "right", verdict

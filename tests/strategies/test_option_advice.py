@@ -34,7 +34,8 @@ TASK = {"type": "worker", "index": 1}
 DEFAULTS: dict[str, Any] = {
     **dict.fromkeys(["partial", "elastic", "whole_batches", "deterministic"], False),
     **dict.fromkeys(["pieces", "bucket_bytes", "given_propagation", "compression", "timeline"]),
-    "synchronize_batch_norm": False,
+    "synchronize_batch_norm": None,
+    "exact": True,
     "nonfinite": "pass",
     "history_rounds": 4,
     "history_bytes": 0,

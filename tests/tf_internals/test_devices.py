@@ -1,6 +1,5 @@
 """Several devices per worker: the same results as one process, on every copy of every worker."""
 
-import re
 from importlib.metadata import version
 from typing import Any
 
@@ -69,7 +68,7 @@ def test_the_loss_scale_is_that_of_one_process(
     [
         ("traced", ["added", "subtracted", "added_to_value", "assigned"]),
         ("mixed", ["added", "subtracted"]),
-        ("eager", ["added", "subtracted", "added_to_value"]),
+        ("eager", ["added", "subtracted", "added_to_value", "assigned"]),
     ],
 )
 def test_a_summed_weight_counts_each_example_once(
@@ -77,15 +76,7 @@ def test_a_summed_weight_counts_each_example_once(
 ) -> None:
     for counts in all_needed.each("counted"):
         assert {way: counts[step][way] for way in ways} == dict.fromkeys(ways, 2 * STEPS * 32)
-    assert "cannot be traced" not in all_needed.logs["worker 0"]
-
-
-def test_only_a_summed_assignment_that_is_not_recognized_gets_a_warning(
-    all_needed: JobResult,
-) -> None:
-    warned = re.findall(r"variable '(\S+)' has aggregation='sum'", all_needed.logs["worker 0"])
-    # The third layer is that of the eager step.
-    assert warned == ["counts_2/assigned"]
+    assert "computes the whole batch" not in all_needed.logs["worker 0"]
 
 
 def test_a_weight_with_an_aggregation_leaves_other_state_exact(all_needed, plain) -> None:

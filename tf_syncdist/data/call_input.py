@@ -267,10 +267,11 @@ class CallInput:
         """Returns the first batch or `None`, and a dataset that still yields all batches."""
         return read_first(dataset, self.order)
 
-    def complete(self, dataset: tf.data.Dataset) -> tf.data.Dataset:
+    def complete(self, dataset: tf.data.Dataset, needs_size: bool = False) -> tf.data.Dataset:
         """Returns `dataset` ready to distribute, peeking at a batch if needed to build the model.
 
-        A `PyDataset` is limited to one epoch instead.
+        A `PyDataset` is limited to one epoch instead. With `needs_size`, it also peeks if that is
+        the only way to learn the batch size.
         """
         if self.has_input or self.is_legacy:
             return dataset
@@ -280,7 +281,8 @@ class CallInput:
             # Reading past the end of the epoch would stop the threads that fetch the next one.
             return dataset.take(data.num_batches)
         builds = self.method != "predict" and isinstance(self.data, tf.data.Dataset)
-        if not (builds and adapter.needs_batch(self.model, dataset.element_spec)):
+        lacks_size = builds and needs_size and adapter.static_batch_size(dataset) is None
+        if not (lacks_size or (builds and adapter.needs_batch(self.model, dataset.element_spec))):
             return dataset
         if self.whole_batches and self.order is not None and can_be_restarted(dataset):
             # The result of `read_first` would hide the source.

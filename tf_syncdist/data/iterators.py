@@ -50,6 +50,7 @@ class WorkerDataset(_KnownToKeras):
         shorten_pass: Tells Keras how many batches of the current pass it will not see.
         on_end: Called when `fit` has read all batches. It may set `successor`.
         for_fit: If a dataset function has created the input, returns what a `fit` call reads.
+        global_batch_size: The size of a full batch over all replicas, if it is known.
         successor: If set, `fit` reads the rest of the epoch from this iterator instead.
     """
 
@@ -66,6 +67,7 @@ class WorkerDataset(_KnownToKeras):
     shorten_pass: Callable[[int], None] = lambda batches: None
     on_end: Callable[[], None] = lambda: None
     for_fit: Callable[[Any], Any] | None = None
+    global_batch_size: int | None = None
     successor: Iterator[Any] | None = None
 
     def __post_init__(self) -> None:
@@ -206,7 +208,6 @@ class FitIterator(Iterator):
     def __init__(self, source: WorkerDataset, begin: Callable[[], tf.data.Iterator]) -> None:
         self._source = source
         self._begin = begin
-        self._peeked: list[Any] = []
         self._steps = 0
 
     @functools.cached_property
@@ -222,14 +223,7 @@ class FitIterator(Iterator):
             leaf.shape[:1].is_fully_defined() for leaf in leaves if rows.has_batch_axis(leaf)
         )
 
-    def peek(self) -> Any:
-        """Returns the next batch without consuming it."""
-        self._peeked.append(next(self))
-        return self._peeked[0]
-
     def __next__(self) -> Any:
-        if self._peeked:
-            return self._peeked.pop()
         if self._source.successor is None:
             try:
                 return self._next_own()

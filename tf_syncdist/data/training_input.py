@@ -142,7 +142,8 @@ class ReplicaInput:
             rules, streams = self._input.rules, self._input.streams
             self.scheduled = ScheduledRows(rules, streams, assignment, len(layout.devices))
         self._skip_control = None
-        if plan.replayed is ReplayedInput.SKIPPED:
+        # Skipping would rewrite the pipeline, and give each worker its own random numbers.
+        if plan.replayed is ReplayedInput.SKIPPED and assignment.num_workers > 1:
             self._skip_control = SkipControl(lambda: controller.replays(controller.run))
         self._last_step: _LastStep | None = None
         is_sliced = plan.division in (Division.SLICE, Division.LOOP_SLICE)

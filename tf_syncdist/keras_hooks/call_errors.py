@@ -12,7 +12,9 @@ from tf_syncdist.cluster.interrupts import exit_status
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.keras_hooks import building
 from tf_syncdist.keras_hooks.keras_call import KerasCall
+from tf_syncdist.loss_weighting import doubts
 from tf_syncdist.step.step_tracing import StepTracer
+from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.variables import variables_in_training
 from tf_syncdist.worker.fatal_errors import cause_of
 from tf_syncdist.worker.worker import Worker
@@ -72,6 +74,17 @@ def _check_cache_conflict(error: tf.errors.OpError) -> None:
 
 
 @contextlib.contextmanager
+def explaining_memory(call: KerasCall) -> Iterator[None]:
+    """Returns a context that adds the remedies if an undivided batch does not fit into memory."""
+    try:
+        yield
+    except tf.errors.ResourceExhaustedError as error:
+        if call.is_undivided:
+            adapter.set_message(error, f"{error.message}\n{doubts.out_of_memory(call.doubt)}")
+        raise
+
+
+@contextlib.contextmanager
 def explaining_batch_size(tracer: StepTracer, call: KerasCall) -> Iterator[None]:
     """Returns a context that explains a shape error if it comes from dividing the batch."""
     try:
@@ -81,7 +94,8 @@ def explaining_batch_size(tracer: StepTracer, call: KerasCall) -> Iterator[None]
         if (failed := call.failed_batch_size) and failed < 2 * int(tracer.replicas_in_update):
             # A short last batch can leave a worker one example, whatever the usual size is.
             own, whole = 1, failed
-        if call.batch_spec is None or not (own and whole) or isinstance(error, SyncDistError):
+        is_divided = call.batch_spec is not None and not call.is_undivided
+        if not (is_divided and own and whole) or isinstance(error, SyncDistError):
             raise
         found = building.batch_size_error(tracer, call.model, call.batch_spec, own, whole)
         if found is None:

@@ -27,6 +27,7 @@ from tf_syncdist.tf_internals import adapter, replicas
 from tf_syncdist.tf_internals.datasets import composite_inputs
 from tf_syncdist.tf_internals.devices import are_gpus, local_devices
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
+from tf_syncdist.tf_internals.graph_analysis.update_rules import EXCHANGE_NAME
 from tf_syncdist.tf_internals.variables import is_loss_scale
 from tf_syncdist.worker.worker import Worker
 
@@ -36,9 +37,9 @@ _MOST_TEXT = 200
 # How TensorFlow names an operation in its errors.
 _NODE = re.compile(r"\{\{node ([^}]+)\}\}")
 _OPERATION = re.compile(r"(\w+) \(No registered")
-_COMBINES_DEVICES = (
-    "the forward pass combines values of the worker's devices, as in the assignment of a weight "
-    "with an `aggregation`"
+_COMBINES_REPLICAS = (
+    "the forward pass combines values of several replicas, as in synchronized batch normalization "
+    "or the assignment of a weight"
 )
 
 
@@ -243,8 +244,8 @@ def try_compiling(step: Callable, spec: Any, device: str) -> Any:
 
 def reason_of(error: Exception) -> str:
     """Returns why a trial compilation has failed, for `log_uncompiled`."""
-    if replicas.NESTED_MERGE in str(error):
-        return _COMBINES_DEVICES
+    if replicas.NESTED_MERGE in str(error) or EXCHANGE_NAME in str(error):
+        return _COMBINES_REPLICAS
     return str(error) if isinstance(error, NotDivisibleError) else _in_short(str(error))
 
 

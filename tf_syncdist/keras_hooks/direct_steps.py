@@ -58,10 +58,19 @@ def make_train_function(
             model.train_function = _with_direct_calls(
                 hooks, model.train_function, step, keys, int(model.steps_per_execution)
             )
-        if hooks.tests_layers:
-            is_looped = model.steps_per_execution > 1
-            model.train_function = hooks.first_batch.watch(model.train_function, is_looped)
+        if hooks.tracer.all_reduces_gradients:
+            model.train_function = _with_global_logs(hooks, model, model.train_function)
     return result
+
+
+def _with_global_logs(hooks: FitHooks, model: keras.Model, train_function: Callable) -> Callable:
+    @adapter.own_code
+    def train(iterator: Any) -> Any:
+        logs, call = train_function(iterator), keras_call.current()
+        is_read = call is not None and call.combines_logs and call.model is model
+        return hooks.batch_logs(model, logs) if is_read else logs
+
+    return train
 
 
 def _trace_for_all_sizes(hooks: FitHooks, step: Any, keys: TraceKeys, first: Any) -> None:

@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import keras
@@ -85,6 +85,20 @@ class StrategyHooks(Protocol):
     def end_fit(self) -> None: ...
 
 
+_BEGIN_HOOKS = (
+    "set_model",
+    "on_train_begin",
+    "on_epoch_begin",
+    "on_batch_begin",
+    "on_train_batch_begin",
+)
+
+
+def _is_empty_hook(hook: Callable) -> bool:
+    inherited = (getattr(keras.callbacks.Callback, name) for name in _BEGIN_HOOKS)
+    return getattr(hook, "__func__", None) in inherited
+
+
 class FitDriver:
     """Implements `FitEvents`. Its methods are listed in the order of their use.
 
@@ -109,6 +123,7 @@ class FitDriver:
         self._skippable = [c for c in self._given if not isinstance(c, BackupCallback)]
         self._unskip = call.cleanup.enter_context(contextlib.ExitStack())
         self._has_trained = self._has_narrowed_input = self._is_ending_epoch = False
+        self._has_evaluated = False
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -324,6 +339,31 @@ class FitDriver:
         """Whether an asynchronous job has completed this `fit`. One step then fetches its model."""
         return self._fit.start.kind is StartKind.COMPLETED and not self._worker.is_synchronous
 
+    @property
+    def takes_steps(self) -> bool:
+        return self._result.is_training
+
+    @property
+    def is_late(self) -> bool:
+        return self._fit.start.is_late
+
+    @property
+    def may_change_step(self) -> bool:
+        """Whether a callback may set a Python value before the first step, or have it restored."""
+        if not self._skippable:
+            return False
+        hooks = (getattr(callback, name) for callback in self._given for name in _BEGIN_HOOKS)
+        return self.is_late or not all(map(_is_empty_hook, hooks))
+
+    @property
+    def reads_batch_logs(self) -> bool:
+        return any(map(batch_logs.reads_batch_logs, self._given))
+
+    def of_leader(self, own: Callable[[], tuple]) -> tuple:
+        """Returns the leader's result of `own`, which decides how this call's steps are divided."""
+        is_alone = self._worker.member is None
+        return own() if is_alone else self._hooks.files.verdict_of_leader(self._fit, own)
+
     def share_files(self) -> None:
         """Keeps callbacks from overwriting the chief's files. Call it before they get the model."""
         worker, fit, cleanup = self._worker, self._fit, self._call.cleanup
@@ -430,8 +470,6 @@ class FitDriver:
             compiled_steps.give_up(model, worker, why_not if top == rank else "")
         if not tracer.all_reduces_gradients and (doubt := own_logs.doubt_without_graph(model)):
             worker.say_once(doubt)
-        if tracer.all_reduces_gradients and (warning := batch_logs.warning_for(self._given)):
-            worker.say_once(warning)
         initial_epoch, first_epoch = map(int, epochs)
         if initial_epoch != call.first_epoch:
             say(
@@ -446,6 +484,7 @@ class FitDriver:
     def before_epoch_begin(self, epoch: int) -> None:
         worker = self._worker
         self._unskip.close()
+        self._has_evaluated = False
         self._result.end_epoch = epoch + 1
         worker.lifecycle.begin_epoch(self._fit, epoch)
         if worker.has_rounds:
@@ -468,8 +507,19 @@ class FitDriver:
     def before_batch_begin(self) -> None:
         self._tracker.before_batch_begin()
 
+    def after_nested_evaluation(self, model: Any) -> None:
+        """Call it when a callback of this `fit` has evaluated a model."""
+        self._has_evaluated |= model is self._call.model and self._worker.has_rounds
+
+    def _count_evaluation_once(self) -> None:
+        """Keras leaves the state of an evaluation in the training metrics, on every worker."""
+        if self._has_evaluated and not (self._worker.is_chief or self._call.is_undivided):
+            self._call.model.reset_metrics()
+        self._has_evaluated = False
+
     def after_batch_begin(self, batch: int) -> None:
         self._tracker.after_hook()
+        self._count_evaluation_once()
         self._position.after_batch_begin(batch)
         peer_exits.check(self._worker, self._fit.number)
 
@@ -484,6 +534,8 @@ class FitDriver:
         if self._only_fetches_model:
             self._fit.decisions.request_stop(True)
         if self._worker.has_rounds:
+            if self._worker.epochs.is_pending:
+                self._count_evaluation_once()
             self._worker.rates.after_batch()
             self._position.after_batch()
             self._hooks.end_batch(batch)
@@ -504,6 +556,8 @@ class FitDriver:
         progress.count_earlier_steps(self._skippable, self._fit.start.steps_done(epoch))
         if not worker.has_rounds:
             return
+        if self._call.combines_logs:
+            worker.epochs.end_epoch()
         worker.epochs.synchronize()
         # The coordinator has seen this epoch's batches by now.
         worker.check_input()
@@ -535,14 +589,18 @@ class FitDriver:
         if self._index == min(self._worker.epochs.present, default=None):
             self._result.callbacks.saves.write_numbered()
         warnings, rates = self._hooks.warnings, self._worker.rates
+        # A callback of one worker may have drawn from a generator that all must share.
+        generators = self._worker.seeds.shared() if self._call.is_undivided else []
         with self._position.ending_epoch(epoch):
             of_lowest = self._fit.decisions.after_epoch(
-                [warnings.shown, rates.at_epoch_end()],
+                [warnings.shown, rates.at_epoch_end(), variables.read(generators)],
                 is_reliable=self._worker.controller.is_reliable
                 and not self._result.has_missed_epochs,
             )
         if of_lowest is not None:
-            shown, values = of_lowest
+            shown, values, states = of_lowest
+            if len(states) == len(generators) and not self._worker.controller.is_ahead:
+                variables.assign(generators, states)
             warnings.release(shown)
             if self._hooks.tracer.all_reduces_gradients:
                 rates.adopt(values)

@@ -17,7 +17,6 @@ from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.loader_shield import shielding_loaders
 from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
 from tf_syncdist.keras_hooks.script_checks import common_warnings
-from tf_syncdist.keras_hooks.script_checks.first_examples import FirstBatch
 from tf_syncdist.keras_hooks.shared_files import SharedFiles, each_callback
 from tf_syncdist.step.batch_statistics import BatchStatistics
 from tf_syncdist.step.step_tracing import StepTracer
@@ -31,6 +30,8 @@ from tf_syncdist.worker.evaluation.validation import Validation
 from tf_syncdist.worker.fit_lifecycle import Fit, FitStart, StartKind
 from tf_syncdist.worker.metrics import combining, own_logs, whole_batch_metrics
 from tf_syncdist.worker.worker import Worker
+
+_ARRAYS = ("x", "y", "sample_weight")
 
 
 class FitHooks:
@@ -49,7 +50,6 @@ class FitHooks:
         changes_shares: Whether the size of a worker's part may change during a `fit`.
         general_trace: The attempt in progress to trace a step for all batch sizes, if any.
         has_batch_for_each_step: Whether consecutive steps take consecutive batches.
-        first_batch: The batch for which a new train function is being traced.
         share: This worker's fraction of the batch that `train_on_batch` was last given.
         driver: Drives the `fit` in progress.
         files: Decides which worker writes the callbacks' files, in a job of several workers.
@@ -67,7 +67,6 @@ class FitHooks:
     def __init__(self, worker: Worker, tracer: StepTracer, pieces: int) -> None:
         self.worker, self.tracer, self.pieces = worker, tracer, pieces
         self.share = 1.0
-        self.first_batch = FirstBatch()
         self.driver: FitDriver | None = None
         self._index = worker.role.task_index
         if worker.member is not None:
@@ -95,10 +94,8 @@ class FitHooks:
         """How many of the program's batches all workers take in one step."""
         return 1
 
-    @property
-    def tests_layers(self) -> bool:
-        """Whether this worker tests a model for layers that mix examples before its first step."""
-        return False
+    def divide_steps(self, call: KerasCall, data: Any) -> None:
+        """Called with the global batches of a training call, or with its only global batch."""
 
     def why_rows_move(self) -> str:
         """Returns why a worker's slice of the batch varies between steps, and the fix.
@@ -148,17 +145,35 @@ class FitHooks:
         progress.choose_verbosity(call, worker.is_chief)
         if member is None:
             with self._fitting(call) if call.method == "fit" else contextlib.nullcontext():
-                with call.cleanup:
+                with call_errors.explaining_memory(call), call.cleanup:
+                    self._divide_known_input(call)
                     yield
             return
         with (
             self._training(call) if call.trains else self.testing(call),
             call_errors.explaining_batch_size(self.tracer, call),
+            call_errors.explaining_memory(call),
             call_errors.explaining(worker, call),
         ):
             with call.cleanup:
+                self._divide_known_input(call)
                 yield
             worker.controller.settle()
+        is_evaluation = call.method in ("evaluate", "test_on_batch")
+        if is_evaluation and self.driver and not epoch_iterators.is_validation(call.arguments):
+            self.driver.after_nested_evaluation(call.model)
+
+    def _divide_known_input(self, call: KerasCall) -> None:
+        """Handles the training inputs that Keras does not pass to the strategy."""
+        if call.method == "fit" and call.has_input:
+            self.divide_steps(call, call.data)
+        elif call.method == "fit":
+            call.cleanup.enter_context(call.recording_first_shapes())
+        elif call.trains:
+            self.divide_steps(call, tuple(map(call.arguments.get, _ARRAYS)))
+            if self.worker.member is not None and not (self.is_elastic or call.is_undivided):
+                call.global_batch_size = rows.size_of_arrays(call.arguments.get("x"))
+                self._take_own_rows(call)
 
     def testing(self, call: KerasCall) -> contextlib.AbstractContextManager:
         """Prepares weights and metrics for inference; returns the context to run `call` in.
@@ -188,12 +203,7 @@ class FitHooks:
         self.before_training()
         if self.driver is not None:
             self.driver.before_nested_training()
-        if call.method == "fit":
-            return self._fitting(call)
-        if not self.is_elastic:
-            call.global_batch_size = rows.size_of_arrays(call.arguments.get("x"))
-            self._take_own_rows(call)
-        return contextlib.nullcontext()
+        return self._fitting(call) if call.method == "fit" else contextlib.nullcontext()
 
     def _take_own_rows(self, call: KerasCall) -> None:
         """Replaces the arguments of `train_on_batch` by this worker's rows."""
@@ -205,7 +215,7 @@ class FitHooks:
             worker.say_once(input_warnings.SHARED_PIECES)
         piece = ((shift + self._index) % self.pieces, self.pieces, worker.session.worker_shares)
         self.share = rows.share_of_arrays(arguments.get("x"), *piece)
-        for name in ("x", "y", "sample_weight"):
+        for name in _ARRAYS:
             if arguments.get(name) is not None:
                 arguments[name] = rows.piece_of_arrays(arguments[name], *piece)
 
@@ -250,7 +260,7 @@ class FitHooks:
         with (
             tf.init_scope(),
             tracer.at(TracedStep()),
-            tracer.scaling(None),
+            tracer.context.changed(replica_weighting=None, is_undivided=False),
             adapter.changed(tracer, {"batch_statistics": statistics}),
             whole_batch_metrics.detecting(model, tracer) as names,
         ):
@@ -269,7 +279,7 @@ class FitHooks:
         return own_logs.common(model, logs, self.worker.logs.combined)
 
     def batch_logs(self, model: keras.Model, logs: Any) -> Any:
-        """Returns the logs of `train_on_batch` for the global batch."""
+        """Returns the logs of a training step for the global batch."""
         if not (self.tracer.all_reduces_gradients and isinstance(logs, dict)):
             return logs
         self.worker.epochs.synchronize(compares=False)

@@ -39,6 +39,7 @@ Temporary:
   the process ends after 3 s.
 * `py_dataset_adapter.get_pool_class`, `DataLoader.__iter__`: while training with backups, the
   input's processes survive SIGTERM.
+* `data_adapter_utils.get_tensor_spec`: shows the batch size of a Python input, without reading it.
 """
 
 import functools

@@ -103,8 +103,8 @@ _PATHS = {
 
 # What the leader announces about each `fit`, in this order. A restarted worker finds the
 # announcements of the last two calls in the job state.
-_FILES, _SETTINGS, _FILES_COMPLETE = range(3)
-_ANNOUNCEMENT = Collective("announcement of the chief", pb.WAIT_FOR_ALL, is_ordered=True, pinned=6)
+_VERDICT, _FILES, _SETTINGS, _FILES_COMPLETE = range(4)
+_ANNOUNCEMENT = Collective("announcement of the chief", pb.WAIT_FOR_ALL, is_ordered=True, pinned=8)
 # The chief may lack the callback that writes the file.
 _FILE_WRITTEN = Collective("written file", pb.WAIT_FOR_LOWEST, Yields.FIRST)
 
@@ -217,6 +217,13 @@ class SharedFiles:
         if fit.start.is_late and not self._is_announced(fit, _SETTINGS):
             return b""
         return self._announce(fit, _SETTINGS, own if self._announces(fit) else None) or b""
+
+    def verdict_of_leader(self, fit: Fit, own: Callable[[], tuple]) -> tuple:
+        """Returns how the leader divides the steps of a `fit`, or else the result of `own`."""
+        if fit.start.is_late and not self._is_announced(fit, _VERDICT):
+            return own()
+        is_own = self._announces(fit) and not fit.start.is_late
+        return self._announce(fit, _VERDICT, tuple(own()) if is_own else None) or own()
 
     def _announce(self, fit: Fit, topic: int, value: Any = None) -> Any:
         """Returns the leader's value, or `None` if the leader is lost or has skipped the topic."""

@@ -6,6 +6,7 @@ from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.loss_weighting.weighting import as_complex, as_real
 from tf_syncdist.tf_internals.replicas import current_tracer
 
 # Other dtypes are sent as int32.
@@ -51,10 +52,11 @@ def gather_rows(
                 (t if t.dtype in _SUMMABLE else tf.cast(t, tf.int32))[:rows],
                 [[start, total - start - rows], *[[0, 0]] * (t.shape.rank - 1)],
             )
-            for t in tensors
+            for t in map(as_real, tensors)
         ]
         results = []
-        for tensor, gathered in zip(tensors, all_sum(padded, all_reduce), strict=True):
+        for tensor, summed in zip(tensors, all_sum(padded, all_reduce), strict=True):
+            gathered = as_complex(summed) if tensor.dtype.is_complex else summed
             gathered.set_shape([None, *tensor.shape[1:]])
             results.append(tf.cast(gathered, tensor.dtype))
         return results

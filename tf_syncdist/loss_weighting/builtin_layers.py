@@ -14,7 +14,7 @@ from tf_syncdist.tf_internals.known_code import keras_code
 _ANALYZED = ("Lambda", "MelSpectrogram", "TFSMLayer")
 _OUTSIDE_OF_CALL = {"__init__", "build", "from_config", "get_config"}
 # These mix examples only for some data or random numbers, so an experiment could miss them.
-_MIXING = ("CutMix", "Equalization", "MixUp", "Mosaic", "RandAugment")
+_MIXING = ("Equalization", "Mosaic", "RandAugment")
 
 # Functions that have too many operations for rules, with their arguments that hold examples.
 PER_EXAMPLE_FUNCTIONS = {
@@ -59,6 +59,15 @@ def is_known_to_mix(layer: keras.Layer) -> bool:
     """Returns whether a layer is one of Keras' own that blend the examples of a batch."""
     kinds = (kind for kind in type(layer).__mro__ if kind.__module__.startswith("keras."))
     return any(kind.__name__ in _MIXING for kind in kinds)
+
+
+def may_mix_in_parts(layer: keras.Layer) -> bool:
+    """Returns whether a layer that mixes examples learns as well from a part of the batch.
+
+    `MixUp` and `CutMix` draw random partners. `step/batch_statistics.py` handles normalization.
+    """
+    layers = keras.layers
+    return isinstance(layer, layers.BatchNormalization | layers.CutMix | layers.MixUp)
 
 
 def _is_builtin_itself(layer: keras.Layer) -> bool:

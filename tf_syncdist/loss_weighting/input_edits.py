@@ -13,6 +13,7 @@ from tf_syncdist.loss_weighting.analysis.plan import (
     ScaleFactor,
     Treatment,
 )
+from tf_syncdist.loss_weighting.weighting import as_complex, as_real
 
 _REDUCTIONS = {
     "All": tf.reduce_all,
@@ -86,7 +87,7 @@ class InputEditor:
         if factor == UNSCALED:
             return tensor
         correction = self._group.correction(factor)
-        if tensor.dtype.is_floating:
+        if _has_fractions(tensor):
             return tensor * tf.cast(correction, tensor.dtype)
         scaled = tf.cast(tensor, tf.float64) * tf.cast(correction, tf.float64)
         return _cast_back(scaled, tensor)
@@ -101,7 +102,7 @@ class InputEditor:
         with contextlib.nullcontext() if tf.executing_eagerly() else tensors[0].graph.as_default():
             # float64 is exact for counts, and is never compressed.
             parts = [
-                self._without_factor(tf.cast(t, tf.float64), edit.factor.times(SUMMED.power(-1)))
+                self._without_factor(_widened(t), edit.factor.times(SUMMED.power(-1)))
                 for t, edit in missing.values()
             ]
             for tensor, total in zip(tensors, self._group.all_sum(parts), strict=True):
@@ -139,7 +140,16 @@ def _is_all_reduce(edit: InputEdit) -> bool:
     return edit.treatment is Treatment.ALL_REDUCE
 
 
+def _has_fractions(tensor: tf.Tensor) -> bool:
+    return bool(tensor.dtype.is_floating or tensor.dtype.is_complex)
+
+
+def _widened(tensor: tf.Tensor) -> tf.Tensor:
+    return as_real(tf.cast(tensor, tf.complex128 if tensor.dtype.is_complex else tf.float64))
+
+
 def _cast_back(value: tf.Tensor, like: tf.Tensor) -> tf.Tensor:
-    result = tf.cast(value if like.dtype.is_floating else tf.round(value), like.dtype)
+    value = as_complex(value) if like.dtype.is_complex else value
+    result = tf.cast(value if _has_fractions(like) else tf.round(value), like.dtype)
     result.set_shape(like.shape)
     return result

@@ -10,7 +10,7 @@ import keras
 import tensorflow as tf
 
 from tf_syncdist.data.batches.rows import static_size
-from tf_syncdist.loss_weighting import loss_warnings, probe
+from tf_syncdist.loss_weighting import doubts, probe
 from tf_syncdist.loss_weighting.replica_count import counting
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting, current_scale
 from tf_syncdist.loss_weighting.whole_batch import gather_with_masks
@@ -45,7 +45,6 @@ def _global_arguments(scale: Any, args: tuple, kwargs: dict) -> tuple[tuple, dic
         if not isinstance(scale, ReplicaWeighting):
             raise probe.TooLargeToGather
         if not scale.planned.is_analyzed:
-            current_tracer().say(loss_warnings.TOO_LARGE_TO_GATHER)
             return args, kwargs
     for index, gathered in zip(indices, gather_with_masks(rows, is_explicit=False), strict=True):
         flat[index] = gathered
@@ -61,20 +60,18 @@ def add_loss(original: Callable, layer: keras.Layer, /, loss: Any) -> None:
 
 
 def leave_unscaled(original: Callable, value: Any) -> Any:
-    """Skips Keras' division of a loss by the replica count in steps that this package scales."""
-    if current_scale() is not None:
-        return value
-    tracer = current_tracer()
-    is_outside_step = tf.executing_eagerly() and tf.distribute.in_cross_replica_context()
-    if tracer is not None and is_outside_step and tracer.replicas_in_update > 1:
-        if tracer.capabilities.shares_batch:
-            tracer.say(loss_warnings.SCALED_OUTSIDE_STEP)
-    return original(value)
+    """Skips Keras' division of a loss by the replica count, except in a custom loop's step."""
+    return original(value) if _is_scaled_by_keras() else value
+
+
+def _is_scaled_by_keras() -> bool:
+    is_outside_step = current_tracer() is not None and tf.distribute.in_cross_replica_context()
+    return current_scale() is None and not is_outside_step
 
 
 def logged_loss(original: Callable, value: Any) -> Any:
-    """Keeps Keras from multiplying a logged loss by the replica count if this package scales it."""
-    if current_scale() is None:
+    """Keeps Keras from multiplying a logged loss by the replica count if it has not divided it."""
+    if _is_scaled_by_keras():
         return original(value)
     # Keras logs the mean of a loss that is not reduced. Only a scalar is corrected.
     return tf.reduce_mean(value) if isinstance(value, tf.Tensor) and value.shape.rank else value
@@ -113,12 +110,15 @@ def with_plan(tracer: Any, step: Any) -> Callable:
         if scale.planned.hides_batch_size and not tf.executing_eagerly():
             # With a static size, Keras would compute in Python what the probe has operations for.
             args = with_unknown_batch_size(args)
-        if scale.planned.depends_on_size and (scale.gathers or static_size(args) is None):
-            tracer.say(loss_warnings.UNKNOWN_SIZE)
+        if scale.planned.depends_on_size and not scale.planned.doubt and static_size(args) is None:
+            tracer.report_doubt(doubts.UNKNOWN_SIZE)
         with contextlib.ExitStack() as stack:
             if scale.replicas != scale.in_update:
                 stack.enter_context(counting(lambda: scale.replicas, scale.in_update))
             stack.enter_context(tracer.scaling(scale))
+            if tracer.context.is_undivided:
+                # `tf.random.Generator` derives its stream from the replica's ID.
+                stack.enter_context(tracer.context.changed(piece=tf.constant(0)))
             if scale.replicas > 1:
                 call_function = functools.partial(_call_function, scale)
                 stack.enter_context(replaced_here(adapter.FUNCTION, "__call__", call_function))

@@ -1,20 +1,21 @@
-"""Chooses the plan for a model's step, and warns if no plan is exact."""
+"""Chooses the plan for a model's step, and says why it is not exact, if it is not."""
 
 import contextlib
 import dataclasses
 import functools
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import keras
 import tensorflow as tf
 
-from tf_syncdist.loss_weighting import loss_warnings, python_counters
+from tf_syncdist.loss_weighting import doubts, python_counters
 from tf_syncdist.loss_weighting.analysis import size_branches
 from tf_syncdist.loss_weighting.analysis.assumptions import LayerAssumptions
 from tf_syncdist.loss_weighting.analysis.plan import LossPlan
 from tf_syncdist.loss_weighting.analysis.planner import PlannedStep, StepConditions, plan_step
+from tf_syncdist.loss_weighting.analysis.state_writes import VariableKinds
 from tf_syncdist.loss_weighting.analysis.step_trace import StepTrace
 from tf_syncdist.loss_weighting.analysis.values import Doubt, Obstacle
 from tf_syncdist.loss_weighting.analysis.varying_constants import VaryingConstants
@@ -27,7 +28,17 @@ from tf_syncdist.tf_internals.variables import optimizers_of
 # The batch sizes for a step that needs a static one.
 _STATIC_SIZES = (5, 7)
 
-# For each train or test function of Keras, the plans by the signature of the batch.
+_ASSUMED_BATCH_SIZE = (
+    "a sum over examples is divided by a multiple of num_replicas_in_sync, which is assumed to be "
+    "the global batch size. If it is not, remove the division"
+)
+_HIDDEN_REPLICA_COUNT = (
+    "the loss of the custom step is treated as a mean over the examples. If it is multiplied by a "
+    "number such as 1.0 / num_replicas_in_sync that was computed before the step, remove that "
+    "factor, or write 1 instead of 1.0"
+)
+
+# For each train, test or predict function of Keras, the plans by the signature of the batch.
 _plans: weakref.WeakKeyDictionary[Any, dict[tuple, StepPlan]] = weakref.WeakKeyDictionary()
 
 
@@ -44,11 +55,11 @@ class StepPlan:
         is_analyzed: Whether the step could be traced for the analysis.
         reductions: In eager execution, how many reductions the first step has executed.
         has_own_shapes: Whether the workers' labels may differ in shape, and so cannot be gathered.
-        is_stale: Whether the step has changed since it was analyzed.
+        has_changed: Whether a trace or an execution of the step has differed from the analyzed one.
+        is_stale: Whether the step may have changed since, so that the next trace needs a new plan.
         log_sources: What the logs of a custom step are computed from.
         assumptions: What the plan assumes about layers, until they have been tested.
-        warning: Why the step was not analyzed. The caller logs it only if the real step works,
-            because the usual cause is a mistake in the script.
+        doubt: Why the divided step may differ from that of one process; see `doubts.py`.
     """
 
     plan: LossPlan = dataclasses.field(default_factory=LossPlan)
@@ -57,11 +68,12 @@ class StepPlan:
     depends_on_size: bool = False
     is_analyzed: bool = True
     reductions: int | None = None
+    has_changed: bool = False
     is_stale: bool = False
     has_own_shapes: bool = False
     log_sources: LogSources = dataclasses.field(default_factory=LogSources)
     assumptions: LayerAssumptions | None = None
-    warning: str = ""
+    doubt: str = ""
 
     @property
     def holds_for_all_sizes(self) -> bool:
@@ -84,7 +96,7 @@ def plan_of(
     Args:
         tracer: The strategy's `StepTracer`.
         model: The model.
-        kind: "train" or "test".
+        kind: "train", "test" or "predict".
         step: The model's step of that kind.
         batch: Tensors or specs like one replica's batch.
         replicas: The number of replicas that share a batch.
@@ -92,7 +104,7 @@ def plan_of(
             size.
         has_own_shapes: Whether each worker may pad its labels to another length.
     """
-    is_eager = tf.executing_eagerly() and bool(tracer.capabilities.runs_eagerly)
+    is_eager = runs_eagerly(model) and bool(tracer.capabilities.runs_eagerly)
     arrays = [value for value in tf.nest.flatten(batch) if hasattr(value, "shape")]
     shapes = [(tf.TensorShape(value.shape), value.dtype) for value in arrays]
     is_static = is_eager or all(shape[:1].is_fully_defined() for shape, _ in shapes)
@@ -117,6 +129,10 @@ def plan_of(
             planner.choose(), has_own_shapes=has_own_shapes
         )
     return known[key, bool(global_size)]
+
+
+def runs_eagerly(model: keras.Model) -> bool:
+    return bool(model.run_eagerly or tf.config.functions_run_eagerly())
 
 
 def needs_static_size(model: keras.Model) -> bool:
@@ -153,8 +169,8 @@ def trace_step(
     new_probe = functools.partial(
         StepProbe, model, rows, int(replicas), replicas, False, only_builds, only_builds
     )
-    is_eager = model.run_eagerly or tf.config.functions_run_eagerly()
-    return _probe(new_probe, tracer, model, getattr(model, f"{kind}_step"), batch, is_eager)
+    step = getattr(model, f"{kind}_step")
+    return _probe(new_probe, tracer, model, step, batch, runs_eagerly(model))
 
 
 def _probe(
@@ -175,15 +191,16 @@ def _probe(
 def _record(
     probe: StepProbe, tracer: Any, model: keras.Model, step: Callable, batch: Any, is_eager: bool
 ) -> StepProbe:
+    probe.is_for_eager_step = is_eager
     with probe.trace.graph.as_default(), tracer.probing(probe):
         with python_counters.undoing_changes(model, is_eager) as effects:
             probe.record(step, batch)
     for name, value in effects.counters.items():
         # A step may also store its batch size, which differs from probe to probe.
         if value != probe.rows:
-            tracer.say(loss_warnings.python_counter(name, is_eager))
+            tracer.say(python_counters.about_counter(name, is_eager))
     if is_eager and effects.flags:
-        tracer.say(loss_warnings.python_flag(effects.flags[0]))
+        tracer.say(python_counters.about_flag(effects.flags[0]))
     return probe
 
 
@@ -205,6 +222,7 @@ class _Planner:
     _has_skipped_layers: bool = False
     _last_probe: StepProbe | None = None
     _depends_on_size: bool = False
+    _size_branch: str = ""
     _probes: dict[tuple, StepProbe] = dataclasses.field(default_factory=dict)
 
     def choose(self) -> StepPlan:
@@ -213,31 +231,35 @@ class _Planner:
         except Exception as error:  # noqa: BLE001 - the program's code can raise anything
             gathers = self._may_all_reduce and self.model.loss is not None
             gathers &= not self.has_own_shapes
-            warning = loss_warnings.untraceable(error, gathers)
             plan = LossPlan(gathers=gathers, all_reduces_in_step=gathers)
-            return StepPlan(plan, is_analyzed=False, warning=warning)
-        why_not_gathered = str(self.tracer.capabilities.all_reduces_in_loss)
-        if self.has_own_shapes and self._may_all_reduce:
-            why_not_gathered = loss_warnings.OWN_SHAPES
-        elif self._loss_doubt(planned) is not None and self._may_all_reduce:
-            why_not_gathered = loss_warnings.NOT_COMPILED
+            return StepPlan(plan, is_analyzed=False, doubt=doubts.untraceable(error))
+        remedy = doubts.GATHER
+        if not self._may_all_reduce:
+            why_not = str(self.tracer.capabilities.all_reduces_in_loss)
+            remedy = why_not[0].upper() + why_not[1:]
+        elif self.has_own_shapes:
+            remedy = doubts.OWN_SHAPES
+        elif self._loss_doubt(planned) is not None:
             try:
                 gathered, is_gathered_dynamic = self._best(gathers=True)
                 if self._loss_doubt(gathered) is None:
                     planned, is_dynamic = gathered, is_gathered_dynamic
             except Exception as error:  # noqa: BLE001 - as above
                 if isinstance(error, TooLargeToGather):
-                    why_not_gathered = loss_warnings.TOO_LARGE
-        for text in self._warnings(planned, why_not_gathered):
-            self.tracer.say(text)
+                    remedy = doubts.TOO_LARGE
         hides_size = is_dynamic and bool(planned.plan.edits)
+        log_sources = self._log_sources()
+        doubt = next(self._doubts(planned, remedy, hides_size, log_sources), "")
+        if not (doubt and self.tracer.capabilities.is_exact):
+            self._warn_of_replica_counts(planned)
         return StepPlan(
             planned.plan,
             hides_size,
             needs_static_size=not (is_dynamic or self._can_plan_unknown_size()),
             depends_on_size=self._depends_on_size,
-            log_sources=self._log_sources(),
+            log_sources=log_sources,
             assumptions=planned.assumptions,
+            doubt=doubt,
         )
 
     def compare_sizes(self, global_size: int) -> None:
@@ -254,7 +276,7 @@ class _Planner:
             # Keras and TensorFlow treat an axis of size 1 differently.
             own, whole = computation(max(own_size, 2)), computation(max(global_size, 2))
             if size_branches.takes_other_branch(own, whole, lambda: computation(2 * global_size)):
-                self.tracer.say(loss_warnings.size_branch(own_size, global_size))
+                self._size_branch = doubts.size_branch(own_size, global_size)
             elif not size_branches.holds_for_unknown_size(own, whole, computation(None)):
                 self._depends_on_size = True
 
@@ -290,7 +312,7 @@ class _Planner:
     @property
     def _may_all_reduce(self) -> bool:
         # The devices of one worker can always wait for each other.
-        is_local = self.kind == "test" or self.tracer.controller is None
+        is_local = self.kind != "train" or self.tracer.controller is None
         return is_local or bool(self.tracer.capabilities.all_reduces_in_loss)
 
     @property
@@ -311,6 +333,18 @@ class _Planner:
     def _loss_doubt(self, planned: PlannedStep) -> Doubt | None:
         return planned.loss_doubt if self.kind == "train" else planned.log_doubt
 
+    def _variable_kinds(self) -> VariableKinds:
+        def copies(variables: Iterable[tf.Variable]) -> set[int]:
+            return {id(copy) for variable in variables for copy in adapter.components(variable)}
+
+        known, optimizers = self.tracer.registry.alive(), optimizers_of(self.model).values()
+        has_devices = len(self.tracer.strategy.extended.worker_devices) > 1
+        return VariableKinds(
+            common=copies(v.value for optimizer in optimizers for v in optimizer.variables),
+            metrics=copies(filter(adapter.is_sync_on_read, known)),
+            mirrored=copies(known) if has_devices else None,
+        )
+
     def _best(self, gathers: bool) -> tuple[PlannedStep, bool]:
         """Returns the best loss correction plan, and whether it assumes a dynamic batch size."""
         if self._depends_on_size:
@@ -328,14 +362,15 @@ class _Planner:
             return self._analyze(_STATIC_SIZES, gathers), False
         # Eager execution has static shapes, and so executes the operations of a static trace.
         needs_static = self.is_eager and bool(dynamic.plan.edits)
-        doubt = self._loss_doubt(dynamic) or dynamic.own_gradient_doubt
+        doubt = self._loss_doubt(dynamic) or dynamic.own_gradient_doubt or dynamic.other_doubt
         # Only a static trace knows the rank after a `tf.squeeze`, for example.
         guesses = [Obstacle.UNKNOWN_OPERATION, *[Obstacle.NEEDS_ALL_REDUCE] * self._may_all_reduce]
         if needs_static or (doubt is not None and doubt.obstacle in guesses):
             with contextlib.suppress(Exception):
                 static = self._analyze(_STATIC_SIZES, gathers)
                 is_usable = self.is_static or not static.plan.edits
-                is_proven = not (self._loss_doubt(static) or static.own_gradient_doubt)
+                of_others = static.own_gradient_doubt or static.other_doubt
+                is_proven = not (self._loss_doubt(static) or of_others)
                 if needs_static or (is_usable and is_proven):
                     return static, False
         return dynamic, True
@@ -349,13 +384,11 @@ class _Planner:
         if trace.counts_replicas:
             twin = self._trace(rows, 2 * self.replicas, gathers)
             constants.compare_replica_counts(trace.graph, twin.graph, 2)
-        optimizers = optimizers_of(self.model).values()
-        copies = (adapter.components(v.value) for o in optimizers for v in o.variables)
         conditions = StepConditions(
             self._may_all_reduce,
             bool(self.tracer.capabilities.reduces_gradients_early),
             self.is_eager,
-            {id(copy) for group in copies for copy in group},
+            self._variable_kinds(),
             self._needs_occurrences,
             may_weight=not self._may_all_reduce and self.tracer.can_weight_gradients,
         )
@@ -383,26 +416,40 @@ class _Planner:
                 new_probe, self.tracer, self.model, self.step, self.batch, self.is_eager
             )
         probe = self._last_probe = self._probes[key]
+        if self.kind == "predict":
+            probe.trace.predictions = list(
+                filter(tf.is_symbolic_tensor, tf.nest.flatten(probe.logs))
+            )
         self._has_skipped_models |= probe.has_skipped_models
         self._has_skipped_layers |= probe.has_skipped_layers
         return probe.trace
 
-    def _warnings(self, planned: PlannedStep, why_not_gathered: str) -> Iterator[str]:
+    def _doubts(
+        self, planned: PlannedStep, remedy: str, hides_size: bool, log_sources: LogSources
+    ) -> Iterator[str]:
+        """Yields the reasons why the divided step is not proven exact, the most helpful first."""
+        if self._size_branch:
+            yield self._size_branch
         if (doubt := self._loss_doubt(planned)) is not None:
-            yield loss_warnings.inexact_loss(doubt, why_not_gathered, self._may_all_reduce)
-        elif planned.log_doubt is not None:
-            yield loss_warnings.inexact_log(planned.log_doubt)
-        if planned.local_logs and self.kind == "train":
-            yield loss_warnings.local_logs(planned.local_logs)
+            yield doubts.of_loss(doubt, remedy, self._may_all_reduce)
         if planned.gradient_doubt is not None:
-            yield loss_warnings.inexact_gradients(planned.gradient_doubt)
-        if planned.own_gradient_doubt is not None:
-            yield loss_warnings.inexact_own_gradients(planned.own_gradient_doubt)
-        if planned.local_assignment is not None:
-            yield loss_warnings.local_state(planned.local_assignment)
-        if planned.padding is not None:
-            yield loss_warnings.local_padding(planned.padding)
+            yield doubts.of_gradients(planned.gradient_doubt)
+        for doubt in (planned.own_gradient_doubt, planned.other_doubt):
+            if doubt is not None:
+                yield doubts.of_loss(doubt, remedy, self._may_all_reduce)
+        if planned.log_doubt is not None:
+            yield f"in a log, {doubts.of_loss(planned.log_doubt, remedy, self._may_all_reduce)}"
+        if self._depends_on_size and (hides_size or planned.plan.gathers):
+            yield doubts.UNKNOWN_SIZE
+        if planned.local_logs and self.kind != "predict":
+            yield doubts.local_logs(planned.local_logs)
+        yield from map(doubts.mixed_log, sorted(log_sources.mixed))
+        yield from () if self._last_probe is None else self._last_probe.trace.doubts
+
+    def _warn_of_replica_counts(self, planned: PlannedStep) -> None:
+        """Says what the plan assumes about a script that scales its loss for replicas itself."""
         if planned.assumes_batch_size:
-            yield loss_warnings.ASSUMED_BATCH_SIZE
-        if self.tracer.program_counts_replicas and self._is_custom and not planned.plan.rescales:
-            yield loss_warnings.HIDDEN_REPLICA_COUNT
+            self.tracer.say(_ASSUMED_BATCH_SIZE)
+        has_loss = self._is_custom and self.kind != "predict"
+        if self.tracer.program_counts_replicas and has_loss and not planned.plan.rescales:
+            self.tracer.say(_HIDDEN_REPLICA_COUNT)

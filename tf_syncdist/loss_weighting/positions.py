@@ -112,10 +112,12 @@ class PositionCounter:
         return result
 
     def _call_layer(self, original: Callable, layer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if not self.is_counting or not builtin_layers.is_builtin(layer):
+        if not self.is_counting:
+            return original(layer, *with_rows_of_state(layer, args), **kwargs)
+        if not builtin_layers.is_builtin(layer):
             return original(layer, *args, **kwargs)
         with self.suspended():
-            return with_rows_of((args, kwargs), original(layer, *args, **kwargs))
+            return with_rows_of((args, kwargs), self._call_layer(original, layer, *args, **kwargs))
 
     def _call_function(self, original: Callable, /, *args: Any, **kwargs: Any) -> Any:
         """Inlines a `tf.function`, whose cached trace would keep another step's corrections."""
@@ -151,6 +153,16 @@ class PositionCounter:
                 return tf.nest.map_structure(_marked_as_result, function())
 
         return call
+
+
+def with_rows_of_state(layer: keras.Layer, args: tuple) -> tuple:
+    """Gives a stateful RNN with a single row its static size, without which it cannot be traced."""
+    if not (isinstance(layer, keras.layers.RNN) and layer.states and args):
+        return args
+    rows, state = args[0], tf.nest.flatten(layer.states)[0]
+    if state.shape[0] != 1 or not (tf.is_symbolic_tensor(rows) and rows.shape.rank):
+        return args
+    return (attached_like(rows, tf.ensure_shape(rows, [1, *rows.shape[1:]])), *args[1:])
 
 
 def with_rows_of(inputs: Any, outputs: Any) -> Any:

@@ -51,6 +51,8 @@ class StepProbe:
     Attributes:
         trace: The result.
         rows: The argument of that name.
+        only_builds: The same.
+        is_for_eager_step: Whether the real step will be executed eagerly.
         has_skipped_models: Whether the call of a model was replaced.
         has_skipped_layers: Whether that of such a layer was.
         logs: What the step returns.
@@ -69,12 +71,13 @@ class StepProbe:
         records: bool = False,
     ) -> None:
         self._model, self._key_of = model, layer_keys(model)
-        self._only_builds, self._records = only_builds, records
-        self.gathers = gathers
+        self.only_builds, self._records = only_builds, records
+        self.gathers, self.is_for_eager_step = gathers, False
         self.has_skipped_models = self.has_skipped_layers = False
         self.logs: Any = None
         self.updates: list[tuple[Any, list]] = []
         self._skips_models, self._is_in_builtin = skips_models and not records, False
+        self._is_in_backward = False
         self.trace = step_trace.StepTrace(adapter.FuncGraph("loss_probe"))
         self.rows, self._replicas, self._replicas_in_update = rows, replicas, replicas_in_update
         with self.trace.graph.as_default():
@@ -190,7 +193,21 @@ class StepProbe:
         op = create(inputs)
         if position is not None:
             self.trace.positions[id(op)] = position
+        elif self._is_in_backward:
+            self.trace.backward.add(id(op))
+        if op_type == "IdentityN" and self._counter.is_counting and not self.only_builds:
+            self._trace_custom_gradient(op)
         return op
+
+    def _trace_custom_gradient(self, op: tf.Operation) -> None:
+        function = adapter.custom_gradient_of_script(op)
+        if function is None:
+            return
+        with self.suspended(), adapter.changed(self, {"_is_in_backward": True}):
+            upstream = list(map(tf.identity, op.outputs))
+            for output, gradient in zip(op.outputs, upstream, strict=True):
+                self.trace.declare(gradient, step_trace.UpstreamGradient(output))
+            self.trace.custom_gradients.append((op, function(*upstream)))
 
     def _apply(
         self, _: Callable, optimizer: Any, /, grads: Any, trainable_variables: Any = None, **__: Any
@@ -228,11 +245,12 @@ class StepProbe:
         if not self._counter.is_counting:
             may_skip = self._is_in_builtin and not (self._records or adapter.in_symbolic_scope())
             output = self._stand_in(layer, inputs, args, kwargs) if may_skip else None
+            args = positions.with_rows_of_state(layer, args)
             return original(layer, *args, **kwargs) if output is None else output
         # A mask that passes through the layer is older than the inputs that would classify it.
         given = {id(tensor): tensor for tensor, _ in _with_attachments((args, kwargs))}
         is_builtin = builtin_layers.is_builtin(layer)
-        if self._only_builds and isinstance(layer, keras.Function | keras.Sequential):
+        if self.only_builds and isinstance(layer, keras.Function | keras.Sequential):
             is_builtin |= all(each.built for each in adapter.all_layers(layer))
         if is_builtin:
             with self.suspended(), adapter.changed(self, {"_is_in_builtin": True}):

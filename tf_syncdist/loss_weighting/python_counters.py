@@ -76,3 +76,23 @@ def _numeric_attributes(model: keras.Model) -> list[tuple[keras.Layer, str, floa
         for name, value in (vars(type(layer)) | vars(layer)).items()
         if type(value) in (int, float) and not name.startswith("__")
     ]
+
+
+def about_counter(name: str, is_eager: bool) -> str:
+    difference = "counts traces instead of steps, and workers do not trace as often as one process"
+    if is_eager:
+        difference = "also counts one call that only analyzes the step"
+    return (
+        f"the step changes the Python number `{name}`, which {difference}. The result may differ "
+        "from that of one process if the step computes with that number. Use a `keras.Variable` or "
+        "`optimizer.iterations` instead"
+    )
+
+
+def about_flag(name: str) -> str:
+    return (
+        f"the step has changed the Python flag `{name}` during the loss analysis, which calls "
+        "the step without executing its tensor operations. If that flag guards the initialization "
+        "of a variable, that initialization is lost, and the result differs from that of one "
+        "process. Initialize the variable before `fit`, or in `build`"
+    )

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import keras
 import tensorflow as tf
 
-from tf_syncdist.loss_weighting import derivatives, loss_warnings, positions
+from tf_syncdist.loss_weighting import derivatives, doubts, positions
 from tf_syncdist.loss_weighting.all_gather import gather_rows
 from tf_syncdist.loss_weighting.analysis.plan import UNSCALED, ScaleFactor, StepPosition
 from tf_syncdist.loss_weighting.counts_ahead import CountsAhead
@@ -54,6 +54,7 @@ class ReplicaWeighting:
         is_narrow: Whether the backward pass needs each example's gradient at the scale of one
             process: to fit float16 or float8, or for a custom gradient that is not linear.
         may_weight_loss: Whether the step passes its gradients straight to their all-reduce.
+        copies: If the batch is not divided, the number of workers that compute all of it.
 
     Attributes:
         weights_loss: Whether the backward pass has started from the replica's share instead of 1.
@@ -77,8 +78,9 @@ class ReplicaWeighting:
         unknown_size: UnknownSize | None = None,
         is_narrow: bool = False,
         may_weight_loss: bool = False,
+        copies: int = 1,
     ) -> None:
-        self.replicas, self.in_update = replicas, in_update
+        self.replicas, self.in_update, self.copies = replicas, in_update, copies
         self.planned = planned or StepPlan()
         self.shares, self.unknown_size = shares, unknown_size
         self.is_narrow, self.may_weight_loss = is_narrow, may_weight_loss
@@ -112,6 +114,7 @@ class ReplicaWeighting:
             unknown_size=self.unknown_size,
             is_narrow=self.is_narrow,
             may_weight_loss=self.may_weight_loss,
+            copies=self.copies,
         )
         scale.graph = tf.compat.v1.get_default_graph()
         scale.counts, scale._parent = self.counts, self
@@ -161,7 +164,7 @@ class ReplicaWeighting:
     def parts(self, values: Any, share: Any = None) -> Any:
         """Scales values by the replica's batch fraction, so that they sum to the global mean."""
         if self.replicas < 2:
-            return values
+            return values if self.copies == 1 else times(values, 1 / self.copies)
         return times(values, self.share if share is None else share)
 
     def gradient_parts(self, gradients: Any) -> Any:
@@ -272,6 +275,8 @@ class ReplicaWeighting:
 
     def all_reduced(self, reduce_op: Any, values: Any, reduce: Callable[[Any], Any]) -> Any:
         """Performs an all-reduce that the user's step calls explicitly."""
+        if self.copies > 1:
+            return values
         self.uses += 1
         self._has_all_reduced = True
         has_gradients = self._position(positions.ALL_REDUCE) in self._plan.gradient_all_reduces
@@ -285,6 +290,8 @@ class ReplicaWeighting:
         """All-gathers values from all replicas along the batch axis."""
         with self.suspended():
             tensors = [tf.convert_to_tensor(value) for value in values]
+            if current_tracer().context.is_undivided:
+                return tensors
             return gather_rows(tensors, self.summed, self.share > 0 if self.shares else None)
 
     # Communication.
@@ -327,7 +334,7 @@ class ReplicaWeighting:
             if all(total is not None for total in totals):
                 return totals
         if self.counts is not None or adapter.is_compiled():
-            current_tracer().say(loss_warnings.ALL_REDUCE_NOT_POSSIBLE)
+            current_tracer().report_doubt(doubts.COMPILED_ALL_REDUCE)
             return times(values, self._num_parts())
         with current_tracer().scaling(None):
             return self.summed(values, _all_reduce)
@@ -459,7 +466,7 @@ class ReplicaWeighting:
         return position
 
     def _check_reductions(self) -> None:
-        """Warns of a changed loss if the number of reduce ops varies between eager steps."""
+        """Reports a changed loss if the number of reduce ops varies between eager steps."""
         if not tf.executing_eagerly() or self._counter.counts[positions.GRADIENT]:
             return
         counts = self._counter.counts.items()
@@ -470,8 +477,8 @@ class ReplicaWeighting:
             self._report_change()
 
     def _report_change(self) -> None:
-        self._follows_plan, self.planned.is_stale = False, True
-        current_tracer().say(loss_warnings.STEP_CHANGED)
+        self._follows_plan = False
+        self.planned.has_changed = self.planned.is_stale = True
 
     def sum_of_counts(self, counts: tf.Tensor) -> tf.Tensor:
         """All-reduces counts, such as of unmasked tokens, before an XLA-compiled step runs."""

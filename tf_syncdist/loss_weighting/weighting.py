@@ -1,4 +1,4 @@
-"""Arithmetic with a replica's share of the global batch."""
+"""Arithmetic that prepares a replica's values for an all-reduce."""
 
 from typing import Any
 
@@ -27,3 +27,15 @@ def with_gradient_times(values: Any, factor: tf.Tensor) -> Any:
     return tf.nest.map_structure(
         lambda v: identity(v) if isinstance(v, tf.Tensor) and v.dtype.is_floating else v, values
     )
+
+
+def as_real(value: tf.Tensor) -> tf.Tensor:
+    """Gives a complex tensor a last axis with its two parts, which an all-reduce can sum."""
+    if not value.dtype.is_complex:
+        return value
+    return tf.stack([tf.math.real(value), tf.math.imag(value)], -1)
+
+
+def as_complex(parts: tf.Tensor) -> tf.Tensor:
+    """Inverts `as_real`."""
+    return tf.complex(parts[..., 0], parts[..., 1])

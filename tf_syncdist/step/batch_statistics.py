@@ -1,4 +1,4 @@
-"""Batch normalization over the global batch, and the warning if each replica normalizes alone."""
+"""Batch normalization over the global batch, or over each replica's part of it."""
 
 import weakref
 from collections.abc import Callable
@@ -7,7 +7,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.step.step_capabilities import Capability
+from tf_syncdist.loss_weighting import doubts
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.replicas import WorkerReplicaContext, current_tracer
 
@@ -20,41 +20,44 @@ class BatchStatistics:
 
     Args:
         synchronizes_all: Whether layers without `synchronized=True` are synchronized too.
+        warns: Whether to warn if a replica of a custom loop has few examples.
     """
 
-    def __init__(self, synchronizes_all: bool = False) -> None:
-        self.synchronizes_all = synchronizes_all
+    def __init__(self, synchronizes_all: bool = False, warns: bool = False) -> None:
+        self.synchronizes_all, self.warns = synchronizes_all, warns
         self._known: weakref.WeakSet[keras.Layer] = weakref.WeakSet()
-        # The number of examples of each layer that the user has not been told about.
-        self._new: list[int | None] = []
 
-    def record_local(self, layer: keras.Layer, examples: int | None) -> None:
+    def record_local(self, layer: keras.Layer) -> None:
         """Records that a training step normalizes with the statistics of one replica."""
-        if layer not in self._known:
-            self._known.add(layer)
-            self._new.append(examples)
+        self._known.add(layer)
 
     def is_local(self, layer: keras.Layer) -> bool:
-        return layer in self._known
+        return layer in self._known and not self.synchronizes_all
 
-    def take_warning(self, replicas: int, can_synchronize: Capability, own_size: int | None) -> str:
-        """Returns the warning for the layers recorded since the last call; empty without any.
 
-        `own_size` is the replica's usual number of examples, for a trace that does not know it.
-        """
-        new, self._new = self._new, []
-        if not new:
-            return ""
-        count = own_size if new[0] is None else new[0]
-        examples = f"1/{replicas} of the examples" if count is None else f"{count} example(s)"
-        remedy = "Pass `synchronize_batch_norm=True` to the strategy"
-        if not can_synchronize:
-            remedy += f"; however, {can_synchronize}"
-        return (
-            f"{len(new)} BatchNormalization layer(s) use the statistics of {examples} on each "
-            "replica instead of the global batch, so the result differs from that of one process. "
-            f'{remedy}. See "Batch normalization" in docs/keras.md'
-        )
+def has_local_layers(model: keras.Model) -> bool:
+    """Returns whether a model, which may not be built yet, has per-replica batch statistics."""
+    return any(
+        isinstance(layer, keras.layers.BatchNormalization)
+        and layer.trainable
+        and not layer.synchronized
+        for layer in adapter.all_layers(model)
+    )
+
+
+def about_synchronizing(why: str) -> str:
+    return (
+        f"BatchNormalization is synchronized across replicas, because {why}. That keeps the "
+        "accuracy, but slows the steps. To avoid it, pass `synchronize_batch_norm=False`"
+    )
+
+
+def doubt(why: str, why_not_synchronized: str = "") -> str:
+    however = f"; however, {why_not_synchronized}" if why_not_synchronized else ""
+    return (
+        f"BatchNormalization uses each replica's own statistics, and {why}. Pass "
+        f"`synchronize_batch_norm=True` to the strategy{however}"
+    )
 
 
 @adapter.own_code
@@ -69,7 +72,11 @@ def moments(original: Callable, layer: Any, /, inputs: tf.Tensor, mask: Any) -> 
     may_synchronize = layer.synchronized and tracer.capabilities.all_reduces_in_loss
     if tracer.batch_statistics.synchronizes_all or may_synchronize:
         return _global_moments(inputs, layer.axis % inputs.shape.rank, mask, context)
-    tracer.batch_statistics.record_local(layer, inputs.shape[0])
+    tracer.batch_statistics.record_local(layer)
+    is_custom_loop = tracer.replica_weighting is None and tracer.batch_statistics.warns
+    if is_custom_loop and 0 < (count := inputs.shape[0] or 0) < MIN_NORMALIZED_ROWS:
+        tracer.batch_statistics.warns = False
+        tracer.say(doubts.inexact(doubt(f"a replica has only {count} example(s) of a batch")))
     mean, variance = original(layer, inputs, mask)
     if tracer.replica_weighting is not None or inputs.shape[0]:
         return mean, variance
@@ -85,7 +92,7 @@ def _divides_batch(tracer: Any) -> bool:
     """Returns whether the step that is being traced or executed has only a part of its batch."""
     if tracer.context.is_probe or adapter.in_symbolic_scope():
         return False
-    if not tracer.capabilities.shares_batch:
+    if tracer.is_undivided or not tracer.capabilities.shares_batch:
         return False
     if tracer.leaves_worker():
         return tracer.replicas_in_update > 1

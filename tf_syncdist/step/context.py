@@ -35,6 +35,7 @@ class StepContext(ThreadState):
         extent: The batch's `Part.extent`, if only the step sees it, as with `steps_per_execution`.
         is_probe: Whether the trace is only analyzed, and never executed.
         is_inference: On a device's own thread, whether the step is one of `evaluate` or `predict`.
+        is_undivided: Whether the first device computes the whole batch, and the others nothing.
     """
 
     site: TracedStep | None = None
@@ -43,3 +44,4 @@ class StepContext(ThreadState):
     extent: tf.Tensor | None = None
     is_probe: bool = False
     is_inference: bool = False
+    is_undivided: bool = False

@@ -47,6 +47,7 @@ class StepCapabilities:
         runs_eagerly: Whether `run_eagerly=True` executes the step without a graph.
         has_equal_parts: Whether the workers get equal parts of a batch, as a custom loop assumes.
         repeats_steps: Whether a step that has run out of memory may be computed again.
+        is_exact: Whether a step that is not proven exact computes the whole batch instead.
     """
 
     shares_batch: Capability
@@ -62,6 +63,7 @@ class StepCapabilities:
     runs_eagerly: Capability
     has_equal_parts: Capability
     repeats_steps: bool
+    is_exact: bool
 
 
 def capabilities_of(job: Traits, overlaps: bool = False) -> StepCapabilities:
@@ -71,6 +73,8 @@ def capabilities_of(job: Traits, overlaps: bool = False) -> StepCapabilities:
         rule = limit(subject, job)
         return Capability(rule.why, rule.fix) if rule else Capability()
 
+    # These options change the updates by design.
+    drops_examples = Trait.PARTIAL in job or (Trait.CUTOFF in job and Trait.AUTO_SHARES not in job)
     return StepCapabilities(
         shares_batch=capability(Ability.SHARE_BATCH),
         waits_for_all=capability(Ability.WAIT_FOR_ALL),
@@ -85,4 +89,5 @@ def capabilities_of(job: Traits, overlaps: bool = False) -> StepCapabilities:
         runs_eagerly=capability(Ability.RUN_EAGERLY),
         has_equal_parts=capability(Trait.OWN_LOOP),
         repeats_steps=Trait.AUTO_SHARES in job,
+        is_exact=not (drops_examples or Trait.INEXACT in job),
     )

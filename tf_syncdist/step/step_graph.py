@@ -10,11 +10,12 @@ from typing import Any
 
 import tensorflow as tf
 
+from tf_syncdist.loss_weighting import doubts
 from tf_syncdist.step.deferred_update_graph import DeferredUpdate
 from tf_syncdist.step.step_emission import call_trace, emit_step
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep
-from tf_syncdist.tf_internals import adapter
+from tf_syncdist.tf_internals import adapter, op_types, subgraphs
 from tf_syncdist.tf_internals.graph_analysis import graph_effects, update_rules
 from tf_syncdist.tf_internals.variables import is_local
 
@@ -80,15 +81,8 @@ def run_in_graph(
     owned = [v.value for optimizer, _ in site.updates for v in optimizer.variables]
     site.rules = update_rules.of_kept(traced, runs.registry, owned) | site.rules
     runs.on_traced(site)
-    if runs.all_reduces_gradients:
-        for variable in update_rules.unreduced_state(traced, runs.registry, site.rules):
-            runs.say(
-                f"the variable {variable.name.split(':')[0]!r} depends on each worker's examples, "
-                "and all workers take worker 0's value after an epoch. To choose, create it with "
-                "add_weight(..., aggregation='sum'), 'mean' or 'only_first_replica'"
-            )
-        if site.custom_update:
-            _warn_of_local_update(runs, site, traced)
+    if runs.all_reduces_gradients and not runs.is_undivided:
+        _check_local_values(runs, site, traced)
     outputs = tf.nest.flatten(traced.structured_outputs, expand_composites=True)
     _check_outputs([o for o in outputs if tf.is_tensor(o)])
 
@@ -103,6 +97,8 @@ def run_in_graph(
         site.unlike_replay = runs.capabilities.shares_batch.why_not
     elif site.custom_update:
         site.unlike_replay = site.custom_update
+    elif runs.is_undivided and _writes_table(traced):
+        site.unlike_replay = "the step also writes a lookup table"
     else:
         try:
             replay = apply.get_concrete_function()
@@ -115,17 +111,22 @@ def run_in_graph(
     return emit_step(runs, site, traced, None if site.unlike_replay else replay, inputs)
 
 
-def _warn_of_local_update(runs: StepTracer, site: TracedStep, traced: Any) -> None:
-    """Warns if a custom optimizer reads a value that has not passed through an all-reduce."""
+def _check_local_values(runs: StepTracer, site: TracedStep, traced: Any) -> None:
+    """Finds the values of one worker's examples in what the loss analysis does not see."""
+    if runs.replica_weighting is None:
+        for variable in update_rules.unreduced_state(traced, runs.registry, site.rules):
+            runs.say(
+                f"the variable {variable.name.split(':')[0]!r} depends on each worker's examples, "
+                "and all workers take worker 0's value after an epoch. To choose, create it with "
+                "add_weight(..., aggregation='sum'), 'mean' or 'only_first_replica'"
+            )
     updated = [variable for _, variables in site.updates for variable in variables]
-    if update_rules.updated_from_local_data(traced, runs.registry, updated):
-        runs.say(
-            "the result may differ from that of one process, because the optimizer's update reads "
-            "a value that differs between workers, such as the loss of a worker's own examples or "
-            "a random number. Average that value with "
-            '`tf.distribute.get_replica_context().all_reduce("MEAN", value)` in the step, and '
-            "derive the seed of random numbers from `optimizer.iterations`"
-        )
+    if site.custom_update and update_rules.updated_from_local_data(traced, runs.registry, updated):
+        runs.report_doubt(doubts.LOCAL_UPDATE)
+
+
+def _writes_table(traced: Any) -> bool:
+    return any(op_types.writes_table(op.type) for op in subgraphs.operations_in(traced.graph))
 
 
 def check_not_compiled() -> None:

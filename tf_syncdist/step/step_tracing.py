@@ -15,10 +15,11 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.loss_weighting import doubts
 from tf_syncdist.loss_weighting.denominators import Denominators
 from tf_syncdist.loss_weighting.replica_count import ReplicaCount
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting
-from tf_syncdist.loss_weighting.weighting import times
+from tf_syncdist.loss_weighting.weighting import as_complex, as_real, times
 from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.step import table_rows
 from tf_syncdist.step.batch_statistics import BatchStatistics
@@ -168,6 +169,10 @@ class StepTracer:
         return self.context.piece
 
     @property
+    def is_undivided(self) -> bool:
+        return self.context.is_undivided
+
+    @property
     def shares(self) -> Sequence[tf.Tensor]:
         """Each device's fraction of the global batch; empty if all replicas have the same."""
         return () if self.replica_weighting is None else self.replica_weighting.shares
@@ -208,6 +213,12 @@ class StepTracer:
         ):
             yield
 
+    def report_doubt(self, doubt: str) -> None:
+        """Raises a `ValueError` if a divided step may be inexact, unless the job accepts that."""
+        if self.capabilities.is_exact and self.replica_weighting is not None:
+            raise ValueError(doubts.late_refusal(doubt))
+        self.say(doubts.inexact(doubt))
+
     def can_skip_all_reduce(self, optimizer: Any) -> bool:
         """Returns whether an optimizer can apply gradients that the step has already reduced."""
         # Only an all-reduce gives devices mirrored values, and repairs a new worker's accumulators.
@@ -227,7 +238,7 @@ class StepTracer:
         """Makes the seed of the current graph differ between workers, if the program set one."""
         seed = tf.compat.v1.get_default_graph().seed
         worker = self.strategy.worker_index
-        if seed is not None and worker:
+        if seed is not None and worker and not self.is_undivided:
             digest = hashlib.blake2b(f"{seed} {worker}".encode(), digest_size=4).digest()
             tf.random.set_seed(int.from_bytes(digest, "little") >> 1)
 
@@ -275,6 +286,8 @@ class StepTracer:
         site = self._site
         if site.is_probe:
             raise TrainingFound
+        if any(value.dtype.is_complex for value in values):
+            return self._all_reduce_complex(reduce_op, values)
         wire = self._with_weight(site, self.updates.restore_sparsity(values))
         wire = [self._as_sent(value) for value in wire]
         wire = [v if v.shape.is_fully_defined() else tf.convert_to_tensor(v) for v in wire]
@@ -304,6 +317,15 @@ class StepTracer:
             results = [r / tf.cast(int(self.replicas_in_update), r.dtype) for r in results]
         return [tf.cast(r, v.dtype) for r, v in zip(results, values, strict=True)]
 
+    def _all_reduce_complex(self, reduce_op: tf.distribute.ReduceOp, values: list) -> list:
+        if self._site.deferral is not None:
+            self._site.deferral.refuse("the step has complex gradients")
+        dense = [as_real(tf.convert_to_tensor(value)) for value in values]
+        with self.updates.of_other_values():
+            sums = self.all_reduce(reduce_op, dense)
+        pairs = zip(sums, values, strict=True)
+        return [as_complex(total) if value.dtype.is_complex else total for total, value in pairs]
+
     def keep_in_lockstep(self) -> None:
         """Adds an empty all-reduce, so that a step without gradients still synchronizes."""
         self.all_reduce(_SUM, [tf.zeros([1])])
@@ -325,7 +347,8 @@ class StepTracer:
         scale, weighted = self.replica_weighting, []
         assert scale is not None
         for variable in variables:
-            copies = itertools.zip_longest(adapter.components(variable), scale.shares)
+            used = adapter.components(variable)[: 1 if self.is_undivided else None]
+            copies = itertools.zip_longest(used, scale.shares)
             weighted.append(tf.add_n([scale.parts(c.read_value(), share) for c, share in copies]))
         return self.all_reduce(_SUM, weighted)
 
@@ -334,7 +357,8 @@ class StepTracer:
         mine = tf.one_hot(self.strategy.worker_index, self.strategy.num_workers, dtype=tf.float64)
         tables = []
         for variable in variables:
-            own = tf.reduce_max([c.read_value() for c in adapter.components(variable)], 0)
+            used = adapter.components(variable)[: 1 if self.is_undivided else None]
+            own = tf.reduce_max([copy.read_value() for copy in used], 0)
             own = tf.reshape(tf.cast(own, tf.float64), [1, -1])
             # Under a cutoff, each slice lacks its own rows, and is scaled to make up for them. So
             # every value is sent next to a 1, which shows both.
@@ -451,7 +475,7 @@ class StepTracer:
     def _as_sent(self, value: tf.Tensor) -> tf.Tensor:
         if value.dtype not in graph_effects.SUM_DTYPES:
             raise TypeError(
-                "`all_reduce` supports only floats or integers. Received: a tensor of dtype "
+                "`all_reduce` supports only numbers. Received: a tensor of dtype "
                 f"{value.dtype.name} ({value}). Cast the tensor first."
             )
         if isinstance(value, tf.IndexedSlices):

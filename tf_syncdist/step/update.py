@@ -42,12 +42,6 @@ from tf_syncdist.tf_internals import adapter
 from tf_syncdist.tf_internals.known_code import stock_optimizers
 from tf_syncdist.tf_internals.replacing import replaced_here
 
-# The names of the variables that Keras' float8 layers overwrite with their gradients.
-_FLOAT8_SUFFIXES = ("_scale", "_amax_history")
-_OVERWRITTEN_BY_MAXIMUM = (
-    "{} has `overwrite_with_gradient=True`, so it gets the maximum of the replicas' gradients, as "
-    "a float8 scale needs. If it should get their mean, the result differs from that of one process"
-)
 _LOCAL_GRADIENTS_IN_APPLY = (
     "in a custom loop, the optimizer {} gets each replica's own gradients in its `apply` or "
     "`apply_gradients`. If that method clips them or uses their norm, the result differs from that "
@@ -138,6 +132,10 @@ class UpdateSequence:
         """Returns a context whose all-reduces are not treated as the optimizer's gradient sum."""
         return self._progress.changed(awaits_all_reduce=False)
 
+    def of_other_values(self) -> contextlib.AbstractContextManager:
+        """Returns a context in which an all-reduce's values lack the shapes of the variables."""
+        return self._progress.changed(reduces_gradients=False, were_sparse=())
+
     def is_overwritten(self, variable: tf.Variable) -> bool:
         """Returns whether an optimizer assigns a variable its "gradient", as for float8 scales."""
         return id(variable) in self._overwritten
@@ -163,8 +161,6 @@ class UpdateSequence:
         for variable in variables:
             if getattr(variable, "overwrite_with_gradient", False):
                 self._overwritten[id(variable.value)] = variable.value
-                if not variable.name.endswith(_FLOAT8_SUFFIXES):
-                    self._host.say(_OVERWRITTEN_BY_MAXIMUM.format(variable.path))
                 if traced_step is not None:
                     traced_step.overwritten.add(id(variable.value))
         # Shares differ between the steps whose gradients are accumulated.

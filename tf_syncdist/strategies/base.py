@@ -281,7 +281,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         """
         call = keras_call.current()
         if call is not None:
-            dataset = call.complete(dataset)
+            dataset = self._complete_input(call, dataset)
         is_shared = call is None or call.takes_training_input()
         if is_shared and call is not None:
             dataset = self._prepare_input(call, dataset)
@@ -291,7 +291,8 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
                 share.on_wait = self._controller.input.times.waited
             return share
         if is_shared and call is not None and call.order is not None:
-            start, devices = call.seekable_start(), self.extended.worker_devices
+            start = call.seekable_start()
+            devices = self.extended.worker_devices[: 1 if call.is_undivided else None]
             return lone_input(
                 dataset, call.order, call.fit_input(), start, self._count_alone, devices
             )
@@ -299,6 +300,8 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
             return super().experimental_distribute_dataset(dataset, options)
         if call.method == "fit" and not is_shared and self._hooks.validation is not None:
             self._hooks.validation.data = dataset
+        if is_shared and call.is_undivided:
+            return LocalInput(dataset)
         return LocalInput(self.extended.read_alone(dataset, options))
 
     def distribute_datasets_from_function(
@@ -370,6 +373,10 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
     def _is_alone(self) -> bool:
         """Whether the job consists of a single worker that trains a single model."""
         return self._member is None
+
+    def _complete_input(self, call: KerasCall, dataset: tf.data.Dataset) -> tf.data.Dataset:
+        """Hook that may read the first batch of an input; see `CallInput.complete`."""
+        return call.complete(dataset)
 
     def _prepare_input(self, call: KerasCall, dataset: tf.data.Dataset) -> tf.data.Dataset:
         """Hook that may inspect or replace the training dataset of `fit` before it is sharded."""

@@ -1,21 +1,20 @@
 """Adapts Keras' `fit` to workers that share each global batch."""
 
 import contextlib
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import tensorflow as tf
 
 from tf_syncdist.checkpoints.trainee import Setting
-from tf_syncdist.data import elastic_batches, sharding
+from tf_syncdist.data import sharding
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.batches.rows import Part
-from tf_syncdist.data.elastic_batches import Preparer, Unprepared
+from tf_syncdist.data.elastic_batches import Preparer
 from tf_syncdist.keras_hooks.fit_hooks import FitHooks
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.script_checks.layer_means import LayerMeans
-from tf_syncdist.loss_weighting import planning
-from tf_syncdist.loss_weighting.layer_test import example_mixing
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
 from tf_syncdist.step.step_tracing import StepTracer
@@ -23,7 +22,9 @@ from tf_syncdist.strategies.replica_input.fit_division import FitDivision
 from tf_syncdist.strategies.replica_input.input_advice import InputAdvice
 from tf_syncdist.strategies.replica_input.memory_guard import MemoryGuard
 from tf_syncdist.strategies.replica_input.scheduled_shares import ScheduledShares
-from tf_syncdist.strategies.replica_input.share_option import ShareOption, check_equal_parts
+from tf_syncdist.strategies.replica_input.share_option import check_equal_parts
+from tf_syncdist.strategies.replica_options import ReplicaOptions
+from tf_syncdist.strategies.step_division import StepDivision
 from tf_syncdist.tf_internals import adapter
 from tf_syncdist.worker.metrics import device_statistics
 from tf_syncdist.worker.worker import Worker
@@ -38,6 +39,7 @@ class ReplicaFitHooks(FitHooks):
         why_input_moves_rows: Why the current input gives a worker other rows of each batch.
         division: Changes the workers' parts of the batch during the current `fit`.
         memory: Guards the steps of that `fit`, if it has automatic shares.
+        joined_models: The models whose steps have joined the devices' parts of a batch again.
     """
 
     # The strategies that average models need more than legacy Keras reveals.
@@ -47,14 +49,16 @@ class ReplicaFitHooks(FitHooks):
         self,
         worker: Worker,
         tracer: StepTracer,
-        pieces: int,
-        is_elastic: bool,
-        divides_source: bool,
-        shares: ShareOption,
+        options: ReplicaOptions,
+        has_default_pieces: bool,
     ) -> None:
-        super().__init__(worker, tracer, pieces)
-        self.is_elastic, self.divides_source = is_elastic, divides_source
-        self._shares = shares
+        super().__init__(worker, tracer, options.parts_of_batch(worker.role.num_workers))
+        self.is_elastic, self.divides_source = options.elastic, options.divides_source
+        self._options = options
+        self._shares = shares = options.worker_shares
+        self._step_division = StepDivision(self, options, has_default_pieces)
+        self.joined_models: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._calls: list[KerasCall] = []
         self.keys_traces = worker.member is not None
         self.changes_shares = shares.is_auto
         self.has_batch_for_each_step = bool(tracer.capabilities.waits_for_all) or shares.is_auto
@@ -83,14 +87,22 @@ class ReplicaFitHooks(FitHooks):
             for name in ("batch_size", "reads_next_pass"):
                 call.cleanup.callback(setattr, known, name, getattr(known, name))
             known.batch_size = call.global_batch_size or call.batch_size or 0
-        if call.method == "fit" and self.worker.member is not None and not call.is_legacy:
-            send = self._send_means
-            means = LayerMeans(
-                call.model, call.first_epoch, self.tracer.batch_statistics.is_local, send
-            )
-            call.cleanup.enter_context(adapter.changed(self, {"_layer_means": means}))
-        with super().around(call):
-            yield
+        if call.trains:
+            self._update_other_devices()
+        with adapter.changed(self, {"_calls": [*self._calls, call]}):
+            try:
+                with super().around(call):
+                    yield
+            finally:
+                self._update_other_devices()
+
+    def _update_other_devices(self) -> None:
+        """Undivided steps use only the first device, so the other copies of variables are stale."""
+        call = self._calls[-1] if self._calls else None
+        if call is None or len(self.tracer.strategy.extended.worker_devices) == 1:
+            return
+        if call.is_undivided or call.model in self.joined_models:
+            device_statistics.copy_from_first(self.worker.registry, call.trains)
 
     def _send_means(self, means: pb.LayerMeans) -> None:
         session = self.worker.session
@@ -118,6 +130,8 @@ class ReplicaFitHooks(FitHooks):
             call.cleanup.enter_context(adapter.changed(session, {"worker_shares": ()}))
 
     def before_reading_model(self) -> None:
+        if tf.executing_eagerly():
+            self._update_other_devices()
         if self.is_alone_on_devices and tf.executing_eagerly():
             steps, _ = self.tracer.counted_alone()
             if steps != self._averaged_at:
@@ -140,35 +154,17 @@ class ReplicaFitHooks(FitHooks):
             count_steps=lambda: self.tracer.counted_alone()[0],
         )
 
-    @property
-    def tests_layers(self) -> bool:
-        worker = self.worker
-        speaks_for_job = worker.member is None or worker.controller.notices.speaks_for_job
-        return speaks_for_job and self.tracer.replicas_in_update > 1
-
-    def test_layers(self, call: KerasCall, planned: planning.StepPlan) -> None:
-        """Tests what the plan of a new train function assumes about the layers, and warns."""
-        assumptions, planned.assumptions = planned.assumptions, None
-        if assumptions is None or self.first_batch.batch is None:
-            return
-        with tf.init_scope():
-            batch = self._examples_in(adapter.select_replica(0, self.first_batch.batch))
-        self.first_batch.batch = None
-        has_python_input = call.order is not None and call.order.has_python_code
-        for warning in example_mixing.warnings_for(
-            self.tracer, call.model, batch, assumptions, planned.plan.gathers, not has_python_input
-        ):
-            self.tracer.say(warning)
-
-    def _examples_in(self, element: Any) -> Any:
-        if isinstance(element, Unprepared):
-            is_prepared = elastic_batches.has_value(element.prepared)
-            assert self.preparer is not None
-            spec = self.preparer.spec
-            return elastic_batches.unwrapped(element.prepared, spec) if is_prepared else None
-        return element.batch if isinstance(element, Part) else element
+    def divide_steps(self, call: KerasCall, data: Any) -> None:
+        self._step_division.decide(call, data)
+        is_chosen = self._options.synchronize_batch_norm is not None
+        if call.method == "fit" and self.worker.member and not (call.is_legacy or is_chosen):
+            is_local, send = self.tracer.batch_statistics.is_local, self._send_means
+            means = LayerMeans(call.model, call.first_epoch, is_local, send)
+            call.cleanup.enter_context(adapter.changed(self, {"_layer_means": means}))
 
     def why_rows_move(self) -> str:
+        if self.tracer.is_undivided:
+            return ""
         if not self.tracer.capabilities.keeps_rows:
             return f"{self.tracer.capabilities.keeps_rows}, or remove `stateful=True`."
         return self.why_input_moves_rows

@@ -42,7 +42,8 @@ class ReplicaOptions:
     elastic: bool
     pieces: int | None
     whole_batches: bool
-    synchronize_batch_norm: bool
+    synchronize_batch_norm: bool | None
+    exact: bool
     bucket_bytes: int | None
     given_propagation: Propagation | None
     compression: LowRankCompression | str | None
@@ -80,6 +81,7 @@ class ReplicaOptions:
             (Trait.PIECES, self.pieces, f"pieces={self.pieces}"),
             (Trait.WHOLE_BATCHES, self.whole_batches, "whole_batches=True"),
             (Trait.SYNCHRONIZED_NORM, self.synchronize_batch_norm, "synchronize_batch_norm=True"),
+            (Trait.INEXACT, not self.exact, "exact=False"),
             (Trait.LOW_RANK, self.low_rank(), f"compression={self.compression!r}"),
             (Trait.PRIORITIES, self.is_prioritized, f"propagation={self.propagation}"),
             (Trait.DEFAULT_DEFERRAL, self._defers_by_default, "propagation=None"),
@@ -204,8 +206,14 @@ class ReplicaOptions:
         strategy += f"(compression={self.low_rank()})" if self.low_rank() else ""
         if self.worker_shares:
             strategy += f"(worker_shares={list(self.worker_shares.shares) or 'auto'})"
-        for name in ("partial", "whole_batches", "synchronize_batch_norm"):
-            strategy += f"({name}=True)" if getattr(self, name) else ""
+        defaults = {
+            "partial": False,
+            "whole_batches": False,
+            "synchronize_batch_norm": None,
+            "exact": True,
+        }
+        for name, default in defaults.items():
+            strategy += "" if (value := getattr(self, name)) == default else f"({name}={value})"
         return SessionConfig(
             cutoff=serialize(self.cutoff),
             history_rounds=self.history_rounds,

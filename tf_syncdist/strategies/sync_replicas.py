@@ -4,7 +4,6 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import keras
 import tensorflow as tf
 
 from tf_syncdist.cutoff import CutoffPolicy, waits_for_all
@@ -23,7 +22,11 @@ from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.option_table import Trait, limit
 from tf_syncdist.propagation import AutoPropagation, Propagation
 from tf_syncdist.propagation.policies import NetworkPropagation
-from tf_syncdist.step.batch_statistics import MIN_NORMALIZED_ROWS
+from tf_syncdist.step.batch_statistics import (
+    MIN_NORMALIZED_ROWS,
+    BatchStatistics,
+    has_local_layers,
+)
 from tf_syncdist.step.common_variables import CommonState
 from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
 from tf_syncdist.step.compression.settings import LowRankCompression
@@ -62,17 +65,6 @@ from tf_syncdist.tf_internals.devices import (
 from tf_syncdist.worker import joining, options
 from tf_syncdist.worker.options import ConnectionOptions
 from tf_syncdist.worker.turns import TurnPolicy
-
-
-def _normalizes_batches(call: KerasCall) -> bool:
-    """Returns whether the model, which may not be built yet, has per-replica batch statistics."""
-    layers = () if call.is_legacy else adapter.all_layers(call.model)
-    return any(
-        isinstance(each, keras.layers.BatchNormalization)
-        and each.trainable
-        and not each.synchronized
-        for each in layers
-    )
 
 
 class SyncReplicasStrategy(KerasStrategy):
@@ -125,8 +117,14 @@ class SyncReplicasStrategy(KerasStrategy):
             `False`, so each worker takes its examples from the batches of one process.
         synchronize_batch_norm: Whether every `BatchNormalization` uses the statistics of the global
             batch, as in one process. It costs two all-reduces per layer and step, and cannot be
-            combined with `backup_workers`, `cutoff` or `partial`. Default: `False`, so each worker
-            normalizes its own examples.
+            combined with `backup_workers`, `cutoff` or `partial`. `False` lets each replica
+            normalize its own examples. Default: `None`, which synchronizes if a replica has fewer
+            than 16 examples of a batch, or if the replicas' parts differ systematically.
+        exact: What to do with a step that is not proven to give the result of one process from
+            parts of the batch, such as one that compares examples. With `True`, every worker
+            computes the whole batch, which gains no speed. With `False`, each replica computes the
+            step on its own examples, as with `backup_workers`, `partial`, or a `cutoff` without
+            `worker_shares`. See docs/keras.md. Default: `True`.
         min_workers: Training pauses while fewer workers than this are connected. Increase it if
             updates from only a few workers would harm the model. Default: 1.
         detection_seconds: Heartbeat timeout. The job stops waiting for a worker that has been
@@ -237,7 +235,8 @@ class SyncReplicasStrategy(KerasStrategy):
         pieces: int | None = None,
         max_workers: int | None = None,
         whole_batches: bool = False,
-        synchronize_batch_norm: bool = False,
+        synchronize_batch_norm: bool | None = None,
+        exact: bool = True,
         insecure: bool = False,
         tls_cert: str | None = None,
         tls_key: str | None = None,
@@ -275,6 +274,7 @@ class SyncReplicasStrategy(KerasStrategy):
             pieces=pieces,
             whole_batches=whole_batches,
             synchronize_batch_norm=synchronize_batch_norm,
+            exact=exact,
             bucket_bytes=bucket_bytes,
             compression=compression,
             deterministic=deterministic,
@@ -289,6 +289,7 @@ class SyncReplicasStrategy(KerasStrategy):
         chosen = given.in_cluster(role)
         self._aggregate = chosen.parts_of_batch(role.num_workers)
         self._is_input_for_fit = self._has_own_data = False
+        self._chooses_statistics = synchronize_batch_norm is None
         config = functools.partial(chosen.session_config, role, type(self).__name__)
         trace = options.record_trace(record_trace, role)
         if chosen.capabilities(role.num_workers).overlaps:
@@ -297,16 +298,9 @@ class SyncReplicasStrategy(KerasStrategy):
         devices = local_devices()
         self._traits = self._worker.traits = given.traits(role, len(devices))
         tracer = self._make_tracer(chosen, devices)
-        hooks = ReplicaFitHooks(
-            self._worker,
-            tracer,
-            self._aggregate,
-            elastic,
-            chosen.divides_source,
-            chosen.worker_shares,
-        )
+        hooks = ReplicaFitHooks(self._worker, tracer, chosen, given.pieces is None)
         super().__init__(tracer, hooks, devices)
-        losses = StepLosses(tracer, hooks.test_layers)
+        losses = StepLosses(tracer, hooks.joined_models.add)
         local = LocalRunner(
             losses, self._compiler, super().run, self._worker, hooks.is_alone_on_devices
         )
@@ -335,7 +329,8 @@ class SyncReplicasStrategy(KerasStrategy):
                 PartialTracer if chosen.partial else ElasticTracer if chosen.pieces else StepTracer
             )
             tracer = kind(host, capabilities, options.COMPRESSIONS[chosen.compression])
-        tracer.batch_statistics.synchronizes_all = chosen.synchronize_batch_norm
+        synchronizes = chosen.synchronize_batch_norm
+        tracer.batch_statistics = BatchStatistics(bool(synchronizes), warns=synchronizes is None)
         return tracer
 
     def _start_training(self, chosen: ReplicaOptions) -> None:
@@ -464,7 +459,8 @@ class SyncReplicasStrategy(KerasStrategy):
         kind = self._training_kind if call is None or call.trains else StepKind.LOCAL
         if kind is not StepKind.LOCAL:
             legacy_keras.check(fn)
-        if call is not None and not call.is_legacy and call.method.endswith("_on_batch"):
+        is_divided = call and not (call.is_legacy or call.is_undivided)
+        if call is not None and is_divided and call.method.endswith("_on_batch"):
             read_share = (lambda: hooks.share) if kind is StepKind.REPLICA else None
             given = given.with_shares(len(self.extended.worker_devices), read_share)
         return StepRequest(kind, fn, given, call, hooks.general_trace, hooks.preparer)
@@ -480,8 +476,23 @@ class SyncReplicasStrategy(KerasStrategy):
         devices = self.extended.worker_devices
         return lone_input(dataset, order, None, start, self._count_alone, devices)
 
+    def _complete_input(self, call: KerasCall, dataset: tf.data.Dataset) -> tf.data.Dataset:
+        may_synchronize = self._tracer.replicas_in_update > 1 and self._chooses_statistics
+        is_keras_fit = call.method == "fit" and not call.is_legacy
+        needs_size = may_synchronize and is_keras_fit and has_local_layers(call.model)
+        return call.complete(dataset, needs_size)
+
+    def _prepare_input(self, call: KerasCall, dataset: tf.data.Dataset) -> tf.data.Dataset:
+        self._hooks.divide_steps(call, dataset)
+        return dataset
+
     def _share_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> WorkerDataset:
         order = self._order_of(dataset, call)
+        if call is not None and call.is_undivided:
+            found = self._division.undivided(dataset, order, call)
+            whole = found.distribute(self._begin_input, call.seekable_start())
+            call.cleanup.callback(whole.close)
+            return whole
         found = self._division.divide(dataset, order, call)
         self._has_own_data = sharding.is_per_worker(dataset)
         self._switched_off.record_input(call, found)
@@ -493,7 +504,8 @@ class SyncReplicasStrategy(KerasStrategy):
             batch_size, call.static_batch_size = (size and size * parts for size in sizes)
             call.global_batch_size = call.batch_size or batch_size
             synchronizes = self._tracer.batch_statistics.synchronizes_all
-            min_rows = 1 if synchronizes or not _normalizes_batches(call) else MIN_NORMALIZED_ROWS
+            is_local = not (synchronizes or call.is_legacy) and has_local_layers(call.model)
+            min_rows = MIN_NORMALIZED_ROWS if is_local else 1
             memory = MemoryGuard(self._worker) if self._hooks.changes_shares else None
             of_fit = {
                 "division": self._division.for_fit(dataset, order, call, found, min_rows, memory),
@@ -511,6 +523,8 @@ class SyncReplicasStrategy(KerasStrategy):
         share = found.distribute(self._begin_input, call.seekable_start() if call else None)
         if call is not None:
             call.cleanup.callback(share.close)
+        elif not self._has_own_data:
+            share.global_batch_size = adapter.static_batch_size(dataset)
         return share
 
     def _grouped(

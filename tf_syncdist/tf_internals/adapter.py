@@ -142,6 +142,10 @@ _DATA_ADAPTERS = "keras.src.trainers.data_adapters"
 can_convert_arrays = _private(f"{_DATA_ADAPTERS}.array_data_adapter", "can_convert_arrays")
 _convert_to_sliceable = _private(f"{_DATA_ADAPTERS}.array_slicing", "convert_to_sliceable")
 
+# Keras reads the first batches of a Python input for their spec, but passes on no batch size.
+DATA_ADAPTER_UTILS = _private(_DATA_ADAPTERS, "data_adapter_utils")
+SPEC_OF_BATCHES = _seam(DATA_ADAPTER_UTILS, "get_tensor_spec")
+
 # Keras 3.16.0 shuffles arrays with the same seed in every epoch; others have no such method.
 ArrayDataAdapter = _private(f"{_DATA_ADAPTERS}.array_data_adapter", "ArrayDataAdapter")
 
@@ -307,6 +311,7 @@ MENTIONED = {
     "keras.src.layers.rnn.rnn": "rnn_state",
     "keras.src.layers.normalization.batch_normalization": "moving_mean moving_variance",
     "tensorflow.python.ops.stateful_random_ops": "StateVar",
+    "tensorflow.python.ops.custom_gradient": "tape_grad_fn grad_fn",
     # Methods that `replicas.py` and `number_variables.py` override or call.
     f"{_DISTRIBUTE}.distribute_lib": """_use_merge_call _call_for_each_replica _create_variable
         _update _batch_reduce_to _distribute_datasets_from_function _merge_call
@@ -315,7 +320,7 @@ MENTIONED = {
     f"{_DISTRIBUTE}.mirrored_strategy": """_get_local_replica_id _get_replica_id_in_sync_group
         _collective_key_base _get_cross_device_ops""",
     f"{_DISTRIBUTE}.values": """_get_replica _get_cross_replica _update _update_replica _values
-        _value_specs""",
+        _value_specs _get _get_on_device_or_primary""",
     "tensorflow.python.trackable.base": "_serialize_to_tensors _restore_from_tensors",
     # Attributes of datasets; see `datasets/`.
     f"{_OPS}.dataset_ops": "_inputs _functions _input_dataset _flat_structure _options_attr",
@@ -701,6 +706,19 @@ def custom_gradient(function: Callable) -> Callable:
         return results
 
     return call
+
+
+def custom_gradient_of_script(operation: tf.Operation) -> Callable | None:
+    """Returns the function that `tf.custom_gradient` has registered for an `IdentityN`.
+
+    Returns `None` for one of TensorFlow, Keras or this package. Only closures tell whose it is.
+    """
+    name = operation.node_def.attr["_gradient_op_type"].s.decode()
+    if not name.startswith("CustomGradient"):
+        return None
+    function = inspect.getclosurevars(_GRADIENTS[name]["type"]).nonlocals["tape_grad_fn"]
+    module = getattr(inspect.getclosurevars(function).nonlocals["grad_fn"], "__module__", "")
+    return None if str(module).startswith(("keras.", "tensorflow.", "tf_syncdist.")) else function
 
 
 def make_anew(variable: keras.Variable) -> None:

@@ -4,6 +4,8 @@ TensorFlow's distributed variables lack the conversions, so `float(optimizer.lea
 metric whose `result()` is its variable fail under any `tf.distribute` strategy.
 """
 
+import contextlib
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -27,11 +29,6 @@ def outside_of_run(received: str) -> ValueError:
     )
 
 
-_SUM_OF_VALUES = (
-    "the variable {!r} has aggregation='sum', so it gets the sum of the values that the devices "
-    "assign. If those include its old value, the result differs from that of one process. To "
-    "count, call `assign_add` instead of `assign`"
-)
 _OF_ONE = (tf.VariableAggregation.NONE, tf.VariableAggregation.ONLY_FIRST_REPLICA)
 
 
@@ -58,6 +55,15 @@ class _Number:
 
     def __array__(self: Any, dtype: Any = None, copy: Any = None) -> np.ndarray:
         return np.asarray(self.numpy(), dtype)
+
+    def gather_nd(self: Any, indices: Any, name: str | None = None) -> tf.Tensor:
+        return tf.gather_nd(tf.convert_to_tensor(self), indices, name=name)
+
+    def sparse_read(self: Any, indices: Any, name: str | None = None) -> tf.Tensor:
+        if _is_in_step():
+            # Only the variable's own method has a sparse gradient.
+            return self._get().sparse_read(indices, name)
+        return tf.gather(tf.convert_to_tensor(self), indices, name=name)
 
 
 class MirroredNumber(_Number, adapter.MirroredVariable):
@@ -92,6 +98,12 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
             name = self.name.split(":")[0]
             raise outside_of_run(f"a gradient of, or a lookup in, the variable {name!r}") from e
 
+    def __getitem__(self, key: Any) -> Any:
+        if _is_in_step() or adapter.in_symbolic_scope():
+            # Only a slice of a plain variable has the method `assign`.
+            return self._get()[key]
+        return super().__getitem__(key)
+
     def _get_replica(self, replica_id: int) -> Any:
         # Every read passes through this method.
         self.on_use(self)
@@ -101,10 +113,7 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
         self.on_use(self)
         step = self.distribute_strategy.extended.tracer.site
         self.assigned += tf.executing_eagerly() and (step is None or step.is_probe)
-        is_outside_run = (
-            not tf.distribute.has_strategy() or tf.distribute.in_cross_replica_context()
-        )
-        self.is_assigned_by_graph |= is_outside_run and not tf.executing_eagerly()
+        self.is_assigned_by_graph |= not (_is_in_step() or tf.executing_eagerly())
         found = super()._update(*args, **kwargs)
         self.on_write(self, found)
         return found
@@ -115,24 +124,43 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
         For `assign(self + x)`, TensorFlow would sum the devices' new values, and so multiply the
         old value by the number of devices in every step.
         """
-        if not self.sums_devices:
-            return super().assign(value, *args, **kwargs)
-        if _is_increment(value, self):
-            return self.assign_add(value - self.read_value(), *args, **kwargs)
         tracer = self.distribute_strategy.extended.tracer
-        # A probe may execute eagerly what the real step traces.
-        if not tracer.context.is_probe:
-            tracer.say(_SUM_OF_VALUES.format(self.name.split(":")[0]))
+        # An eager step cannot recognize an increment, so its plan must correct the assignment.
+        is_eager = getattr(tracer.replica_weighting, "is_for_eager_step", False)
+        if self.sums_devices and not is_eager and _is_increment(value, self):
+            return self.assign_add(value - self.read_value(), *args, **kwargs)
         return super().assign(value, *args, **kwargs)
 
     def _update_replica(self, update_fn: Callable, value: Any, **kwargs: Any) -> Any:
         tracer = self.distribute_strategy.extended.tracer
-        if self._combines_devices and tracer.context.is_probe:
-            # A probe has a single device, whose value TensorFlow refuses to sum. The real step
-            # assigns on another thread, where the loss plan does not count operations.
-            with tracer.replica_weighting.suspended():
+        if tracer.replica_weighting is None and not tracer.is_undivided:
+            return super()._update_replica(update_fn, value, **kwargs)
+        if self._combines_devices and not is_replicated(self):
+            if not tracer.context.is_probe:
+                return super()._update_replica(update_fn, value, **kwargs)
+            # TensorFlow combines values on another thread, where the loss plan counts nothing.
+            with (
+                tracer.replica_weighting.suspended() if self.trainable else contextlib.nullcontext()
+            ):
                 return update_fn(self._get_replica(0), value, **kwargs)
-        return super()._update_replica(update_fn, value, **kwargs)
+        # The loss plan can edit only a direct write. After an undivided step, the other devices
+        # get their values from the first.
+        return update_fn(self._get_on_device_or_primary(), value, **kwargs)
+
+    def _scatter(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        tracer = self.distribute_strategy.extended.tracer
+        is_combined = self.aggregation is not tf.VariableAggregation.NONE and _is_in_step()
+        if is_combined and len(adapter.components(self)) > 1 and tracer.replica_weighting is None:
+            raise NotImplementedError(
+                f"In a custom loop on several devices, `{name}` needs a variable without an "
+                f"`aggregation`. Received: {self.name.split(':')[0]!r}, with {self.aggregation}. "
+                "Assign the result of a `tf.tensor_scatter_nd` function instead."
+            )
+        if not _is_in_step():
+            return self._update(lambda copy, _: getattr(copy, name)(*args, **kwargs), None)
+        self.on_use(self)
+        self.on_access(self)
+        return getattr(self._get_on_device_or_primary(), name)(*args, **kwargs)
 
     @property
     def sums_devices(self) -> bool:
@@ -144,7 +172,8 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
         """Whether TensorFlow would now combine what the devices of a Keras step assign."""
         if self.aggregation is tf.VariableAggregation.NONE or len(adapter.components(self)) < 2:
             return False
-        is_keras_step = self.distribute_strategy.extended.tracer.replica_weighting is not None
+        tracer = self.distribute_strategy.extended.tracer
+        is_keras_step = tracer.replica_weighting is not None and not tracer.is_undivided
         return is_keras_step and not tf.distribute.in_cross_replica_context()
 
     # TensorFlow would restore a checkpoint without triggering the callbacks.
@@ -154,6 +183,15 @@ class MirroredNumber(_Number, adapter.MirroredVariable):
 
     def _restore_from_tensors(self, restored: Mapping[str, tf.Tensor]) -> Any:
         return self.assign(restored["VARIABLE_VALUE"])
+
+
+def is_replicated(variable: tf.Variable) -> bool:
+    """Returns whether the loss plan gives state the same value on all replicas."""
+    return getattr(adapter.components(variable)[0], "is_replicated", False)
+
+
+def _is_in_step() -> bool:
+    return tf.distribute.has_strategy() and not tf.distribute.in_cross_replica_context()
 
 
 def increment_weight(method: str, original: Callable, weight: keras.Variable, value: Any) -> Any:
@@ -252,8 +290,16 @@ class MetricNumber(_Number, adapter.SyncOnReadVariable):
 
     @property
     def _is_sum_outside_step(self) -> bool:
-        is_outside = not tf.distribute.has_strategy() or tf.distribute.in_cross_replica_context()
-        return is_outside and self.aggregation is tf.VariableAggregation.SUM
+        return not _is_in_step() and self.aggregation is tf.VariableAggregation.SUM
+
+    def _scatter(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        if _is_in_step():
+            return getattr(self._get_on_device_or_primary(), name)(*args, **kwargs)
+        # A read combines the copies, so the change applies to their combination.
+        first = adapter.components(self)[0]
+        first.assign(self.read_value())
+        getattr(first, name)(*args, **kwargs)
+        return self.assign(first.read_value())
 
     def _get_cross_replica(self) -> Any:
         if self.aggregation not in _OF_ONE and self._extreme is None:
@@ -271,6 +317,18 @@ class MetricNumber(_Number, adapter.SyncOnReadVariable):
             return tf.identity(self._get_cross_replica())
         return super().value()
 
+
+def _add_scatter_methods(kind: Any, names: str) -> None:
+    for name in names.split():
+        setattr(kind, name, functools.partialmethod(kind._scatter, name))
+
+
+# TensorFlow's distributed variables lack these methods of a plain variable.
+_SCATTER_ND = """batch_scatter_update scatter_nd_add scatter_nd_max scatter_nd_min scatter_nd_sub
+    scatter_nd_update"""
+_SCATTER = "scatter_add scatter_div scatter_max scatter_min scatter_mul scatter_sub scatter_update"
+_add_scatter_methods(MirroredNumber, f"{_SCATTER_ND} scatter_max scatter_min scatter_update")
+_add_scatter_methods(MetricNumber, f"{_SCATTER_ND} {_SCATTER}")
 
 _CLASSES = {adapter.MirroredVariable: MirroredNumber, adapter.SyncOnReadVariable: MetricNumber}
 

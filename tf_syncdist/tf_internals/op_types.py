@@ -26,6 +26,8 @@ READS = (
     "LookupTableSizeV2",
 )
 
+ASSIGNMENTS = ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
+
 # Operations that draw each entry of a tensor independently; their first input is the shape. The
 # value is the name of the distribution, or empty for integers.
 STATEFUL_DRAWS = {
@@ -49,6 +51,14 @@ _RANDOM = re.compile(
     "Random|Multinomial|TruncatedNormal|CandidateSampler|SampleDistorted|StatelessShuffle"
     "|Stateful(Uniform|StandardNormal)"
 )
+
+
+def writes_variable(op_type: str) -> bool:
+    return op_type in ASSIGNMENTS or op_type.startswith("Resource") and op_type not in READS
+
+
+def writes_table(op_type: str) -> bool:
+    return op_type.startswith("LookupTable") and op_type not in READS
 
 
 def is_random(op_type: str) -> bool:

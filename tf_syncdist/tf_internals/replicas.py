@@ -56,6 +56,9 @@ class ReplicaHooks(Protocol):
     @property
     def piece(self) -> tf.Tensor | None: ...
 
+    @property
+    def is_undivided(self) -> bool: ...
+
     def carried(self) -> Callable[[], AbstractContextManager]: ...
 
     def leaves_worker(self) -> bool: ...
@@ -357,7 +360,11 @@ class WorkerExtended(adapter.MirroredExtended):
     def _use_merge_call(self) -> bool:
         # Where XLA compiles for GPUs, MirroredStrategy does without. With one device it is inline,
         # which XLA does not mind, and the strategy is told of updates there.
-        return len(self.worker_devices) == 1 or super()._use_merge_call()
+        return self._uses_one_device or super()._use_merge_call()
+
+    @property
+    def _uses_one_device(self) -> bool:
+        return len(self.worker_devices) == 1 or self._hooks.is_undivided
 
     def without_xla_collectives(self) -> AbstractContextManager:
         """Returns a context in which a compiled function that combines the devices raises."""
@@ -380,7 +387,7 @@ class WorkerExtended(adapter.MirroredExtended):
 
     def _call_replicas(self, fn: Callable, args: tuple, kwargs: dict) -> Any:
         strategy = self._container_strategy()
-        if len(self.worker_devices) == 1:
+        if self._uses_one_device:
             args, kwargs = adapter.select_replica(0, (args, kwargs))
             with WorkerReplicaContext(strategy, self._first_replica_id, self._hooks):
                 with tf.device(self.worker_devices[0]):
@@ -426,7 +433,7 @@ class WorkerExtended(adapter.MirroredExtended):
             return self._reduce_over_devices(reduce_op, value_destination_pairs, options)
         values = [value for value, _ in value_destination_pairs]
         total = [adapter.select_replica(0, value) for value in values]
-        if len(self.worker_devices) == 1:
+        if self._uses_one_device:
             return self._hooks.all_reduce(reduce_op, total)
         # What a replay stands for comes from the service.
         if not self._hooks.is_replaying():
@@ -437,22 +444,24 @@ class WorkerExtended(adapter.MirroredExtended):
             return [r if isinstance(r, tf.IndexedSlices) else tf.identity(r) for r in results]
 
     def _get_cross_device_ops(self, value: Any) -> Any:
-        if self._may_change_shape(value):
+        if self._avoids_collectives(value):
             return self._to_one_device
         return super()._get_cross_device_ops(value)
 
-    def _may_change_shape(self, value: Any) -> bool:
-        """Returns whether a value must avoid collectives, which accept only their first shape."""
+    def _avoids_collectives(self, value: Any) -> bool:
+        """Collectives accept only their first shape, and no bfloat16 or complex values."""
         if not (self._uses_collectives and self._use_merge_call()):
             return False
         first = adapter.select_replica(0, value)
+        if first.dtype == tf.bfloat16 or first.dtype.is_complex:
+            return True
         return isinstance(first, tf.IndexedSlices) or not first.shape.is_fully_defined()
 
     def _reduce_over_devices(self, reduce_op: Any, pairs: Sequence[tuple], options: Any) -> list:
-        """Reduces static and changing shapes separately, because they use different operations."""
+        """Reduces the values that avoid collectives separately from the others."""
         batches: dict[bool, list[int]] = {}
         for number, (value, _) in enumerate(pairs):
-            batches.setdefault(self._may_change_shape(value), []).append(number)
+            batches.setdefault(self._avoids_collectives(value), []).append(number)
         results: dict[int, Any] = {}
         for numbers in batches.values():
             reduced = super()._batch_reduce_to(reduce_op, [pairs[n] for n in numbers], options)
@@ -497,7 +506,7 @@ class WorkerExtended(adapter.MirroredExtended):
         The others add zeros in an all-reduce. A broadcast operation would have no place in the
         order that TensorFlow gives its all-reduces, and unordered NCCL calls can deadlock.
         """
-        if not self._uses_collectives:
+        if not self._uses_collectives or self._uses_one_device:
             return list(values)
 
         def with_zeros(value: tf.Tensor) -> Any:

@@ -70,6 +70,16 @@ def is_random_state(variable: tf.Variable) -> bool:
     return _last_name(variable) in _RANDOM_STATES
 
 
+def is_own_random_state(variable: tf.Variable) -> bool:
+    """Returns whether each replica has another state of a generator, unlike in undivided steps."""
+    return is_random_state(variable) and not getattr(variable, "is_shared", False)
+
+
+def is_weight(variable: tf.Variable) -> bool:
+    """Returns whether an optimizer can train a variable."""
+    return bool(variable.trainable and (variable.dtype.is_floating or variable.dtype.is_complex))
+
+
 def is_accumulator(variable: tf.Variable) -> bool:
     return _last_name(variable).endswith("gradient_accumulator")
 
@@ -89,10 +99,10 @@ def is_kept(variable: tf.Variable) -> bool:
     """
     return (
         not adapter.is_sync_on_read(variable)
-        and not (variable.trainable and variable.dtype.is_floating)
+        and not is_weight(variable)
         and variable.dtype not in (tf.string, tf.variant, tf.resource)
         and not is_accumulator(variable)
-        and not is_random_state(variable)
+        and not is_own_random_state(variable)
         and not is_compression_state(variable)
         and not is_loss_scale(variable)
         and not is_recurrent_state(variable)
@@ -115,7 +125,7 @@ def is_local(variable: tf.Variable) -> bool:
     """
     return (
         adapter.is_sync_on_read(variable)
-        or is_random_state(variable)
+        or is_own_random_state(variable)
         or is_batch_statistic(variable)
         or is_compression_state(variable)
     )
@@ -180,7 +190,7 @@ def synchronized(
         for v in variables
         if not adapter.is_sync_on_read(v)
         and (accumulators or not is_accumulator(v))
-        and not is_random_state(v)
+        and not is_own_random_state(v)
         and not is_compression_state(v)
         and v.dtype not in (tf.string, tf.variant, tf.resource)
     ]

@@ -11,7 +11,11 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.tf_internals import adapter
-from tf_syncdist.tf_internals.variables import VariableRegistry, is_random_state
+from tf_syncdist.tf_internals.variables import (
+    VariableRegistry,
+    is_own_random_state,
+    is_random_state,
+)
 
 
 class Seeds:
@@ -30,8 +34,13 @@ class Seeds:
         }
         with tf.init_scope():
             for variable in (*self._registry.alive(), *self._outside.values()):
-                if is_random_state(variable):
+                if is_own_random_state(variable):
                     self._fold(adapter.components(variable))
+
+    def shared(self) -> list[tf.Variable]:
+        """Returns the states of the generators that the current steps share among the workers."""
+        states = filter(is_random_state, (*self._registry.alive(), *self._outside.values()))
+        return [state for state in states if not is_own_random_state(state)]
 
     def accept(self, restored: Iterable[tf.Variable]) -> None:
         """Records that generators have been restored to this worker's own states."""

@@ -29,7 +29,14 @@ def job_of(cases, shares, workers=2, **arguments):
 JOBS = {
     "listed": job_of([*CASES["listed"], "refusals"], [0.5, 1 / 6, 1 / 3], workers=3),
     "auto": job_of(CASES["auto"], "auto", slow=0),
-    "prioritized": job_of([*CASES["prioritized"], "full_memory"], "auto", slow=1, prioritized=True),
+    "prioritized": job_of(
+        [*CASES["prioritized"], "full_memory"],
+        "auto",
+        slow=1,
+        prioritized=True,
+        # Python code in the backward pass causes the lack of memory.
+        options={"exact": False},
+    ),
     "learned": job_of(["paused"], "auto", slow=1, learned=True),
     "measured": job_of(CASES["measured"], None, slow=0),
     "lost": job_of(["lost_worker"], [1, 3], options={"min_workers": 1})
@@ -69,7 +76,7 @@ def test_a_worker_without_memory_returns_to_the_size_that_worked(jobs):
 
 def test_a_repeated_step_counts_once_in_the_metrics(jobs):
     job = jobs["prioritized"]
-    assert set(job.common("full_memory", "logs")["steps"]) == {2 * 20}
+    assert set(job.common("full_memory", "logs")["steps"]) == {20}
     assert "may count twice in the state of layers" in "".join(job.each("full_memory", "messages"))
 
 

@@ -46,13 +46,15 @@ class AsksForGlobalValues(Callback):
         ReadsAndPassesOn(),
         LambdaCallback(on_train_batch_end=lambda batch, logs: print(logs)),
         ModelCheckpoint("best.keras", "loss", save_best_only=True, save_freq=10),
+        ModelCheckpoint("{loss:.2f}.keras", save_freq=10),
+        keras.callbacks.TensorBoard(update_freq=10),
     ],
 )
-def test_a_reader_is_named(callback):
-    assert f"{type(callback).__name__} read the logs" in batch_logs.warning_for([callback] * 2)
+def test_a_reader_is_found(callback):
+    assert batch_logs.reads_batch_logs(callback)
 
 
-def test_other_callbacks_get_no_warning():
+def test_other_callbacks_cause_no_reduction():
     callbacks = [
         Counts(),
         PassesOn(),
@@ -60,7 +62,8 @@ def test_other_callbacks_get_no_warning():
         LambdaCallback(on_train_batch_end=lambda *_: None, on_epoch_end=lambda _, logs: logs),
         ModelCheckpoint("best.keras", save_best_only=True),
         ModelCheckpoint("last.keras", save_freq=10),
+        ModelCheckpoint("{epoch:02d}-{batch}.keras", save_freq=10),
         keras.callbacks.TerminateOnNaN(),
         keras.callbacks.ProgbarLogger(),
     ]
-    assert batch_logs.warning_for(callbacks) == ""
+    assert not any(map(batch_logs.reads_batch_logs, callbacks))

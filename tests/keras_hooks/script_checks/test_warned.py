@@ -15,12 +15,12 @@ WARNINGS = {
     "flipping_eager": MIXING,
     "flipping_on_batch": MIXING,
     "gradient_in_loop": "reads a value that depends on the number of examples",
-    "counting": "the log(s) 'positive' cover only worker 0's part",
+    "counting": "the log(s) 'positive' depend on the examples",
     "warming_up": "the Python number `calls[0]`, which counts traces instead of steps",
     "warming_up_eager": "`calls[0]`, which also counts one call that only analyzes the step",
     "initializing": "has changed the Python flag `Model.is_ready`",
     "unsaved_optimizer": "is not saved in backups",
-    "loop_normalized": "BatchNormalization layer(s)",
+    "loop_normalized": "BatchNormalization uses each replica's own statistics",
     "loop_mean": "its gradient is 2 times that of one process",
     "loop_regularizer": "it counts 2 times as much as in one process",
     "loop_clipped": "clips each replica's gradients before they are summed",
@@ -31,8 +31,6 @@ WARNINGS = {
     "numbering": "computes with the positions of the examples",
     "from_function_uneven": UNWEIGHTED,
     "short_own_batch": "trained on several times",
-    "reads_batch_logs": "LambdaCallback read the logs of a training batch",
-    "loss_in_scope": "divided by the number of replicas",
 }
 JOBS = comparison.jobs_for({2: EXACT})
 CASES = [*EXACT, *WARNINGS, "distributed_before_fit"]

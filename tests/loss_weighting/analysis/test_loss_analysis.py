@@ -1,4 +1,4 @@
-"""What the analysis plans for a step: which communication it costs, and when it warns."""
+"""What the analysis plans for a step: which communication it costs, and when it has a doubt."""
 
 import keras
 import numpy as np
@@ -23,7 +23,7 @@ def strategy():
 
 @pytest.fixture
 def analyze(strategy, monkeypatch):
-    """Returns a function that plans a model's step for two replicas, and returns the warnings."""
+    """Returns a function that plans a model's step for two replicas, and returns all messages."""
     tracer = strategy.extended.tracer
 
     def plan(build, loss=None, batch=(X, Y), **options):
@@ -35,7 +35,7 @@ def analyze(strategy, monkeypatch):
             model.make_train_function()
         with tf.Graph().as_default():
             planned = planning.plan_of(tracer, model, "train", model.train_step, batch, 2, 12)
-        return planned.plan, [*warnings, *filter(None, [planned.warning])]
+        return planned.plan, [*warnings, *filter(None, [planned.doubt])]
 
     return plan
 
@@ -89,6 +89,11 @@ def test_summed_gradients_may_be_divided_by_a_batch_size_that_counts_the_replica
 
 def test_keras_one_hot_keeps_examples_apart(analyze):
     plan, warnings = analyze(own_step(lambda y, p: mse(ops.one_hot(ops.argmax(y, 1), 3), p)))
+    assert not plan.positions and not warnings
+
+
+def test_a_batch_size_may_be_a_whole_shape(analyze):
+    plan, warnings = analyze(own_step(lambda y, p: mse(tf.ones(tf.shape(p)[0]), p[:, 0])))
     assert not plan.positions and not warnings
 
 
@@ -177,12 +182,12 @@ def test_any_other_loss_of_compile_gets_the_global_batch(analyze, loss):
 
 
 @pytest.mark.parametrize(("loss", "operation"), OF_WHOLE_BATCH)
-def test_in_a_custom_step_the_warning_names_the_operation_and_line(analyze, loss, operation):
+def test_in_a_custom_step_the_doubt_names_the_operation_and_line(analyze, loss, operation):
     _, (warning,) = analyze(own_step(loss))
     assert f"the operation {operation} at {__file__}:" in warning and "gather_batch" in warning
 
 
-def test_examples_that_are_too_large_to_gather_get_a_warning(analyze):
+def test_examples_that_are_too_large_to_gather_are_doubted(analyze):
     shape = (1024, 1024, 1)
     batch = (tf.TensorSpec((2, *shape)),) * 2
     plan, (warning,) = analyze(
@@ -191,9 +196,9 @@ def test_examples_that_are_too_large_to_gather_get_a_warning(analyze):
     assert "Cumsum" in warning and "1 MiB" in warning and not plan.gathers
 
 
-def test_a_step_that_cannot_be_traced_gets_one_warning_with_the_assumption(analyze):
+def test_a_step_that_cannot_be_traced_is_doubted_with_its_error(analyze):
     _, (warning,) = analyze(own_step(lambda y, p: mse(y.numpy(), p)))
-    assert "cannot be traced" in warning and "assumed to be a mean" in warning
+    assert "cannot be traced" in warning and "numpy" in warning
 
 
 class Centers(layers.Layer):
@@ -250,12 +255,12 @@ def test_a_custom_layer_that_reduces_over_the_batch_is_exact(analyze, layer):
 @pytest.mark.parametrize(
     ("layer", "operation"), [(Compares, "MatMul"), (ComparesGroups, "Reshape")]
 )
-def test_a_custom_layer_that_compares_examples_gets_a_warning(analyze, layer, operation):
+def test_a_custom_layer_that_compares_examples_is_doubted(analyze, layer, operation):
     _, (warning,) = analyze(dense(layer), "mse")
     assert f"{operation} at {__file__}:" in warning
 
 
-def test_a_constant_batch_size_that_a_reshape_absorbs_gets_a_warning(analyze):
+def test_a_constant_batch_size_that_a_reshape_absorbs_is_doubted(analyze):
     def row_mean(x):
         return x + ops.mean(ops.reshape(x, (6, -1)), axis=1, keepdims=True)
 
@@ -315,7 +320,7 @@ def three_views(y, p):
     "loss",
     [ctc, spectral, sampled, three_views, keras.losses.CategoricalCrossentropy(from_logits=True)],
 )
-def test_a_per_example_loss_in_a_custom_step_gets_no_warning(analyze, loss):
+def test_a_per_example_loss_in_a_custom_step_is_not_doubted(analyze, loss):
     plan, warnings = analyze(own_step(loss))
     assert not (treatments(plan) or warnings)
 
@@ -330,7 +335,7 @@ def against_the_batch(y, p):
 
 
 @pytest.mark.parametrize("loss", [over_the_batch, against_the_batch])
-def test_a_per_example_function_that_is_applied_across_examples_gets_a_warning(analyze, loss):
+def test_a_per_example_function_that_is_applied_across_examples_is_doubted(analyze, loss):
     assert analyze(own_step(loss))[1]
 
 
@@ -342,7 +347,7 @@ def test_the_static_batch_size_of_a_stateful_rnn_does_not_turn_a_mean_into_a_sum
     assert not (plan.positions or plan.gathers or warnings)
 
 
-def test_a_step_that_fixes_its_batch_size_gets_a_warning(analyze):
+def test_a_step_that_fixes_its_batch_size_is_doubted(analyze):
     def loss(y, p):
         return keras.losses.MeanSquaredError()(y, tf.ensure_shape(p, (6, 3)))
 
@@ -393,22 +398,99 @@ def one(x):
 
 
 @pytest.mark.parametrize(
-    ("change", "is_read", "options", "differs"),
+    ("change", "is_read", "options", "communicates"),
     [
         (ops.mean, True, {"aggregation": "mean"}, True),
         (ops.mean, True, {"aggregation": "only_first_replica"}, True),
         (ops.sum, True, {"aggregation": "sum"}, True),
-        (one, True, {"aggregation": "sum"}, True),
+        (one, True, {"aggregation": "sum"}, False),
+        (one, False, {"aggregation": "sum"}, False),
         (examples, True, {"dtype": "int64"}, True),
-        (examples, True, {"aggregation": "mean"}, True),
-        (ops.mean, True, {}, False),
-        (examples, True, {}, False),
+        (examples, True, {}, True),
+        (ops.mean, False, {}, True),
         (one, True, {"dtype": "int64", "aggregation": "only_first_replica"}, False),
-        (ops.mean, False, {"aggregation": "mean"}, False),
-        (examples, False, {"dtype": "int64", "aggregation": "sum"}, False),
     ],
 )
-def test_a_loss_that_reads_local_state_gets_a_warning(analyze, change, is_read, options, differs):
-    _, warnings = analyze(dense(lambda: KeepsState(change, is_read, **options)), "mse")
-    assert len(warnings) == differs
-    assert all(f"assigns for itself at {__file__}:" in warning for warning in warnings)
+def test_state_is_kept_equal_on_all_replicas(analyze, change, is_read, options, communicates):
+    plan, warnings = analyze(dense(lambda: KeepsState(change, is_read, **options)), "mse")
+    assert plan.replicated_state and not warnings
+    assert treatments(plan) == ["ALL_REDUCE"] * communicates
+
+
+@pytest.mark.parametrize(("change", "dtype"), [(examples, "int64"), (ops.sum, "float32")])
+def test_an_unread_sum_over_examples_needs_no_communication(analyze, change, dtype):
+    layer = lambda: KeepsState(change, False, aggregation="sum", dtype=dtype)  # noqa: E731
+    plan, warnings = analyze(dense(layer), "mse")
+    assert not (plan.replicated_state or plan.positions or warnings)
+
+
+class Stores(layers.Layer):
+    def __init__(self, write):
+        super().__init__()
+        self.write, self.bank = write, tf.Variable(tf.zeros((12, 3)), trainable=False)
+
+    def call(self, x):
+        self.write(self.bank, x)
+        return x
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+def ids(x):
+    return tf.argmax(x, 1)
+
+
+@pytest.mark.parametrize(
+    ("write", "is_doubted"),
+    [
+        (lambda bank, x: bank.scatter_update(tf.IndexedSlices(x, ids(x))), True),
+        (lambda bank, x: bank.scatter_nd_add(ids(x)[:, None], x), True),
+        (lambda bank, x: bank[: tf.shape(x)[0]].assign(x), True),
+        (lambda bank, x: bank[0].assign(tf.reduce_mean(x, 0)), False),
+    ],
+)
+def test_a_partial_write_of_examples_is_doubted(analyze, write, is_doubted):
+    _, warnings = analyze(dense(lambda: Stores(write)), "mse")
+    assert len(warnings) == is_doubted and all(f"at {__file__}:" in each for each in warnings)
+
+
+def with_gradient(backward):
+    @tf.custom_gradient
+    def rounded(x):
+        return tf.round(x), lambda upstream: backward(upstream, x)
+
+    return rounded
+
+
+class Quantized(layers.Layer):
+    def __init__(self, backward):
+        super().__init__()
+        self.round, self.gain = with_gradient(backward), self.add_weight(shape=(3,))
+
+    def call(self, x):
+        return x * self.round(tf.convert_to_tensor(self.gain))
+
+
+@pytest.mark.parametrize(
+    ("backward", "is_doubted"),
+    [
+        (lambda upstream, x: upstream, False),
+        (lambda upstream, x: -upstream * tf.cast(tf.abs(x) < 1, x.dtype), False),
+        (lambda upstream, x: tf.clip_by_value(upstream, -0.1, 0.1), False),
+        (lambda upstream, x: upstream - tf.reduce_mean(upstream, 0), True),
+        (lambda upstream, x: tf.clip_by_norm(upstream, 0.1), True),
+        (lambda upstream, x: upstream[::-1], True),
+    ],
+)
+def test_the_function_of_a_custom_gradient_is_analyzed(analyze, backward, is_doubted):
+    layer = layers.Lambda(with_gradient(backward), output_shape=(3,))
+    assert len(analyze(dense(lambda: layer), "mse")[1]) == is_doubted
+
+
+@pytest.mark.parametrize(
+    ("backward", "is_doubted"),
+    [(lambda upstream, x: upstream * x, False), (lambda upstream, x: tf.tanh(upstream), True)],
+)
+def test_the_custom_gradient_of_a_weight_must_be_linear(analyze, backward, is_doubted):
+    assert len(analyze(dense(lambda: Quantized(backward)), "mse")[1]) == is_doubted

@@ -40,7 +40,7 @@ EXACT_SOURCES = (
     "normalized_jacobian",
 )
 MAPPED = ("vectorized_map", "map_fn")
-COMPARED = (*EXACT, *EXACT_SOURCES, *MAPPED, "untraceable")
+COMPARED = (*EXACT, *EXACT_SOURCES, *MAPPED, "untraceable", "jacobian_of_root")
 JOBS = {
     "plain": {"workers": 0, "arguments": {"cases": COMPARED, "plain": True}},
     "workers": {"workers": 2, "arguments": {"cases": (*EXACT, "untraceable", "noise")}},
@@ -70,23 +70,23 @@ def test_the_step_has_a_single_all_reduce(jobs, case):
     assert jobs["workers"].common(case, "exchanges") == 1
 
 
-def test_a_step_that_cannot_be_traced_gives_its_loss_the_global_batch(jobs, plain):
+def test_a_step_that_cannot_be_traced_is_not_divided(jobs, plain):
     chief, _ = jobs["workers"].each("untraceable")
     assert_equals_plain_keras(chief, plain["untraceable"])
     assert chief["messages"].count("cannot be traced") == 1
 
 
 @pytest.mark.parametrize("case", MAPPED)
-def test_gradients_in_a_map_over_uneven_parts_need_no_communication(jobs, plain, case):
+def test_a_step_with_gradients_in_a_map_is_not_divided(jobs, plain, case):
     chief, _ = jobs["sources"].each(case)
     assert_equals_plain_keras(chief, plain[case])
-    assert chief["exchanges"] == 1
-    assert "the gradients that the step computes itself may differ" in chief["messages"]
+    assert "computes the whole batch" in chief["messages"]
 
 
-def test_a_jacobian_through_a_batch_reduction_gets_a_warning_with_its_line(jobs):
+def test_a_jacobian_through_a_batch_reduction_is_not_divided_and_names_its_line(jobs, plain):
     chief, _ = jobs["sources"].each("jacobian_of_root")
-    assert re.search(r"may differ .* derivative at \S+gradient_sources.py:\d+", chief["messages"])
+    assert_equals_plain_keras(chief, plain["jacobian_of_root"])
+    assert re.search(r"whole batch.* derivative at \S+gradient_sources.py:\d+", chief["messages"])
 
 
 @pytest.mark.parametrize(("job", "case"), [("workers", "noise"), ("sources", "private_sgd")])

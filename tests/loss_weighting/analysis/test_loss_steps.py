@@ -1,4 +1,4 @@
-"""A drawn training step equals that of plain Keras on the global batch, or gets a warning."""
+"""A drawn training step equals that of plain Keras on the global batch."""
 
 import pytest
 
@@ -14,5 +14,5 @@ pytestmark = pytest.mark.timeout(560)
 def test_drawn_steps_equal_those_of_plain_keras(tmp_path, name, first, count):
     results = verdicts_of(tmp_path, first, count, **SETUPS[name])
     assert [result for result in results.values() if kind_of(result) == "fault"] == []
-    warned = [result for result in results.values() if kind_of(result) == "warned"]
-    assert all("pairs" in r["form"] or "hardest" in r["form"] for r in warned), warned
+    undivided = [result for result in results.values() if kind_of(result) == "undivided"]
+    assert all("pairs" in r["form"] or "hardest" in r["form"] for r in undivided), undivided

@@ -39,8 +39,8 @@ def analyze(strategy, monkeypatch):
             model.make_train_function()
         with tf.Graph().as_default():
             planned = planning.plan_of(tracer, model, "train", model.train_step, batch, 2, 12)
-        assert planned.is_analyzed, planned.warning
-        return planned.plan, warnings
+        assert planned.is_analyzed, planned.doubt
+        return planned.plan, [*warnings, *filter(None, [planned.doubt])]
 
     return plan
 
@@ -126,18 +126,18 @@ def test_a_masked_mean_weights_the_gradients_without_communication(analyze, name
 
 
 @pytest.mark.parametrize("name", INEXACT)
-def test_any_other_loss_keeps_its_warning(analyze, name):
+def test_any_other_loss_keeps_its_doubt(analyze, name):
     plan, warnings = analyze(**INEXACT[name])
     assert not plan.has_denominator
     assert any("needs an all-reduce over the global batch" in text for text in warnings)
 
 
-def test_the_warning_names_what_a_masked_mean_must_not_have(analyze):
+def test_the_doubt_names_what_a_masked_mean_must_not_have(analyze):
     for name in ("epsilon", "custom_gradient"):
         _, warnings = analyze(**INEXACT[name])
         assert any(name in text and '"Masking"' in text for text in warnings), warnings
 
 
-def test_a_nonlinear_log_of_a_masked_mean_warns_only_of_the_log(analyze):
+def test_a_nonlinear_log_of_a_masked_mean_is_the_only_doubt(analyze):
     plan, (warning,) = analyze(**own_step(mean, log=tf.exp))
-    assert plan.has_denominator and "The weights are not affected" in warning
+    assert plan.has_denominator and warning.startswith("in a log, ")

@@ -13,6 +13,7 @@ import tf_syncdist
 from tf_syncdist.loss_weighting import builtin_layers, planning
 from tf_syncdist.loss_weighting.analysis.assumptions import LayerAssumptions
 from tf_syncdist.loss_weighting.layer_test import example_mixing
+from tf_syncdist.loss_weighting.planning import StepPlan
 from tf_syncdist.tf_internals import adapter
 
 ROWS = 8
@@ -33,6 +34,12 @@ def integers(*shape):
     return np.random.default_rng(0).integers(0, 4, (ROWS, *shape))
 
 
+def doubts_of(tracer, model, batch, assumptions):
+    planned = StepPlan(assumptions=assumptions)
+    example_mixing.check(planned, tracer, model, "train", batch, is_before_input=True)
+    return [planned.doubt] if planned.doubt else []
+
+
 @pytest.fixture
 def check(strategy, monkeypatch):
     """Returns a function that analyzes and tests a model, and returns it with all warnings."""
@@ -50,8 +57,8 @@ def check(strategy, monkeypatch):
         # Otherwise the models of earlier tests may be freed before the comparison.
         run.variables = tracer.registry.alive()
         run.before = [variable.numpy() for variable in run.variables]
-        found = example_mixing.warnings_for(tracer, model, batch, planned.assumptions, False, True)
-        return model, warnings + found
+        found = doubts_of(tracer, model, batch, planned.assumptions)
+        return model, [*warnings, *filter(None, [planned.doubt]), *found]
 
     return run
 
@@ -113,9 +120,9 @@ def mel():
         function(tf.function(lambda x: x + tf.sort(x, axis=0))),
     ],
 )
-def test_the_warning_names_the_layer_that_mixes_examples(check, make):
+def test_the_doubt_names_the_layer_that_mixes_examples(check, make):
     _, warnings = check(around(make), floats(6))
-    assert "because the layer 'culprit' (" in warnings[-1] and "gather_batch" in warnings[-1]
+    assert "the layer 'culprit' (" in warnings[-1] and "gather_batch" in warnings[-1]
     assert warnings[-1].count("the layer '") == 1
 
 
@@ -161,7 +168,7 @@ class TimeMajor(layers.Layer):
         (lambda: layers.LSTM(4, dropout=0.2, recurrent_dropout=0.2), (5, 6)),
     ],
 )
-def test_a_layer_that_is_exact_or_has_its_own_warning_gets_none(check, make, shape):
+def test_a_layer_that_is_exact_or_normalizes_is_not_doubted(check, make, shape):
     assert check(around(make, shape), floats(*shape))[1] == []
 
 
@@ -220,7 +227,7 @@ def test_the_experiment_leaves_no_trace(check, strategy):
     keras.utils.set_random_seed(3)
     batch = (floats(6), floats(1))
     tracer = strategy.extended.tracer
-    example_mixing.warnings_for(tracer, model, batch, LayerAssumptions(), False, True)
+    doubts_of(tracer, model, batch, LayerAssumptions())
     assert draws() == expected
 
 
@@ -234,7 +241,8 @@ LAYERS = {
     for kind in vars(keras.layers).values()
     if inspect.isclass(kind) and issubclass(kind, keras.Layer) and kind.__name__ not in NOT_CALLED
 }
-MIXING = {"CutMix", "Equalization", "MixUp", "Mosaic", "RandAugment"}
+# `CutMix` and `MixUp` draw random partners, which a part of the batch provides as well.
+MIXING = {"Equalization", "Mosaic", "RandAugment"}
 
 # Values for required arguments, by their names.
 REQUIRED = {
@@ -328,6 +336,6 @@ def test_only_the_known_layers_of_keras_mix_examples(strategy, name):
         model.call(x := tf.nest.map_structure(tf.constant, x))
     COMPLETED_STEPS.clear()
     tracer = strategy.extended.tracer
-    warnings = example_mixing.warnings_for(tracer, model, (x,), LayerAssumptions(), False, True)
+    warnings = doubts_of(tracer, model, (x,), LayerAssumptions())
     assert len(COMPLETED_STEPS) >= 2
     assert bool(warnings) == (name in MIXING) or not builtin_layers.is_builtin(layer)

@@ -57,7 +57,7 @@ beside_plain.main(
         "loaded": lambda: train(loaded, IMAGES),
         "masked": lambda: train(masked, TOKENS + (np.arange(4) == 0)),
         "masked_synchronized": lambda: train(lambda: masked(True), TOKENS + (np.arange(4) == 0)),
-        "local": lambda: train(convolutional, IMAGES),
+        "few_examples": lambda: train(convolutional, IMAGES),
         "frozen_clipped": lambda: train(frozen, IMAGES - 100, global_clipnorm=0.1),
     }
 )

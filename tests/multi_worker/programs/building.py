@@ -293,8 +293,8 @@ beside_plain.main(
         "unseeded_random": unseeded_random,
         "lazy_optimizer": lazy_optimizer,
         "lazy_optimizer_eager": lambda: lazy_optimizer(eagerly=True),
-        "constant_size": lambda: error_of(ConstantNoise) if STRATEGY else {},
-        "stateful": lambda: error_of(stateful_network) if STRATEGY else {},
+        "constant_size": lambda: train(ConstantNoise),
+        "stateful": lambda: train(stateful_network),
         "one_example": lambda: error_of(Squeezing, batch_size=2) if STRATEGY else {},
         "other_mistake": lambda: error_of(Mistaken),
     }

@@ -15,7 +15,7 @@ from tensorflow.python.ops.control_flow_util import GraphOrParentsInXlaContext
 import tf_syncdist
 
 L = keras.layers
-WORDS = np.random.RandomState(0).randint(0, 20, (128, 6)).astype("int32")
+WORDS = np.random.RandomState(0).randint(0, 20, (256, 6)).astype("int32")
 Y = WORDS[:, :1].astype("float32") / 20
 IS_LATE = int(task.ARGUMENTS["strategy"] == "late")
 
@@ -78,7 +78,8 @@ def trained(
     history = model.fit(
         WORDS,
         Y,
-        batch_size=16,
+        # With fewer examples per worker, synchronized batch normalization would rule out XLA.
+        batch_size=32,
         epochs=2,
         shuffle=False,
         verbose=0,
@@ -97,7 +98,7 @@ def trained(
 def masked(jit_compile: bool) -> dict[str, Any]:
     """Trains on texts of which the first worker has the longer ones."""
     keras.utils.set_random_seed(1)
-    words = WORDS * (np.arange(6) < 6 - np.arange(128)[:, None] % 16 // 3)
+    words = WORDS * (np.arange(6) < 6 - np.arange(len(WORDS))[:, None] % 16 // 3)
     with strategy.scope():
         layers = [L.Embedding(20, 4, mask_zero=True), Seen(), L.Dense(20, "softmax")]
         model = keras.Sequential([keras.Input((6,), dtype="int32"), *layers])

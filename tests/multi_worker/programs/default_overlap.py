@@ -30,6 +30,7 @@ replica_options.spans_hosts = lambda role: True
 strategy = tf_syncdist.SyncReplicasStrategy(
     propagation=FifoPropagation(overlap=False) if task.ARGUMENTS.get("serial") else None,
     transport="tcp",
+    synchronize_batch_norm=False,
     **{name: value for name, value in task.patience().items() if name != "bucket_bytes"},
 )
 controller = strategy._controller

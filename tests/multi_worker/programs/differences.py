@@ -101,24 +101,24 @@ def with_other_result(*who: int) -> dict[str, Any]:
     return {"updates": int(model.optimizer.iterations), **ended(model)}
 
 
-class ByOwnLogs(keras.callbacks.Callback):
-    """Sets a learning rate that follows from this worker's part of a batch."""
+class ByWorker(keras.callbacks.Callback):
+    """Sets a learning rate that differs between the workers."""
 
     def __init__(self) -> None:
         super().__init__()
         self.states: list[str] = []
 
     def on_train_batch_end(self, batch: int, logs: dict) -> None:
-        self.model.optimizer.learning_rate = 0.01 / (1 + logs["loss"])
+        self.model.optimizer.learning_rate = 0.01 / (1 + logs["loss"] + worker)
 
     def on_train_batch_begin(self, batch: int, logs: dict | None = None) -> None:
         self.states.append(state(self.model))
 
 
 def rates() -> dict[str, Any]:
-    model, by_own_logs = build(), ByOwnLogs()
-    model.fit(x, y, batch_size=BATCH_SIZE, epochs=2, verbose=0, callbacks=[by_own_logs])
-    return {"states": by_own_logs.states[STEPS:], **ended(model)}
+    model, by_worker = build(), ByWorker()
+    model.fit(x, y, batch_size=BATCH_SIZE, epochs=2, verbose=0, callbacks=[by_worker])
+    return {"states": by_worker.states[STEPS:], **ended(model)}
 
 
 def state(model: keras.Model) -> str:

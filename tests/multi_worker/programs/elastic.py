@@ -47,8 +47,8 @@ class Notes(keras.layers.Layer):
     def call(self, inputs: tf.Tensor, training: bool = False) -> tf.Tensor:
         if training:
             noted = tf.numpy_function(self._note, [inputs], inputs.dtype)
-            noted.set_shape(inputs.shape)
-            inputs = noted
+            with tf.control_dependencies([noted]):
+                inputs = tf.identity(inputs)
         return inputs[:, 1:]
 
 

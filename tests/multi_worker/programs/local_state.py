@@ -213,7 +213,7 @@ def main() -> None:
     backup = arguments["backup_workers"]
     strategy = None
     if not arguments["plain"]:
-        strategy = task.sync_replicas()
+        strategy = task.sync_replicas(synchronize_batch_norm=False)
     worker = strategy.worker_index if strategy else 0
     results: dict[str, Any] = {"noise": {}}
     if strategy:

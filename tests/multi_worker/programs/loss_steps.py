@@ -136,8 +136,6 @@ def dense(units, **options):
     return keras.layers.Dense(units, kernel_initializer=initializer, **options)
 
 
-# Phrases of the warnings that a result may differ. No other message excuses a wrong result.
-WARNINGS = ("may differ from", "cannot be traced", "each worker's gradients", "is assumed to be")
 # A job refuses to train a model that belongs to no strategy.
 ALONE = contextlib.nullcontext
 if strategy.num_workers > 1:
@@ -145,7 +143,7 @@ if strategy.num_workers > 1:
 
 
 def verdict(form):
-    """Returns "right", "warned", or a description of the fault."""
+    """Returns "right", "undivided" with its cause, or a description of the fault."""
     reference = form._replace(method="train_on_batch", eagerly=True)
     if form.place == "compile" and form.losses[0] == "compute_average_loss, no size":
         # Under TensorFlow's strategies, Keras cannot build this loss, which is the mean.
@@ -157,14 +155,13 @@ def verdict(form):
         strategy._controller.notices.handled.clear()
     with contextlib.redirect_stderr(messages), strategy.scope():
         _, weights, logged = train(form)
-    lines = messages.getvalue().splitlines()
-    warnings = [line for line in lines if any(phrase in line for phrase in WARNINGS)]
-    if warnings:
-        return f"warned: {warnings[0]}"
     error = np.linalg.norm(weights - plain) / np.linalg.norm(plain - before)
     if not error <= TOLERANCE:
         return f"wrong by {error:.3g}"
-    return "right" if np.isclose(expected, logged, TOLERANCE) else f"{expected} logged as {logged}"
+    if not np.isclose(expected, logged, TOLERANCE):
+        return f"{expected} logged as {logged}"
+    _, is_undivided, cause = messages.getvalue().partition("computes the whole batch")
+    return f"undivided: {cause}" if is_undivided else "right"
 
 
 def main():

@@ -39,7 +39,7 @@ class Spoils(keras.layers.Layer):
         @tf.custom_gradient
         def identity(value: tf.Tensor) -> tuple:
             def gradient(upstream: tf.Tensor) -> tf.Tensor:
-                return upstream * tf.numpy_function(factor, [], tf.float32)
+                return upstream * tf.reshape(tf.numpy_function(factor, [], tf.float32), ())
 
             return tf.identity(value), gradient
 

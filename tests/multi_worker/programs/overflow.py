@@ -53,7 +53,7 @@ class Overflows(keras.layers.Layer):
         @tf.custom_gradient
         def identity(value: tf.Tensor) -> tuple:
             def gradient(upstream: tf.Tensor) -> tf.Tensor:
-                return upstream * tf.numpy_function(factor, [], tf.float32)
+                return upstream * tf.reshape(tf.numpy_function(factor, [], tf.float32), ())
 
             with tf.control_dependencies([tf.numpy_function(begin, [], tf.int64)]):
                 return tf.identity(value), gradient

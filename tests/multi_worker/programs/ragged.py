@@ -138,14 +138,14 @@ def main() -> None:
         try:
             with strategy.scope() if strategy else contextlib.nullcontext():
                 model, dataset = CASES[name]()
-            # A warning appears in the first step; the short batch would cost another trace.
-            steps = 1 if name in task.ARGUMENTS.get("warned", ()) else None
+            # The verdict appears in the first step; the short batch would cost another trace.
+            steps = 1 if name in task.ARGUMENTS.get("only_verdict", ()) else None
             model.fit(dataset, steps_per_epoch=steps, shuffle=False, verbose=0)
             results[name] = {"weights": [w.tolist() for w in model.get_weights()], "error": None}
         except Exception:  # noqa: BLE001 - the test of this case reports it
             results[name] = {"error": traceback.format_exc()}
         messages = (record.getMessage() for record in log.buffer)
-        results[name]["warnings"] = [text for text in messages if "loss" in text]
+        results[name]["warnings"] = [text for text in messages if "docs/keras.md" in text]
     task.write(strategy.worker_index if strategy else 0, results)
 
 

@@ -219,17 +219,6 @@ def short_own_batch():
     return fit(compiled(), data, steps_per_epoch=4)
 
 
-def reads_batch_logs():
-    reader = keras.callbacks.LambdaCallback(on_train_batch_end=lambda _, logs: logs["loss"])
-    return fit(compiled(), X, Y, callbacks=[reader])
-
-
-def loss_in_scope():
-    with scope():
-        keras.losses.MeanSquaredError()(X, X)
-    return {}
-
-
 beside_plain.main(
     {
         "flipping": lambda: fit(compiled(flipping), X[:4], Y[:4], batch_size=2, epochs=1),
@@ -272,7 +261,5 @@ beside_plain.main(
         "from_function_uneven": lambda: from_function(23),
         "distributed_before_fit": distributed_before_fit,
         "short_own_batch": short_own_batch,
-        "reads_batch_logs": reads_batch_logs,
-        "loss_in_scope": loss_in_scope,
     }
 )

@@ -210,17 +210,20 @@ def same_batches():
 
 
 def normalize():
-    """Trains on three classes: shuffled, and then with one for each worker."""
-    y = np.repeat(np.float32([0, 1, 2]), 200)[:, None]
-    x = np.random.default_rng(0).normal(size=(600, 4)).astype("float32") + 2 * y
+    """Trains on three clusters: shuffled, and then with one for each worker. Returns the error."""
+    centers = np.repeat(np.float32([0, 2, 4]), 320)[:, None]
+    x = np.random.default_rng(0).normal(size=(960, 4)).astype("float32") + centers
+    # Labels that show the clusters would synchronize the layer before the first step.
+    y = np.zeros_like(centers)
     with strategy.scope():
         model = keras.Sequential([keras.layers.BatchNormalization(), keras.layers.Dense(1)])
         model.compile("sgd", "mse")
-    model.fit(x, y, batch_size=30, verbose=0)
-    strategy.barrier()
-    print("the skewed input follows", file=sys.stderr, flush=True)
-    order = np.arange(600).reshape(3, 20, 10).transpose(1, 0, 2).ravel()
-    model.fit(x[order], y[order], batch_size=30, shuffle=False, verbose=0)
+    model.fit(x, y, batch_size=48, epochs=2, verbose=0)
+    order = np.arange(960).reshape(3, 20, 16).transpose(1, 0, 2).ravel()
+    try:
+        model.fit(x[order], y, batch_size=48, epochs=100, shuffle=False, verbose=0)
+    except ValueError as error:
+        return str(error)
 
 
 OTHERS = {"sequences": sequences, "loop": loop, "same": same_batches, "normalize": normalize}

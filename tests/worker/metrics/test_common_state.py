@@ -1,6 +1,5 @@
 """What workers have in common after an epoch: logs, metrics, and what layers keep."""
 
-import re
 from typing import Any
 
 import numpy as np
@@ -13,7 +12,7 @@ pytestmark = pytest.mark.timeout(560)
 # Labels are 2 to 65, in 4 batches; worker 0 has the first half of each, worker 1 the second.
 LABELS = np.arange(64) + 2.0
 BATCHES = LABELS.reshape(4, 2, 8)
-LAST = (55.0, 63.0)  # The last inputs of the workers.
+LAST = 63.0  # The last input.
 
 
 JOBS = {
@@ -22,15 +21,15 @@ JOBS = {
 }
 
 
-def test_logs_that_are_no_metrics_are_the_same_everywhere(all_needed: JobResult) -> None:
+def test_logs_that_are_no_metrics_are_those_of_one_process(all_needed: JobResult) -> None:
     history = all_needed.common("logs")
     expected: dict[str, Any] = {
         "rate": 0.25,
-        "last": np.mean(LAST),
-        "label": LAST[0],
+        "last": LAST,
+        "label": LAST,
         "rows": [48.0, 49.0],
-        "text": "row 55.0",
-        "inner": 2 * np.mean(LAST),
+        "text": "row 63.0",
+        "inner": 2 * LAST,
         # The model gives its inputs back; labels are larger by 2.
         "loss": 4.0,
         "mae": 2.0,
@@ -49,8 +48,9 @@ def test_metrics_are_combined_as_they_are_updated(all_needed: JobResult) -> None
         "moving": moving,
         "mean": BATCHES[-1].mean(),
         "last": LABELS[-1],
-        "one": LAST[0] + 2,
-        "none": LAST[0] + 2,
+        # These aggregations ask for the value of the first replica.
+        "one": BATCHES[-1, 0, -1],
+        "none": BATCHES[-1, 0, -1],
     }
     assert history["read"] == pytest.approx(expected)
     assert {k: history[k] for k in expected} == {k: [pytest.approx(v)] for k, v in expected.items()}
@@ -67,31 +67,21 @@ def test_the_user_is_told_once_of_metrics_that_are_no_sums(jobs: Jobs) -> None:
     assert "is not updated as a sum" not in logs["worker 1"]
 
 
-def test_layer_state_that_covers_one_workers_examples_is_named_once(all_needed: JobResult) -> None:
-    names = re.findall(r"(\w+)' depends on each worker's examples", all_needed.logs["worker 0"])
-    # With a static batch size, "rows" adds a constant, so it looks like a step counter.
-    assert sorted(names) == ["label", "last", "queue"]
-
-
-def test_what_layers_keep_is_one_workers_unless_they_say_otherwise(all_needed: JobResult) -> None:
+def test_layers_keep_what_they_keep_in_one_process(all_needed: JobResult) -> None:
     first, second = all_needed.common("kept", "after")
     all_needed.common("kept", "weights")
-    # What moving means come to is between what workers have seen; nothing else is.
-    moving = np.zeros(2)
+    moving = 0.0
     for batch in BATCHES:
-        moving = moving * 0.5 + (batch[:, -1] - 2) * 0.5
-    assert first.pop("moving") == pytest.approx(moving.mean())
-    assert second.pop("moving") == pytest.approx(moving.mean() * (1 + 0.5**4))
+        moving = moving * 0.5 + (batch[-1, -1] - 2) * 0.5
+    assert first.pop("moving") == pytest.approx(moving)
+    assert second.pop("moving") == pytest.approx(moving * (1 + 0.5**4))
     assert first == {
-        "last": LAST[0],
-        "label": LAST[0],
-        "rows": 32.0,
-        "queue": [23.0, 39.0, 55.0],
+        **dict.fromkeys(("last", "label", "averaged_last", "first_label"), LAST),
+        "queue": [31.0, 47.0, 63.0],
+        "rows": 64.0,
         "all_rows": 64,
-        "averaged_last": np.mean(LAST),
-        "first_label": LAST[0],
     }
-    assert (second["rows"], second["all_rows"]) == (64.0, 128)
+    assert (second["rows"], second["all_rows"]) == (128.0, 128)
 
 
 def test_nobody_is_told_that_what_layers_keep_differs(all_needed: JobResult) -> None:

@@ -152,7 +152,10 @@ class InputChecks(JobPart):
     def _on_means(self, worker: int, means: pb.LayerMeans, *_: object) -> None:
         other, first = self._means.add(tuple(means.place), worker, means)
         layer = skewed_parts.skewed_layer(first, means, self._hello.num_workers)
-        if layer is not None:
+        if layer is not None and skewed_parts.fails_job(self._traits):
+            # The key of a `fit`'s input is twice its number.
+            self._fail(2 * means.place[0], skewed_parts.error(layer, (other, worker), self._traits))
+        elif layer is not None:
             self._warn("skewed parts", worker, other, skewed_parts.warning(layer, self._traits))
 
     def _warn(self, cause: str, worker: int, other: int, text: str) -> None:

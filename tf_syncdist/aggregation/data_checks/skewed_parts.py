@@ -8,13 +8,13 @@ about the layer, and what training changes on both workers cancels out.
 import numpy as np
 
 from tf_syncdist.observability.option_advice import Problem, advise
-from tf_syncdist.option_table import Traits
+from tf_syncdist.option_table import Trait, Traits
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 
 MIN_STEPS = 4
 """The test needs the means of this many steps."""
 
-# Bounds the probability of a false warning for one layer, even if all features are correlated.
+# Bounds the probability of a false alarm for one layer, even if all features are correlated.
 _FALSE_ALARMS = 1e-4
 # Smaller differences, relative to the variance of the layer's input, may be due to rounding.
 _MIN_NOISE = 1e-6
@@ -33,12 +33,12 @@ def skewed_layer(one: pb.LayerMeans, other: pb.LayerMeans, num_workers: int) -> 
         by_step = differences.reshape(one.steps, -1)
         # With `whole_batches=True`, a worker takes the pieces of its batches in turn, so a batch
         # that is sorted by class makes the difference periodic.
-        if any(_is_systematic(by_step, layer.variance, period) for period in (1, num_workers)):
+        if any(is_systematic(by_step, layer.variance, period) for period in (1, num_workers)):
             return layer.name
     return None
 
 
-def _is_systematic(differences: np.ndarray, variance: float, period: int) -> bool:
+def is_systematic(differences: np.ndarray, variance: float, period: int) -> bool:
     """Returns whether the steps at the same place of each period share a nonzero difference."""
     cycles = len(differences) // period
     if cycles < 2 or not np.isfinite(differences).all() or not variance > 0:
@@ -51,6 +51,11 @@ def _is_systematic(differences: np.ndarray, variance: float, period: int) -> boo
     return bool((1 + t_squared / freedom) ** (-freedom / 2) < _FALSE_ALARMS)
 
 
+def fails_job(job: Traits) -> bool:
+    """Returns whether skewed parts are an error, because the job could synchronize the layers."""
+    return job.isdisjoint({Trait.INEXACT, Trait.CUTOFF, Trait.PARTIAL})
+
+
 def warning(layer: str, job: Traits) -> str:
     change = advise(Problem.SKEWED_STATISTICS, job)
     alternative = f". Or pass {change} to the strategy" if change else ""
@@ -60,4 +65,11 @@ def warning(layer: str, job: Traits) -> str:
         "removes that difference, so the model may be much worse than that of one process. Mix "
         "the examples: shuffle them before `batch`, and with `whole_batches=True`, put all classes "
         f"into each file{alternative}"
+    )
+
+
+def error(layer: str, workers: tuple[int, int], job: Traits) -> str:
+    return (
+        f"Workers {min(workers)} and {max(workers)} {warning(layer, job)}. To keep each replica's "
+        "own statistics, pass `synchronize_batch_norm=False`."
     )

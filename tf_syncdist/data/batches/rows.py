@@ -245,12 +245,41 @@ def static_size(batch: Any) -> int | None:
 
 
 def with_static_size(spec: Any, size: int | None) -> Any:
-    """Returns the spec of a dense batch that has `size` examples."""
+    """Returns the spec of a batch whose dense tensors have `size` examples."""
 
-    def resized(leaf: tf.TensorSpec) -> tf.TensorSpec:
-        return tf.TensorSpec([size, *leaf.shape[1:]], leaf.dtype) if leaf.shape.rank else leaf
+    def resized(leaf: Any) -> Any:
+        is_dense = isinstance(leaf, tf.TensorSpec) and leaf.shape.rank
+        return tf.TensorSpec([size, *leaf.shape[1:]], leaf.dtype) if is_dense else leaf
 
     return tf.nest.map_structure(resized, spec)
+
+
+def shapes_in(batch: Any) -> list[tuple]:
+    """Returns the shapes of a batch's arrays or specs; one of unknown rank is empty."""
+    leaves = (leaf for leaf in keras.tree.flatten(batch) if hasattr(leaf, "shape"))
+    shapes = (tf.TensorShape(leaf.shape) for leaf in leaves)
+    return [() if shape.rank is None else tuple(shape) for shape in shapes]
+
+
+def has_labels_of_unknown_shape(spec: Any) -> bool:
+    labels = spec[1:] if isinstance(spec, tuple) and len(spec) > 1 else spec
+    shapes = [leaf.shape for leaf in tf.nest.flatten(labels) if isinstance(leaf, tf.TensorSpec)]
+    return not all(shape[1:].is_fully_defined() for shape in shapes)
+
+
+def joined(batch: Any) -> Any:
+    """Concatenates the parts of a batch that TensorFlow has split among a worker's devices."""
+
+    def join(leaf: Any) -> Any:
+        if not isinstance(leaf, tf.distribute.DistributedValues):
+            return leaf
+        if not has_batch_axis(first := leaf.values[0]):
+            return first
+        if isinstance(first, tf.SparseTensor):
+            return tf.sparse.concat(0, list(leaf.values))
+        return tf.concat(list(leaf.values), 0)
+
+    return tf.nest.map_structure(join, batch)
 
 
 def size_of_arrays(data: Any) -> int | None:

@@ -1,4 +1,4 @@
-"""Finds callbacks that read the logs of a training batch, which cover one worker's examples.
+"""Finds callbacks that read the logs of a training batch, which the workers then combine.
 
 Keras passes each callback a plain dict, so a read cannot be observed. The callback's bytecode is
 inspected instead.
@@ -6,7 +6,7 @@ inspected instead.
 
 import dis
 import inspect
-from collections.abc import Iterable
+import string
 from typing import Any
 
 import keras
@@ -16,24 +16,14 @@ _OWN_PACKAGES = ("keras.", "tf_keras.", "tf_syncdist.")
 _READING_METHODS = frozenset({"get", "items", "values"})
 
 
-def warning_for(callbacks: Iterable[keras.callbacks.Callback]) -> str:
-    """Returns a warning that names the callbacks that read batch logs; empty if there are none."""
-    names = dict.fromkeys(type(c).__name__ for c in callbacks if reads_batch_logs(c))
-    if not names:
-        return ""
-    return (
-        f"the callback(s) {', '.join(names)} read the logs of a training batch, which cover only "
-        "this worker's examples. For the values of one process, call "
-        "`self.model.get_metrics_result()` on every worker, or use the logs of the epoch. See "
-        '"Callbacks" in docs/keras.md'
-    )
-
-
 def reads_batch_logs(callback: keras.callbacks.Callback) -> bool:
     """Returns whether a callback's action after a training batch depends on the logs."""
-    if isinstance(callback, keras.callbacks.ModelCheckpoint):
-        if callback.save_freq != "epoch" and callback.save_best_only:
+    if isinstance(callback, keras.callbacks.ModelCheckpoint) and callback.save_freq != "epoch":
+        fields = {field for _, field, *_ in string.Formatter().parse(str(callback.filepath))}
+        if callback.save_best_only or fields - {None, "epoch", "batch"}:
             return True
+    if isinstance(callback, keras.callbacks.TensorBoard) and callback.update_freq != "epoch":
+        return True
     return any(_reads_logs(getattr(callback, hook, None)) for hook in _HOOKS)
 
 

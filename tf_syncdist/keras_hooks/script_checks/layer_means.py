@@ -9,6 +9,8 @@ from collections.abc import Callable
 import keras
 import numpy as np
 
+from tf_syncdist.aggregation.data_checks import skewed_parts
+from tf_syncdist.data.call_input import CallInput
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.tf_internals import adapter, variables
 
@@ -19,6 +21,21 @@ _MAX_LAYERS, _MAX_FEATURES = 4, 64
 # epochs 0, 4, 16 and so on, and start at the batches 1024, 4096 and so on of the first epoch.
 _EPOCHS = {0, *(4**power for power in range(1, 16))}
 _BATCHES = {4**power for power in range(5, 16)}
+
+
+def has_ordered_batches(call: CallInput, replicas: int) -> bool:
+    """Returns whether the labels of unshuffled arrays differ between the parts of each batch."""
+    size, arguments = call.batch_size, call.arguments
+    if not (size and call.examples) or arguments.get("shuffle", True):
+        return False
+    steps, part = min(call.examples // size, _STEPS), size // replicas
+    for labels in keras.tree.flatten(arguments.get("y")) if steps else ():
+        if isinstance(labels, np.ndarray) and labels.dtype.kind in "biuf":
+            batches = labels[: steps * size].reshape(steps, size, -1)[..., :_MAX_FEATURES]
+            differences = batches[:, :part].mean(1) - batches[:, -part:].mean(1)
+            if skewed_parts.is_systematic(differences, batches.var(), period=1):
+                return True
+    return False
 
 
 class LayerMeans:

@@ -67,6 +67,11 @@ class DeclarationRules:
                 return self._of_jacobian(declaration, tensor)
             case step_trace.MappedGradient():
                 return TensorValue().doubted(Obstacle.UNKNOWN_DERIVATIVE, tensor.op)
+            case step_trace.UpstreamGradient():
+                output = self.value_of(declaration.output)
+                # The gradient by a value that all examples share is a mean over the replicas.
+                form = Form.ROWS if output.form is Form.ROWS else Form.PARTIAL
+                return TensorValue(form, axis=output.axis, layout=output.layout)
             case step_trace.AllReduceResult():
                 return self._of_all_reduce(declaration)
             case step_trace.GatheredRows():

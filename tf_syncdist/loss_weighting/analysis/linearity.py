@@ -72,7 +72,7 @@ def prepare(operands: Operands) -> ScaleFactor:
 
 def _keeps_fractions(cast: tf.Operation) -> bool:
     source, result = cast.inputs[0].dtype, cast.outputs[0].dtype
-    return result.is_floating or (source.is_integer and result.is_integer)
+    return result.is_floating or result.is_complex or (source.is_integer and result.is_integer)
 
 
 def _needs_global_values(operands: Operands, partial: list[int]) -> bool:

@@ -1,7 +1,7 @@
 """The inputs of one operation, which the rules convert to the forms that it needs."""
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import tensorflow as tf
 
@@ -16,6 +16,7 @@ from tf_syncdist.loss_weighting.analysis.plan import (
     Treatment,
 )
 from tf_syncdist.loss_weighting.analysis.values import Form, History, Obstacle, TensorValue, merged
+from tf_syncdist.tf_internals import op_types
 
 _INTEGER_ARITHMETIC = """Add AddV2 Equal Greater GreaterEqual Less LessEqual Maximum Minimum
     NotEqual Sub""".split()
@@ -28,9 +29,6 @@ class AnalysisState:
     Attributes:
         may_all_reduce: Whether the step can communicate within what it differentiates.
         knows_positions: See `StepTrace`.
-        states_in_loss: The `id`s of the non-trainable variables that a loss or an update reads.
-        local_states: Those of the non-trainable variables that no plan keeps equal on all workers,
-            each with its `aggregation`.
         divisions: The `id`s of the operations that keep the replica's own denominator; see
             `masked_mean.py`.
         outer_tensors: In a function or a branch, the `id`s of the tensors that the step has
@@ -44,8 +42,6 @@ class AnalysisState:
 
     may_all_reduce: bool
     knows_positions: bool = False
-    states_in_loss: frozenset[int] = frozenset()
-    local_states: Mapping[int, tf.VariableAggregation] = dataclasses.field(default_factory=dict)
     divisions: frozenset[int] = frozenset()
     outer_tensors: set[int] | None = None
     missed_all_reduces: int = 0
@@ -190,12 +186,15 @@ class Operands:
         ):
             return False
         if self.op.type not in _INTEGER_ARITHMETIC:
-            return True
+            return self.op.type not in op_types.ASSIGNMENTS
         result = self.op.outputs[0]
-        ends_as_float = all(
-            user.type == "Cast" and user.outputs[0].dtype.is_floating for user in result.consumers()
+        ends_as_number = all(
+            user.outputs[0].dtype.is_floating
+            if user.type == "Cast"
+            else user.type in op_types.ASSIGNMENTS
+            for user in result.consumers()
         )
-        return not (result.dtype.is_bool or ends_as_float)
+        return not (result.dtype.is_bool or ends_as_number)
 
 
 def as_number(count: TensorValue) -> TensorValue:

@@ -3,7 +3,7 @@
 import dataclasses
 import enum
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class ScaleFactor(NamedTuple):
@@ -104,6 +104,8 @@ class LossPlan:
         has_one_update: Whether the step differentiates one loss, and calls an optimizer once.
         has_several_updates: Whether it calls optimizers more than once.
         has_custom_gradient: Whether it uses `tf.custom_gradient`, which need not be linear.
+        replicated_state: The variables, other than weights, that it keeps equal on all replicas.
+        writes_resource: Whether it changes state that is not a variable, such as a lookup table.
     """
 
     edits: Mapping[StepPosition, tuple[InputEdit, ...]] = dataclasses.field(default_factory=dict)
@@ -121,6 +123,8 @@ class LossPlan:
     has_one_update: bool = False
     has_several_updates: bool = False
     has_custom_gradient: bool = False
+    replicated_state: Sequence[Any] = ()
+    writes_resource: bool = False
 
     @property
     def positions(self) -> frozenset[StepPosition]:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import tensorflow as tf
 
-from tf_syncdist.loss_weighting.analysis import declared, masked_mean, ragged
+from tf_syncdist.loss_weighting.analysis import custom_gradients, declared, masked_mean, ragged
 from tf_syncdist.loss_weighting.analysis.assumptions import LayerAssumptions
 from tf_syncdist.loss_weighting.analysis.operands import AnalysisState
 from tf_syncdist.loss_weighting.analysis.plan import (
@@ -20,17 +20,17 @@ from tf_syncdist.loss_weighting.analysis.plan import (
     Treatment,
 )
 from tf_syncdist.loss_weighting.analysis.propagation import ValuePropagation
+from tf_syncdist.loss_weighting.analysis.state_writes import StateWrites, VariableKinds
 from tf_syncdist.loss_weighting.analysis.step_trace import StepTrace
 from tf_syncdist.loss_weighting.analysis.values import (
     Doubt,
     Form,
-    History,
     Obstacle,
     TensorValue,
     merged,
 )
 from tf_syncdist.loss_weighting.analysis.varying_constants import VaryingConstants
-from tf_syncdist.tf_internals import adapter, graph_parts, subgraphs, variables
+from tf_syncdist.tf_internals import graph_parts, subgraphs
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,8 +41,7 @@ class StepConditions:
         may_all_reduce: Whether values can be all-reduced within what is differentiated.
         may_reduce_gradients: Whether gradients can be all-reduced before the optimizer.
         is_eager: Whether the step runs without a graph.
-        common_variables: The `id`s of the variables that are identical on all workers, besides
-            the trainable ones.
+        variables: What the strategy knows about the step's variables.
         needs_occurrences: Whether the optimizer must get one gradient row for each lookup in an
             embedding table, which only an all-reduce at `tape.gradient` preserves.
         may_weight: Whether the aggregator can weight each worker's gradients by its denominator.
@@ -51,7 +50,7 @@ class StepConditions:
     may_all_reduce: bool
     may_reduce_gradients: bool
     is_eager: bool
-    common_variables: Collection[int] = ()
+    variables: VariableKinds
     needs_occurrences: bool = False
     may_weight: bool = False
 
@@ -65,11 +64,10 @@ class PlannedStep(NamedTuple):
         gradient_doubt: The same for what the step does with its gradients.
         own_gradient_doubt: The same for gradients that the step computes without `tape.gradient`.
         log_doubt: The same for a logged value.
+        other_doubt: The same for state, padding, custom gradients and predictions.
         assumes_batch_size: See `AnalysisState`.
-        padding: An operation that pads ragged rows to a width that depends on the replica.
         assumptions: What the plan assumes about layers.
         local_logs: The keys of logs that depend on the examples, but are not float scalars.
-        local_assignment: See `ValuePropagation`.
     """
 
     plan: LossPlan
@@ -77,15 +75,15 @@ class PlannedStep(NamedTuple):
     gradient_doubt: Doubt | None = None
     own_gradient_doubt: Doubt | None = None
     log_doubt: Doubt | None = None
+    other_doubt: Doubt | None = None
     assumes_batch_size: bool = False
-    padding: tf.Operation | None = None
     assumptions: LayerAssumptions | None = None
     local_logs: Sequence[str] = ()
-    local_assignment: tf.Operation | None = None
 
     @property
     def has_doubts(self) -> bool:
-        return any((self.loss_doubt, self.gradient_doubt, self.own_gradient_doubt, self.log_doubt))
+        of_gradients = self.gradient_doubt or self.own_gradient_doubt
+        return any((self.loss_doubt, of_gradients, self.log_doubt, self.other_doubt))
 
 
 def plan_step(
@@ -117,7 +115,7 @@ def _is_exact_if_weighted(
     return (
         means.is_mean(loss)
         and not (planned.loss_doubt or planned.gradient_doubt or planned.plan.update_factors)
-        and not any(state.history.edits for state in values.loss_states)
+        and not any(state.history.edits for state in values.writes.values)
         and not means.reads_examples(gradients)
     )
 
@@ -129,41 +127,25 @@ def _plan(
     divisions: frozenset[int] = frozenset(),
 ) -> tuple[PlannedStep, ValuePropagation]:
     """Repeats the analysis until it has found all gradients and states that need an all-reduce."""
-    captured, local_states = _captured_variables(trace.graph, conditions.common_variables)
     reduced = frozenset(trace.targets if conditions.needs_occurrences else ())
-    states: frozenset[int] = frozenset()
+    read: frozenset[int] = frozenset()
     while True:
-        state = AnalysisState(
-            conditions.may_all_reduce, trace.knows_positions, states, local_states, divisions
-        )
-        values = ValuePropagation(trace, constants, captured, state, reduced, conditions.is_eager)
+        state = AnalysisState(conditions.may_all_reduce, trace.knows_positions, divisions)
+        writes = StateWrites(trace.graph, conditions.variables, read)
+        values = ValuePropagation(trace, constants, writes, state, reduced, conditions.is_eager)
         needed = _needed_gradients(trace, values, state) if conditions.may_reduce_gradients else ()
-        losses = [values.value_of(target) for target, _ in trace.targets.values()]
-        readers = (*losses, *_updates(trace, values), *values.loss_states)
-        read = merged(value.history for value in readers).states
-        if reduced.issuperset(needed) and (read <= states or not values.assigned):
+        logs = map(values.value_of, (*trace.logged.values(), *trace.other_logs.values()))
+        read = read.union(_states_read(trace, values), *(log.history.states for log in logs))
+        if reduced.issuperset(needed) and read.isdisjoint(writes.summed):
             return _collect(trace, values, state, reduced, conditions.may_reduce_gradients), values
-        reduced, states = reduced.union(needed), states | read
+        reduced = reduced.union(needed)
 
 
-def _captured_variables(
-    graph: tf.Graph, common: Collection[int]
-) -> tuple[dict[int, History], dict[int, tf.VariableAggregation]]:
-    """Returns the histories of a graph's variables, and `AnalysisState.local_states`."""
-    by_handle = {id(variable.handle): variable for variable in adapter.variables_used_in(graph)}
-    histories, local_states = {}, {}
-    for outer, inner in graph.captures:
-        variable = by_handle.get(id(outer))
-        if variable is not None and variables.is_random_state(variable):
-            histories[id(inner)] = History(is_random_key=True)
-        elif variable is not None and not (variable.trainable or id(variable) in common):
-            states = frozenset(() if variables.is_local(variable) else {id(inner)})
-            histories[id(inner)] = History(states=states, is_local=True)
-            # With an aggregation, the program has chosen how workers combine the variable.
-            is_chosen = variable.aggregation is not tf.VariableAggregation.NONE
-            if states and (is_chosen or not variable.dtype.is_floating):
-                local_states[id(inner)] = variable.aggregation
-    return histories, local_states
+def _states_read(trace: StepTrace, values: ValuePropagation) -> frozenset[int]:
+    """Returns the non-trainable variables on which the weights or other state depend."""
+    losses = [values.value_of(target) for target, _ in trace.targets.values()]
+    readers = (*losses, *_updates(trace, values), *values.writes.values)
+    return merged(value.history for value in readers).states
 
 
 def _needed_gradients(
@@ -201,13 +183,13 @@ def _collect(
     own = [value for value in _updates(trace, values) if not value.history.gradients]
     of_losses, of_gradients, of_own, of_logs = histories = [
         merged(value.history for value in group)
-        for group in ((*losses.values(), *values.loss_states), applied, own, logs.values())
+        for group in (losses.values(), applied, own, logs.values())
     ]
     dropped = (history.doubt.edits for history in histories if history.doubt is not None)
     # Unproven gradients are left as they are, which is right for any mean over the examples.
     needed = histories if of_own.doubt is None else [of_losses, of_gradients, of_logs]
     edits = merged(needed).edits.difference(*dropped)
-    edits = edits.union(*(v.history.edits for v in values.other_states if not v.history.doubt))
+    edits = edits.union(*(v.history.edits for v in values.writes.values if not v.history.doubt))
     if reduced:
         edits |= of_gradients.redraws
     # The mean of independent noise would have less variance than the program asks for.
@@ -248,6 +230,8 @@ def _collect(
             op.type == "IdentityN" and id(op) in trace.positions
             for op in subgraphs.operations_in(trace.graph)
         ),
+        replicated_state=values.writes.replicated,
+        writes_resource=values.writes.writes_resource,
     )
     return PlannedStep(
         plan,
@@ -255,13 +239,27 @@ def _collect(
         gradient_doubt=of_gradients.doubt,
         own_gradient_doubt=own_doubt,
         log_doubt=of_logs.doubt,
+        other_doubt=_other_doubt(trace, values),
         assumes_batch_size=state.assumes_batch_size,
-        padding=ragged.padding_to_longest(trace.graph),
         assumptions=state.assumptions,
         local_logs=[
             key for key, log in trace.other_logs.items() if values.value_of(log).depends_on_part
         ],
-        local_assignment=values.local_assignment,
+    )
+
+
+def _other_doubt(trace: StepTrace, values: ValuePropagation) -> Doubt | None:
+    if (padding := ragged.padding_to_longest(trace.graph)) is not None:
+        return Doubt(Obstacle.PADS_TO_LONGEST, padding)
+    for prediction in trace.predictions:
+        value = values.value_of(prediction)
+        is_plain = (value.form, value.axis, value.factor) == (Form.ROWS, 0, UNSCALED)
+        if value.history.doubt or value.history.edits or not is_plain or value.layout.parts:
+            return value.history.doubt or Doubt(Obstacle.MIXES_EXAMPLES, prediction.op)
+    return (
+        merged(value.history for value in values.writes.values).doubt
+        or values.writes.metric_read(_states_read(trace, values))
+        or custom_gradients.first_doubt(trace, values.value_of)
     )
 
 

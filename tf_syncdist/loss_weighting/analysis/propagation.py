@@ -1,13 +1,14 @@
 """Classifies every tensor of a probe trace, including those in functions, conditions and loops."""
 
-from collections.abc import Collection, Mapping, Sequence, Set
+from collections.abc import Collection, Sequence
 
 import tensorflow as tf
 
 from tf_syncdist.loss_weighting.analysis import operations
 from tf_syncdist.loss_weighting.analysis.declared import DeclarationRules
 from tf_syncdist.loss_weighting.analysis.operands import AnalysisState, Operands
-from tf_syncdist.loss_weighting.analysis.plan import UNSCALED, StepPosition, Treatment
+from tf_syncdist.loss_weighting.analysis.plan import UNSCALED, StepPosition
+from tf_syncdist.loss_weighting.analysis.state_writes import StateWrites
 from tf_syncdist.loss_weighting.analysis.step_trace import StepTrace
 from tf_syncdist.loss_weighting.analysis.values import (
     REPLICATED,
@@ -26,7 +27,6 @@ from tf_syncdist.tf_internals import op_types, subgraphs
 _MAX_LOOP_PASSES = 3
 # The other doubts in a loop may follow from a wrong guess of the batch axis, as in an RNN.
 _CERTAIN_IN_LOOPS = (Obstacle.NEEDS_RESCALING, Obstacle.UNKNOWN_DERIVATIVE)
-_ASSIGNMENTS = ("AssignAddVariableOp", "AssignSubVariableOp", "AssignVariableOp")
 
 
 class ValuePropagation:
@@ -35,37 +35,33 @@ class ValuePropagation:
     Args:
         trace: The trace.
         constants: Its constants that depend on the batch size or on the number of replicas.
-        captured: The histories of the tensors that the graph has captured, by their `id`.
+        writes: Classifies the operations that change state.
         state: Collects the results that belong to no tensor.
         reduced_gradients: The calls of `tape.gradient` whose results are all-reduced at once.
         is_eager: Whether the step runs without a graph, where branches can communicate.
 
     Attributes:
         assigned: The values that are written to variables.
-        loss_states: Those that are written to non-trainable variables that an update reads.
-        other_states: The sums over examples that are written to other ones, except counters.
-        local_assignment: An assignment that makes a variable which an update reads differ from
-            that of one process, and that no edit corrects.
     """
 
     def __init__(
         self,
         trace: StepTrace,
         constants: VaryingConstants,
-        captured: Mapping[int, History],
+        writes: StateWrites,
         state: AnalysisState,
         reduced_gradients: Collection[StepPosition],
         is_eager: bool,
     ) -> None:
         self.assigned: list[TensorValue] = []
-        self.loss_states: list[TensorValue] = []
-        self.other_states: list[TensorValue] = []
-        self.local_assignment: tf.Operation | None = None
+        self.writes = writes
         self._trace, self._constants, self._state = trace, constants, state
         self._is_eager = is_eager
         # The `id`s of the inputs of branches that are all-reduced before any use.
         self._reduced_early: set[int] = set()
-        self._values = {key: TensorValue(history=history) for key, history in captured.items()}
+        self._values = {
+            key: TensorValue(history=history) for key, history in writes.histories.items()
+        }
         self._declared = DeclarationRules(
             self.value_of, constants.varying_axes, reduced_gradients, state.assumptions
         )
@@ -78,8 +74,8 @@ class ValuePropagation:
         """Classifies a graph's operations; `is_hidden` if it was traced before the analysis."""
         for op in graph.get_operations():
             position = self._trace.positions.get(id(op))
-            is_opaque = bool(op.inputs) and position is None and not is_hidden
-            if op.type == "Placeholder" or (is_opaque and not self._assigns_local_state(op)):
+            is_visible = is_hidden or position is not None or id(op) in self._trace.backward
+            if op.type == "Placeholder" or (op.inputs and not is_visible):
                 # Declarations describe placeholders and the results of built-in layers.
                 results = self._without_analysis(op)
             else:
@@ -92,11 +88,6 @@ class ValuePropagation:
                 if self._has_constant_rows(tensor, value):
                     value = value.doubted(Obstacle.CONSTANT_SIZE, op)
                 self._values[id(tensor)] = value
-
-    def _assigns_local_state(self, op: tf.Operation) -> bool:
-        """Returns whether an operation writes one of `AnalysisState.local_states`."""
-        states = op.type in _ASSIGNMENTS and self.value_of(op.inputs[0]).history.states
-        return bool(states and states <= self._state.local_states.keys())
 
     def _has_constant_rows(self, tensor: tf.Tensor, value: TensorValue) -> bool:
         """Returns whether the step has fixed the batch size, which then hides in its constants."""
@@ -125,38 +116,19 @@ class ValuePropagation:
         except NoRuleApplies as error:
             return operations.guess(operands, error.obstacle, self._constants.varying_axes)
         if op.inputs and op.inputs[0].dtype == tf.resource and not op.outputs:
-            self._assign(operands)
+            self._write(operands)
             return []
         for index in operands.indices(Form.PARTIAL):
             if id(op.inputs[index]) in self._reduced_early:
                 operands.replicate(index)
         return operations.classify(operands, self._constants.varying_axes)
 
-    def _assign(self, operands: Operands) -> None:
-        """Records a variable write; plans an all-reduce if layer state needs the global value."""
+    def _write(self, operands: Operands) -> None:
         operands.note_draws()
-        op, states = operands.op, operands.values[0].history.states
-        if states and op.type in _ASSIGNMENTS and not operands.history.gradients:
-            if self._assigns_local_state(op):
-                self._check_local_state(op, states, operands.values[1])
-            elif states & self._state.states_in_loss:
-                # The next step's loss reads it, as with a codebook that is a moving average.
-                operands.replicate(1)
-                self.loss_states.append(operands.values[1])
-            elif _has_sums(operands.values[1]) and not _is_counter(op):
-                # Workers average other state after the epoch, which would divide a sum.
-                operands.replicate(1)
-                self.other_states.append(operands.values[1])
+        op_type = operands.op.type
+        if op_type not in op_types.READS and "Summary" not in op_type:
+            self.writes.record(operands, self.value_of)
         self.assigned += operands.values[1:]
-
-    def _check_local_state(self, op: tf.Operation, states: Set[int], value: TensorValue) -> None:
-        for state in states & self._state.states_in_loss:
-            # Workers add up their changes of a sum, even if those are the same.
-            is_sum = self._state.local_states[state] is tf.VariableAggregation.SUM
-            # The plan omits the edits that only this value needs.
-            is_exact = not (value.depends_on_part or value.history.edits or value.history.doubt)
-            if is_sum or not is_exact:
-                self.local_assignment = op
 
     def _call(
         self, graph: tf.Graph, arguments: Sequence[TensorValue], given: Sequence[tf.Tensor] = ()
@@ -240,18 +212,6 @@ class ValuePropagation:
         if doubt is not None and doubt.obstacle in _CERTAIN_IN_LOOPS:
             operands.values[0] = operands.values[0].inheriting(History(doubt))
         raise NoRuleApplies
-
-
-def _has_sums(value: TensorValue) -> bool:
-    is_rescaled = any(edit.treatment is Treatment.RESCALE for edit in value.history.edits)
-    return is_rescaled or value.factor != UNSCALED
-
-
-def _is_counter(assignment: tf.Operation) -> bool:
-    """Returns whether an assignment adds to its variable's old value."""
-    added = assignment.inputs[1].op
-    reads = (tensor.op.type == "ReadVariableOp" for tensor in added.inputs)
-    return assignment.type == "AssignAddVariableOp" or (added.type == "AddV2" and any(reads))
 
 
 def _fits(value: TensorValue, general: TensorValue) -> bool:

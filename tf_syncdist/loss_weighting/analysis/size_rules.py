@@ -117,6 +117,9 @@ def _count_masks(op: tf.Operation, values: list[TensorValue]) -> list[np.ndarray
     masks = [value.is_count for value in values]
     if op.type in ("Cast", "Identity") and not op.outputs[0].dtype.is_bool:
         return [np.asarray(masks[0])]
+    if op.type == "Reshape" and masks[1] is None and op.outputs[0].shape.is_fully_defined():
+        # TensorFlow does this to a scalar shape, as in `tf.zeros(batch_size)`.
+        return [np.reshape(np.asarray(masks[0]), op.outputs[0].shape)]
     if op.type in _REARRANGING:
         kinds = row_rules.kinds_of_outputs(op, [kind_of(value) for value in values])
         require(all(kind == INVARIANT or isinstance(kind, Sizes) for kind in kinds))

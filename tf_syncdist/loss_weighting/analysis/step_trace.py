@@ -73,6 +73,12 @@ class MappedGradient(NamedTuple):
     """A gradient with respect to a variable, computed in `tf.map_fn` or `tf.vectorized_map`."""
 
 
+class UpstreamGradient(NamedTuple):
+    """The argument of a custom gradient's function, for one of its outputs."""
+
+    output: tf.Tensor
+
+
 class AllReduceResult(NamedTuple):
     """The result of an all-reduce that the step makes itself."""
 
@@ -94,6 +100,7 @@ Declaration = (
     | InnerGradient
     | Jacobian
     | MappedGradient
+    | UpstreamGradient
     | AllReduceResult
     | GatheredRows
 )
@@ -108,6 +115,7 @@ class StepTrace:
         batch: The placeholders of the batch.
         outputs: What the model returns.
         positions: The position of each operation outside of built-in layers.
+        backward: The operations of custom gradients, which are analyzed but cannot be edited.
         declarations: What Python knew about some tensors, from the innermost call outwards.
         targets: What the step differentiates for an update, with the output gradient if any.
         logged: The numbers that it returns or passes to a `keras.metrics.Mean`.
@@ -115,6 +123,10 @@ class StepTrace:
         updates: The gradients that it passes to each `optimizer.apply`; of sparse ones, the values.
         all_reduces: What it passes to each of its own all-reduces.
         counts: See `LossPlan`; for all signatures.
+        custom_gradients: The operation of each of the script's `tf.custom_gradient`s, with the
+            gradients that its function returns for the operation's inputs.
+        predictions: What a `predict_step` returns.
+        doubts: Why the step is not exact, as far as Python could tell; see `doubts.py`.
         knows_positions: Whether it calls `gather_batch` itself, and so knows that row numbers
             are those of a replica.
         counts_replicas: Whether it uses the number of replicas.
@@ -126,6 +138,7 @@ class StepTrace:
     batch: list[tf.Tensor] = dataclasses.field(default_factory=list)
     outputs: list[tf.Tensor] = dataclasses.field(default_factory=list)
     positions: dict[int, StepPosition] = dataclasses.field(default_factory=dict)
+    backward: set[int] = dataclasses.field(default_factory=set)
     declarations: dict[int, list[Declaration]] = dataclasses.field(default_factory=dict)
     targets: dict[StepPosition, tuple[tf.Tensor, tf.Tensor | None]] = dataclasses.field(
         default_factory=dict
@@ -135,6 +148,9 @@ class StepTrace:
     updates: dict[StepPosition, list[tf.Tensor]] = dataclasses.field(default_factory=dict)
     all_reduces: dict[StepPosition, list[tf.Tensor]] = dataclasses.field(default_factory=dict)
     counts: dict[StepPosition, Mapping[tuple, int]] = dataclasses.field(default_factory=dict)
+    custom_gradients: list[tuple[tf.Operation, list]] = dataclasses.field(default_factory=list)
+    predictions: list[tf.Tensor] = dataclasses.field(default_factory=list)
+    doubts: list[str] = dataclasses.field(default_factory=list)
     knows_positions: bool = False
     counts_replicas: bool = False
     has_custom_optimizer: bool = False

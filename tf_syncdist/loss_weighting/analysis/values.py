@@ -57,6 +57,9 @@ class Obstacle(enum.Enum):
     CONSTANT_SIZE = enum.auto()
     PADS_TO_LONGEST = enum.auto()
     UNKNOWN_DERIVATIVE = enum.auto()
+    STORES_EXAMPLES = enum.auto()
+    WRITES_RESOURCE = enum.auto()
+    READS_METRIC = enum.auto()
 
 
 class Doubt(NamedTuple):
@@ -81,7 +84,7 @@ class History:
         edits: The edits that they need.
         redraws: The edits that would make their random numbers the same on all replicas.
         gradients: The calls of `tape.gradient` whose results are among them.
-        states: The `id`s of the non-trainable variables of layers that are among them.
+        states: The `id`s of the handles of the non-trainable variables among them.
         is_local: Whether one of them may differ between workers in another way, as metrics do.
         is_random_key: Whether one of them is the state of a random generator.
     """

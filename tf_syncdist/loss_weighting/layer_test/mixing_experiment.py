@@ -33,7 +33,7 @@ class Observations:
         separate: The boundaries at which the other examples have never changed.
         mixed: Those at which they have, with the layer whose code is responsible; `None` for the
             step's own code.
-        is_complete: Whether both passes have reached the step's first gradient for an update.
+        is_complete: Whether both passes have reached the step's first update, or its end.
     """
 
     separate: set[Boundary] = dataclasses.field(default_factory=set)
@@ -60,13 +60,14 @@ class MixingExperiment:
 
     Args:
         tracer: The strategy's `StepTracer`.
-        model: The model whose `train_step` is executed.
+        model: The model.
+        kind: Which of its steps is executed: "train", "test" or "predict".
         gathers: Whether the losses of `compile` are given the global batch.
     """
 
-    def __init__(self, tracer: Any, model: keras.Model, gathers: bool) -> None:
+    def __init__(self, tracer: Any, model: keras.Model, kind: str, gathers: bool) -> None:
         self.gathers, self.replicas = gathers, tracer.replicas_in_update
-        self._tracer, self._model = tracer, model
+        self._tracer, self._model, self._step = tracer, model, getattr(model, f"{kind}_step")
         self._key_of = layer_keys(model)
         self._isolation = Isolation(self._excuse_calls)
         self._found = Observations()
@@ -115,7 +116,8 @@ class MixingExperiment:
             # The step may fail on the missing gradients, or on a batch of another size. What has
             # been observed until then remains valid.
             with contextlib.suppress(Exception):
-                self._model.train_step(batch)
+                self._step(batch)
+                self._found.is_complete = True
 
     # The events of the step; `ReplicaWeighting` has the same methods.
 

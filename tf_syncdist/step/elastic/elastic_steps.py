@@ -139,6 +139,8 @@ class ElasticTracer(StepTracer):
         assert self._trace is not None
         if tf.compat.v1.get_default_graph() is not self._trace.graph:
             raise _Nested
+        if any(value.dtype.is_complex for value in values):
+            raise staged_step.refusal("has complex gradients")
         summands, totals = add_up(values, shapes, keeps_sparse)
         self._trace.sums.append(summands)
         return totals

@@ -6,6 +6,7 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from tf_syncdist.data import own_batches, sharding
+from tf_syncdist.data.batches import rows
 from tf_syncdist.data.input_plan import Division, InputStart, ReplicaLayout
 from tf_syncdist.data.iterators import WorkerDataset
 from tf_syncdist.data.order.input_order import InputOrder, InputParts
@@ -65,6 +66,14 @@ class InputDivision:
         """Divides a dataset for the start of a `fit`, or for a custom loop."""
         return self._divide(dataset, order, call, self._first_parts(call), shift=0)
 
+    def undivided(
+        self, dataset: tf.data.Dataset, order: InputOrder, call: KerasCall
+    ) -> ReplicaInput:
+        """Returns the input of a `fit` whose first device computes each global batch."""
+        layout = ReplicaLayout(1, self._layout.devices[:1], self._layout.has_gpus)
+        inputs = self._worker.inputs
+        return ReplicaInput(dataset, order, call.fit_input(), inputs, layout, Assignment(1, 0, 1))
+
     def _first_parts(self, call: KerasCall | None) -> InputParts:
         # Keras has inspected equal parts of a divided Python input. The first epoch changes those.
         is_equal = call is None or call.fit_input().creates_own_batches
@@ -101,7 +110,7 @@ class InputDivision:
         if divided.plan.division is Division.OWN_SOURCE:
             if call is not None:
                 call.has_own_batches = True
-                call.has_own_shapes = _has_labels_of_unknown_shape(dataset.element_spec)
+                call.has_own_shapes = rows.has_labels_of_unknown_shape(dataset.element_spec)
             drops_same = has_fixed_parts(divided.source, call) and not self._layout.waits_for_all
             self._step_input.why_fixed = _FIXED_PARTS if drops_same else ""
         return divided
@@ -210,9 +219,3 @@ class InputDivision:
         else:
             is_stateful = bool(variables.recurrent_states(call.model))
         return "a stateful RNN keeps its part of each batch" if is_stateful else ""
-
-
-def _has_labels_of_unknown_shape(spec: object) -> bool:
-    labels = spec[1:] if isinstance(spec, tuple) and len(spec) > 1 else spec
-    shapes = [leaf.shape for leaf in tf.nest.flatten(labels) if isinstance(leaf, tf.TensorSpec)]
-    return not all(shape[1:].is_fully_defined() for shape in shapes)

@@ -36,8 +36,10 @@ class LocalRunner:
                 step = compile_if_requested(request.call, request.fn, step, self.worker)
 
             # 3. Trace it. Its optimizer, if any, all-reduces over the local devices and updates.
+            given = request.input
+            args = given.undivided_args() if self.losses.is_undivided else given.args
             try:
-                return self.call_on_devices(step, request.input.args, request.input.kwargs)
+                return self.call_on_devices(step, args, given.kwargs)
             finally:
                 # Afterwards, because the step may create its generators.
                 if self.folds_seeds:

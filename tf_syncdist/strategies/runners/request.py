@@ -42,12 +42,14 @@ class StepInput:
         kwargs: Its keyword arguments.
         part: The wrapper that has each device's share of the global batch, if any.
         key: The wrapper that says whether the trace has a static batch size, if any.
+        unsplit: The batch of a method such as `test_on_batch`, before `with_shares` has split it.
     """
 
     args: tuple
     kwargs: dict
     part: Part | None = None
     key: KeyedBatch | None = None
+    unsplit: Any = None
 
     @classmethod
     def unwrap(cls, args: tuple, kwargs: dict) -> StepInput:
@@ -90,7 +92,12 @@ class StepInput:
         part = Part(self.batch, share, 0)
         if devices > 1:
             part = rows.for_devices(part, devices)
-        return dataclasses.replace(self, args=(part.batch, *self.args[1:]), part=part)
+        args = (part.batch, *self.args[1:])
+        return dataclasses.replace(self, args=args, part=part, unsplit=self.batch)
+
+    def undivided_args(self) -> tuple:
+        """Returns the arguments with the examples of all of this worker's devices."""
+        return (rows.joined(self.batch) if self.unsplit is None else self.unsplit, *self.args[1:])
 
 
 @dataclasses.dataclass(frozen=True)

@@ -10,14 +10,15 @@ import tensorflow as tf
 from tf_syncdist.data.batches import rows
 from tf_syncdist.data.elastic_batches import Unprepared
 from tf_syncdist.keras_hooks.keras_call import KerasCall
-from tf_syncdist.loss_weighting import loss_hooks, planning
+from tf_syncdist.loss_weighting import doubts, loss_hooks, planning
+from tf_syncdist.loss_weighting.layer_test import example_mixing
 from tf_syncdist.loss_weighting.planning import StepPlan
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting, UnknownSize
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.update import sums_gradients_first
 from tf_syncdist.strategies.runners.request import StepKind, StepRequest
 from tf_syncdist.tf_internals import adapter
-from tf_syncdist.tf_internals.known_code.stock_steps import StaticSizeNeededError
+from tf_syncdist.tf_internals.known_code.stock_steps import StaticSizeNeededError, is_stock_step
 from tf_syncdist.tf_internals.variables import optimizers_of
 from tf_syncdist.worker.metrics.whole_batch_metrics import with_whole_batches
 
@@ -27,42 +28,78 @@ class StepLosses:
 
     Args:
         tracer: The strategy's tracer.
-        test_layers: Tests what the plan of a training step assumes about the model's layers.
+        on_joined: Called with a model whose step joins the devices' parts of a batch again.
     """
 
-    def __init__(
-        self, tracer: StepTracer, test_layers: Callable[[KerasCall, StepPlan], None]
-    ) -> None:
-        self._tracer, self._test_layers = tracer, test_layers
+    def __init__(self, tracer: StepTracer, on_joined: Callable[[Any], None]) -> None:
+        self._tracer, self._on_joined = tracer, on_joined
+
+    @property
+    def is_undivided(self) -> bool:
+        """Within `planned`: whether the step needs the whole batch, on the first device."""
+        return self._tracer.is_undivided
 
     @contextlib.contextmanager
     def planned(self, request: StepRequest) -> Iterator[ReplicaWeighting | None]:
         """Yields the step's weighting, or `None` if the step scales its own loss.
 
         Within the context, Keras' losses, metrics and optimizers follow that weighting. On exit,
-        it warns of any remaining difference from one process.
+        it logs why the step is not proven exact, if it is not.
         """
         tracer, call = self._tracer, request.keras3_call
-        with contextlib.ExitStack() as stack:
-            stack.callback(self._warn_of_local_statistics, request)
-            if call is not None and _has_loss(call):
-                stack.enter_context(with_whole_batches(call.model, tracer))
-            weighting = None if call is None else self._weighting(request, call)
-            with tracer.scaling(weighting):
+        if call is None:
+            with tracer.scaling(None):
+                yield None
+            return
+        with with_whole_batches(call.model, tracer):
+            planned = self._plan(request, call)
+            doubt = call.doubt or (planned.doubt if planned else "")
+            is_undivided = bool(doubt) and tracer.capabilities.is_exact
+            if is_undivided:
+                weighting = self._undivided(request, call, doubt)
+            else:
+                weighting = self._weighting(request, call, planned)
+            with tracer.context.changed(replica_weighting=weighting, is_undivided=is_undivided):
                 yield weighting
-            if weighting is not None and weighting.planned.warning:
-                tracer.say(weighting.planned.warning)
+                if planned is not None and not is_undivided:
+                    self._check_unchanged(request, call, planned)
+        # Only now, because the usual reason why a step cannot be traced is a mistake in the script.
+        if doubt:
+            tracer.say(doubts.undivided(doubt) if is_undivided else doubts.inexact(doubt))
 
     def corrected(self, fn: Callable) -> Callable:
         """Returns a replica function that applies the plan to `fn`. Call it within `planned`."""
         return loss_hooks.with_plan(self._tracer, adapter.convert(fn))
 
-    def _weighting(self, request: StepRequest, call: KerasCall) -> ReplicaWeighting:
-        in_update = self._tracer.replicas_in_update
-        replicas = in_update if call.trains else len(self._tracer.strategy.extended.worker_devices)
-        planned, is_narrow, may_weight_loss = None, False, False
-        if replicas > 1 and _has_loss(call):
-            planned = self._plan(request, call, replicas)
+    def _replicas(self, call: KerasCall) -> int:
+        tracer = self._tracer
+        devices = len(tracer.strategy.extended.worker_devices)
+        return tracer.replicas_in_update if call.trains else devices
+
+    def _undivided(self, request: StepRequest, call: KerasCall, doubt: str) -> ReplicaWeighting:
+        given, in_update = request.input, self._tracer.replicas_in_update
+        if request.general_trace:
+            raise StaticSizeNeededError
+        # Only TensorFlow's own split among the devices of one worker can be undone.
+        can_join = request.kind is StepKind.LOCAL and (given.part is None or given.unsplit)
+        if not (call.is_undivided or can_join):
+            why = "the script has already distributed the dataset. Pass the original one to `fit`"
+            is_late = call.is_judged
+            raise ValueError(doubts.late_refusal(doubt) if is_late else doubts.refusal(doubt, why))
+        if not call.is_undivided:
+            self._on_joined(call.model)
+        is_local = request.kind is StepKind.LOCAL
+        copies = 1 if is_local else self._tracer.strategy.num_workers
+        return ReplicaWeighting(1, in_update, copies=copies)
+
+    def _weighting(
+        self, request: StepRequest, call: KerasCall, planned: StepPlan | None
+    ) -> ReplicaWeighting:
+        in_update, replicas = self._tracer.replicas_in_update, self._replicas(call)
+        is_narrow = may_weight_loss = False
+        if planned is not None:
+            for variable in planned.plan.replicated_state:
+                variable.is_replicated = True
             is_narrow = _has_narrow_gradients(call.model)
             may_weight_loss = not is_narrow and _all_reduces_directly(request, call, planned)
             # A backward pass that starts from a number of tokens could overflow float16.
@@ -79,17 +116,32 @@ class StepLosses:
             may_weight_loss=may_weight_loss,
         )
 
-    def _plan(self, request: StepRequest, call: KerasCall, replicas: int) -> StepPlan:
+    def _plan(self, request: StepRequest, call: KerasCall) -> StepPlan | None:
+        """Returns the plan for a divided step; `None` if the step has the whole batch anyway."""
+        tracer, replicas, model = self._tracer, self._replicas(call), call.model
+        if replicas < 2 or call.is_undivided:
+            return None
         batch, static_size = _batch_to_analyze(request, call, int(replicas))
-        mode, step = "train" if call.trains else "test", adapter.convert(request.fn)
+        kind = "train" if call.trains else "predict" if "predict" in call.method else "test"
+        step = adapter.convert(request.fn)
         plan = planning.plan_of(
-            self._tracer, call.model, mode, step, batch, replicas, static_size, call.has_own_shapes
+            tracer, model, kind, step, batch, replicas, static_size, call.has_own_shapes
         )
         if request.general_trace and not plan.holds_for_all_sizes:
             raise StaticSizeNeededError
-        if call.trains:
-            self._test_layers(call, plan)
+        if not call.is_judged:
+            example_mixing.check(plan, tracer, model, kind, batch, is_before_input=False)
         return plan
+
+    def _check_unchanged(self, request: StepRequest, call: KerasCall, planned: StepPlan) -> None:
+        """Reports a step that differs from its plan, unless neither version needs a correction."""
+        if planned.has_changed:
+            new = self._plan(request, call)
+            if planned.plan.positions or (new is not None and (new.plan.positions or new.doubt)):
+                self._tracer.report_doubt(doubts.STEP_CHANGED)
+        elif planned.plan.positions and not tf.executing_eagerly():
+            # The script's Python code may do something else by the time of the next trace.
+            planned.is_stale = not is_stock_step(call.model)
 
     def _shares(self, request: StepRequest) -> Sequence[tf.Tensor]:
         """Returns each device's share of the batch; empty if all are equal, or not known yet."""
@@ -102,20 +154,6 @@ class StepLosses:
             # TensorFlow has split the batch.
             return rows.shares_of(by_device(request.input.batch))
         return ()
-
-    def _warn_of_local_statistics(self, request: StepRequest) -> None:
-        tracer, own_size = self._tracer, None
-        if request.general_trace and request.kind is not StepKind.ELASTIC:
-            own_size = rows.size_of_arrays(request.replica_batch(request.general_trace.first_batch))
-        warning = tracer.batch_statistics.take_warning(
-            tracer.replicas_in_update, tracer.capabilities.all_reduces_in_loss, own_size
-        )
-        if warning:
-            tracer.say(warning)
-
-
-def _has_loss(call: KerasCall) -> bool:
-    return not call.method.startswith("predict")
 
 
 def _unknown_size(request: StepRequest) -> UnknownSize | None:

@@ -173,7 +173,10 @@ def _in_top_k(op: tf.Operation, kinds: Kinds) -> TensorKind:
     return PerExample()
 
 
-@_rule("Cholesky MatrixBandPart MatrixDeterminant MatrixDiagPartV3 MatrixInverse")
+@_rule(
+    """Cholesky FFT2D IFFT2D IRFFT2D MatrixBandPart MatrixDeterminant MatrixDiagPartV3 MatrixInverse
+    RFFT2D"""
+)
 def _per_matrix(op: tf.Operation, kinds: Kinds) -> TensorKind:
     _require(_only_input(kinds) == 0 and _rank(op.inputs[0]) > 2)
     return PerExample()

@@ -84,12 +84,12 @@ def _cause(reference: FitRecord, workers: Sequence[FitRecord], first: FirstDiffe
     if all(info.kind == STATE for info in described):
         return (
             "The trainable weights agree, but a layer updates its non-trainable weights from each "
-            "worker's own examples. Set `aggregation` in its `add_weight` call."
+            "worker's own examples. Remove `exact=False`, or use `tf_syncdist.gather_batch`."
         )
     if not first.snapshot.step or all(i.kind == OPTIMIZER and not i.owner for i in described):
         return (
             "A callback or the optimizer has changed variables in another way, for example after "
-            "a decision that depends on batch logs, which are local to each worker."
+            "a decision that depends on the time or on the worker."
         )
     if all(info.layer.endswith("Embedding") for info in described):
         return (

@@ -5,8 +5,7 @@ import inspect
 import os
 import sys
 import traceback
-import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -45,7 +44,6 @@ class FitInterceptor:
         self._plan, self._record, self._folder = plan, record, folder
         self._wrapper: Callable[..., Any] | None = None
         self._is_fitting = False
-        self._synchronizing: weakref.WeakSet = weakref.WeakSet()
 
     def install(self) -> None:
         """Wraps `Model.fit`. Subclasses that override it, as in KerasHub, end up calling it."""
@@ -63,12 +61,6 @@ class FitInterceptor:
             return self._fit(functools.partial(original, model), model, dict(arguments))
 
         keras.Model.fit = self._wrapper = fit
-
-    def add_strategy(self, strategy: Any, options: Mapping[str, Any]) -> None:
-        """Records a new strategy, and wraps its patch of `fit`, which must see the new input."""
-        if options.get("synchronize_batch_norm"):
-            self._synchronizing.add(strategy)
-        self.install()
 
     def stop_other_training(self) -> None:
         """Stops the script when it trains without `fit`, which cannot be shortened."""
@@ -166,13 +158,8 @@ class FitInterceptor:
         validation = None
         if (folder / "validation").exists():
             validation, _ = batches.replay(folder / "validation")
-        observer = FitObserver(
-            record,
-            folder / "start.npz",
-            self._plan.is_reference,
-            self._plan.nudge,
-            model.distribute_strategy in self._synchronizing,
-        )
+        plan = self._plan
+        observer = FitObserver(record, folder / "start.npz", plan.is_reference, plan.nudge)
         given = _without_backups(arguments["callbacks"])
         with observer.observing(model, [*given, CsvExtender(given, epochs)]) as callbacks:
             return fit(

@@ -58,7 +58,8 @@ def _prepare(plan: RunPlan, record: ProcessRecord, worker: int, overlay: FileOve
     tf.config.experimental.enable_tensor_float_32_execution(False)
     interceptor = FitInterceptor(plan, record, plan.process_folder(worker))
     if plan.num_workers:
-        stand_ins.install_for_worker(plan.num_workers, interceptor.add_strategy)
+        # A new strategy patches `fit`, and that patch must see the replayed input.
+        stand_ins.install_for_worker(plan.num_workers, on_created=interceptor.install)
     else:
         stand_ins.install_for_plain_keras()
     interceptor.install()

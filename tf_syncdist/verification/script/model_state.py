@@ -1,7 +1,7 @@
 """Reads, describes and restores the variables of a model and its optimizers."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -81,13 +81,14 @@ def describe(model: keras.Model) -> dict[str, VariableInfo]:
     return described
 
 
-def traits_of(model: keras.Model, synchronizes_batch_norm: bool) -> ModelTraits:
+def traits_of(
+    model: keras.Model, has_local_statistics: Callable[[keras.Layer], bool]
+) -> ModelTraits:
     layers = [layer for layer in internals.all_layers(model) if not _is_container(layer)]
     unsynchronized = {
         id(weight)
         for layer in layers
-        if isinstance(layer, keras.layers.BatchNormalization)
-        and not (layer.synchronized or synchronizes_batch_norm)
+        if has_local_statistics(layer)
         for weight in layer.non_trainable_weights
     }
     optimizers = _updating_optimizers(model)

@@ -35,20 +35,14 @@ class FitObserver(keras.callbacks.Callback):
         nudge: 1 or -1 for a rounding control: each step then computes with weights that have
             rounding errors. The two signs give opposite errors, so that one of them crosses any
             threshold, such as that of a ReLU, which the workers' rounding has crossed.
-        synchronizes_batch_norm: Whether the strategy synchronizes all `BatchNormalization` layers.
     """
 
     def __init__(
-        self,
-        record: FitRecord,
-        start_file: Path,
-        is_reference: bool = False,
-        nudge: int = 0,
-        synchronizes_batch_norm: bool = False,
+        self, record: FitRecord, start_file: Path, is_reference: bool = False, nudge: int = 0
     ) -> None:
         super().__init__()
         self._record, self._start_file, self._is_reference = record, start_file, is_reference
-        self._nudge, self._synchronizes_batch_norm = nudge, synchronizes_batch_norm
+        self._nudge = nudge
         self._random = np.random.default_rng(0)
         self._has_started = False
         self._epoch = 0
@@ -115,7 +109,12 @@ class FitObserver(keras.callbacks.Callback):
         # `use_ema` and `EarlyStopping` replace the weights after the last epoch.
         values = self._sketches(with_state=True)
         self._record.snapshots.append(ModelSnapshot("the end of fit", values))
-        self._record.traits = model_state.traits_of(self.model, self._synchronizes_batch_norm)
+        self._record.traits = model_state.traits_of(self.model, self._has_local_statistics)
+
+    def _has_local_statistics(self, layer: keras.Layer) -> bool:
+        if not is_distributed(self.model):
+            return False
+        return self.model.distribute_strategy.extended.tracer.batch_statistics.is_local(layer)
 
     def _copy_logs(self, epoch: int, logs: Any) -> None:
         self._logs = _numeric(logs)

@@ -168,10 +168,8 @@ def install_for_plain_keras() -> None:
     vars(tf_syncdist).update(SyncReplicasStrategy=PlainStrategy, gather_batch=lambda values: values)
 
 
-def install_for_worker(
-    num_workers: int, on_created: Callable[[Any, Mapping[str, Any]], None]
-) -> None:
-    """Prepares `SyncReplicasStrategy`; `on_created` gets each new one, with its options."""
+def install_for_worker(num_workers: int, on_created: Callable[[], None]) -> None:
+    """Prepares `SyncReplicasStrategy`; `on_created` is called after each new one."""
     _replace_incomparable_names()
     _replace_slurm_resolver()
     strategy_class: Any = tf_syncdist.SyncReplicasStrategy
@@ -187,7 +185,7 @@ def install_for_worker(
         if options.get("worker_shares") is not None:
             options["worker_shares"] = _shares_for(options["worker_shares"], num_workers)
         original(self, backup_workers, **options | _LOCAL_JOB | {"min_workers": num_workers})
-        on_created(self, options)
+        on_created()
 
     strategy_class.__init__ = init
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 import numpy as np
 import tensorflow as tf
 
+from tf_syncdist.tf_internals import number_variables
 from tf_syncdist.tf_internals import variables as vars_lib
 from tf_syncdist.tf_internals.graph_analysis.update_rules import UpdateRule
 from tf_syncdist.transport.collectives.reductions import Combination
@@ -61,6 +62,8 @@ def of_parts(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
 
 def of_state(variable: tf.Variable, rule: UpdateRule | None) -> Combination:
     """Returns the cross-worker reduction for non-metric state, such as layer statistics."""
+    if number_variables.is_replicated(variable):
+        return Combination.ONE
     if variable.aggregation is tf.VariableAggregation.SUM:
         return Combination.INCREASES
     said = _SAID.get(variable.aggregation)

@@ -25,6 +25,7 @@ from tf_syncdist.worker.metrics.lost_metrics import LostMetrics
 
 _METRICS = Collective("metrics")
 _ASSIGNED_WEIGHTS = Collective("assigned weights")
+_WEIGHTS = Collective("weights after an epoch")
 
 _VariablesById = weakref.WeakValueDictionary[int, tf.Variable]
 
@@ -37,6 +38,7 @@ class EpochState:
         weight: How many steps this worker had computed since the reduction before that one.
         present: The workers that contributed to the last reduction.
         forward_seconds: By worker, its time for a forward pass at the last reduction, or 0.
+        covers_whole_batches: Whether every worker computes all examples in the current call.
     """
 
     def __init__(
@@ -63,7 +65,8 @@ class EpochState:
         # All workers must reduce the same variables, whenever their garbage collectors run.
         self._retained: dict[int, tf.Variable] = {}
         self._watched: set[int] = set()
-        self.last_step = self.weight = 0
+        self.last_step = self.weight = self._compared_step = 0
+        self.covers_whole_batches = False
         self.present: Sequence[int] = ()
         self.forward_seconds = np.zeros(session.config.num_workers)
         # How many steps this worker had computed at the last reduction.
@@ -102,7 +105,7 @@ class EpochState:
                 self._metrics[id(variable)] = variable
                 combining.prepare_metric(variable, self._rules.get(id(variable)))
                 doubt = combining.doubt(variable, self._rules.get(id(variable)))
-                if doubt:
+                if doubt and not self.covers_whole_batches:
                     self._controller.say_once(doubt)
         self._retained |= {id(v): v for v in used if self.combines(v)}
 
@@ -130,6 +133,20 @@ class EpochState:
             self.last_step, self._computed = done, computed
             self._reduce(compares)
             self._controller.state.freeze(compares)
+            self._compared_step = done if compares else self._compared_step
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether a step has run since the last reduction."""
+        return self._controller.run > self.last_step
+
+    def end_epoch(self) -> None:
+        """Like `synchronize`, but also compares the weights if the last reduction has not."""
+        self.synchronize()
+        if self._compared_step != self.last_step:
+            self._compared_step = self.last_step
+            self.compare_weights(_WEIGHTS.at(self._controller.run, self.last_step))
+            self._controller.state.freeze()
 
     def fingerprints(self, excluded: Sequence[tf.Variable] = ()) -> WeightFingerprints:
         """Returns the fingerprints of all variables that must be identical on all workers."""
@@ -258,7 +275,7 @@ class EpochState:
         )
         *common, has_any_assigned, self.forward_seconds, _, _ = reduced.values
         self.present = reduced.workers
-        self._lost_metrics.warn(reduced.workers)
+        self._lost_metrics.warn(reduced.workers, self.covers_whole_batches)
         weights.resync(weights.compare_with_majority(collective, reduced))
         if has_any_assigned:
             self.compare_weights(_ASSIGNED_WEIGHTS.at(self._controller.run, self.last_step))
@@ -275,7 +292,9 @@ class EpochState:
     def _term(self, variable: tf.Variable, copies: list[np.ndarray]) -> Term:
         """Returns a variable's reduction and this worker's contribution, from its `copies`."""
         rule = self._rules.get(id(variable))
-        if id(variable) in self._metrics:
+        if self.covers_whole_batches:
+            combination = Combination.ONE
+        elif id(variable) in self._metrics:
             combination = combining.of_metric(variable, rule)
         elif id(variable) in self._averages:
             combination = Combination.MEAN

@@ -16,8 +16,13 @@ class LostMetrics:
         if not self._initial:
             self._initial = self._incarnations()
 
-    def warn(self, contributors: Collection[int]) -> None:
-        """Warns if a member has been restarted, or has left without contributing its metrics."""
+    def warn(self, contributors: Collection[int], uses_first_only: bool) -> None:
+        """Warns if a member has been restarted, or has left without contributing its metrics.
+
+        Args:
+            contributors: The workers whose metrics the reduction has received.
+            uses_first_only: Whether the first contributor's metrics stand for those of all.
+        """
         initial, self._initial = self._initial, {}
         if not initial:
             return
@@ -30,6 +35,8 @@ class LostMetrics:
         ]
         # A straggler reads the reduction late, when other stragglers may have finished normally.
         reporter = min((worker for worker in survivors if worker in contributors), default=None)
+        if uses_first_only and reporter == min(contributors, default=None):
+            return
         if len(survivors) < len(initial) and self._session.config.worker == reporter:
             self._log(
                 "a worker was lost during this epoch, so the epoch's training metrics omit the "

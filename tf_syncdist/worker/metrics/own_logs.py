@@ -27,11 +27,6 @@ def common(
     flat, sources = dict(flattened(logs)), planning.log_sources(model)
     results = {key: value for key, value in _results(model) if key not in sources.of_batch}
     results |= {key: formula() for key, formula in sources.formulas.items()}
-    for key in sorted(sources.mixed - results.keys()):
-        model.distribute_strategy.extended.tracer.say(
-            f"a value that the step logs may differ from that of one process: {key!r} combines a "
-            "metric's result with another value. Log the two separately"
-        )
     same = results | combined({k: value for k, value in flat.items() if k not in results})
     # The history has them in the program's order.
     return {key: same[key] for key in flat}

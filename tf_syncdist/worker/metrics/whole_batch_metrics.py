@@ -2,7 +2,7 @@
 
 A custom metric or metric function is updated with a worker's own examples only if its graph proves
 that the update is separable (see `separability.py`). Otherwise every worker updates it with the
-whole batch. Where that is impossible, worker 0 prints a warning.
+whole batch. Where that is impossible, the loss analysis records a doubt.
 """
 
 import contextlib
@@ -14,8 +14,8 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tf_syncdist.loss_weighting.loss_warnings import OWN_SHAPES
-from tf_syncdist.loss_weighting.probe import MAX_EXAMPLE_BYTES, example_bytes
+from tf_syncdist.loss_weighting import doubts
+from tf_syncdist.loss_weighting.probe import MAX_EXAMPLE_BYTES, StepProbe, example_bytes
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting
 from tf_syncdist.loss_weighting.whole_batch import gather_batch
 from tf_syncdist.step.step_tracing import StepTracer
@@ -80,27 +80,43 @@ def _update(
     tracer: StepTracer, is_eager: bool, metric: Any, update: Callable, /, *args: Any, **kwargs: Any
 ) -> Any:
     """Updates a metric, with the global batch unless per-worker updates can be merged exactly."""
-    scale: object = tracer.replica_weighting
+    scale: Any = tracer.replica_weighting
     update = adapter.convert(update)
     if scale is None or (isinstance(scale, ReplicaWeighting) and scale.replicas < 2):
         return update(*args, **kwargs)
     if _is_builtin_mean(metric) and not separability.works_along_batch(metric, (args, kwargs)):
         return update(*args, **kwargs)
+    is_analyzed = isinstance(scale, StepProbe) and not scale.only_builds
     if not any(map(_has_rows, tf.nest.flatten((args, kwargs)))):
-        if isinstance(scale, ReplicaWeighting) and not separability.has_explicit_aggregation(
-            metric
-        ):
-            tracer.say(
-                f"the metric {metric.name!r} is not updated with tensors of examples, so its value "
-                "may differ from that of one process: a batch mean or a step count is added once "
-                "per worker. Pass one value per example, or pass a mean to keras.metrics.Mean"
+        if type(metric) is keras.metrics.Sum and len(args) == 1:
+            return update(_part_of_total(scale, metric, args[0]), **kwargs)
+        if is_analyzed and not separability.has_explicit_aggregation(metric):
+            scale.trace.doubts.append(
+                f"the metric {metric.name!r} is not updated with tensors of examples. Pass one "
+                "value per example, or use keras.metrics.Mean or Sum"
             )
         return update(*args, **kwargs)
-    if not isinstance(scale, ReplicaWeighting):
-        # The loss analysis leaves out what a metric computes from examples.
-        return None
+    if isinstance(scale, ReplicaWeighting):
+        with scale.suspended():
+            return _update_from_examples(tracer, scale, is_eager, metric, update, args, kwargs)
+    # The loss analysis leaves out what a metric computes from examples.
+    if is_analyzed:
+        with scale.suspended():
+            is_separable = _is_separable(tracer, is_eager, metric, update, args, kwargs)
+            if why_not := _why_not_gathered(is_separable, scale.trace.graph, (args, kwargs)):
+                scale.trace.doubts.append(_doubt(metric, why_not))
+    return None
+
+
+def _part_of_total(scale: Any, metric: keras.metrics.Metric, value: Any) -> Any:
+    """Returns a replica's part of a number that one process computes from the whole batch."""
+    number = scale.logged(tf.cast(value, metric.dtype))
     with scale.suspended():
-        return _update_from_examples(tracer, scale, is_eager, metric, update, args, kwargs)
+        return scale.parts(number) if isinstance(scale, ReplicaWeighting) else number
+
+
+def _doubt(metric: keras.metrics.Metric, why_not: str) -> str:
+    return f"the metric {metric.name!r} needs the whole batch, but {why_not}"
 
 
 def _update_from_examples(
@@ -117,15 +133,15 @@ def _update_from_examples(
         _mark(tracer, metric, covers_whole_batches=False)
         with _ignoring_padding(scale, metric):
             return update(*args, **kwargs)
-    why_not = _why_not_gathered(tracer, tf.nest.flatten((args, kwargs)))
-    if is_separable is None:
-        why_not = "it cannot be traced with an unknown batch size (use tf.shape instead of .shape)"
+    of_options = _why_job_cannot_gather(tracer, scale)
+    why_not = of_options or _why_not_gathered(is_separable, scale.graph, (args, kwargs))
     _mark(tracer, metric, covers_whole_batches=not why_not)
+    if of_options:
+        # The weights are exact, and the validation is not affected.
+        tracer.say(doubts.inexact(f"{_doubt(metric, why_not)}. Use its validation value"))
+    elif why_not and not scale.planned.doubt:
+        tracer.report_doubt(_doubt(metric, why_not))
     if why_not:
-        tracer.say(
-            f"the metric {metric.name!r} is computed from each worker's part of a training batch, "
-            f"so its value may differ from that of one process: {why_not}. Use its validation value"
-        )
         # Means are still weighted by the worker's share, but are not taken for terms of a loss.
         shares_only = ReplicaWeighting(scale.replicas, scale.in_update)
         shares_only.shares = scale.shares
@@ -191,17 +207,22 @@ def _gathered(values: Any) -> Any:
     return tf.nest.pack_sequence_as(values, flat)
 
 
-def _why_not_gathered(tracer: StepTracer, arguments: list[Any]) -> str:
-    scale = tracer.replica_weighting
+def _why_job_cannot_gather(tracer: StepTracer, scale: ReplicaWeighting) -> str:
     is_across_workers = tracer.piece is not None or tracer.leaves_worker()
     if is_across_workers and not tracer.capabilities.gathers_for_metrics:
         return tracer.capabilities.gathers_for_metrics.why_not
-    if scale is not None and scale.planned.has_own_shapes:
-        return OWN_SHAPES
-    is_nested = scale is None or scale.graph is not tf.compat.v1.get_default_graph()
-    if is_nested or adapter.is_compiled():
+    return "each worker pads its own batches" if scale.planned.has_own_shapes else ""
+
+
+def _why_not_gathered(is_separable: bool | None, step: tf.Graph | None, arguments: Any) -> str:
+    """Returns why a metric that needs the whole batch cannot get it; `step` is the step's graph."""
+    if is_separable:
+        return ""
+    if is_separable is None:
+        return "it cannot be traced with an unknown batch size. Use tf.shape instead of .shape"
+    if step is not tf.compat.v1.get_default_graph() or adapter.is_compiled():
         return "examples cannot be gathered in a condition, a loop or an XLA-compiled function"
-    tensors = list(filter(tf.is_tensor, arguments))
+    tensors = list(filter(tf.is_tensor, tf.nest.flatten(arguments)))
     for tensor in filter(_has_rows, tensors):
         # A length that varies between batches is static in some traces only, so it must not matter.
         if math.isinf(example_bytes(tensor)):
