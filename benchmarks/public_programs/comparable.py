@@ -16,11 +16,6 @@ import tensorflow as tf
 _EPSILON = 1e-3
 
 
-def synchronize_batch_normalization() -> None:
-    """Makes `BatchNormalization` use the statistics of the global batch."""
-    _set_after_init(keras.layers.BatchNormalization, synchronized=True)
-
-
 def raise_optimizer_epsilon() -> None:
     """Makes adaptive optimizers sensitive to the scale of gradients, and not to their rounding.
 

@@ -6,9 +6,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any
 
-# Phrases of the documented refusals.
-CONSTANT_BATCH_SIZE = "global batch size as a constant"
-NO_BATCH_AXIS = "does not count the examples"
+# A phrase of a documented refusal.
 OWN_LOOP = "must be computed and applied inside `strategy.run`"
 
 
@@ -44,7 +42,6 @@ class Program:
         library: An optional module that the program imports.
         refusal: A phrase of the documented error with which the strategy may refuse the program.
             Every other error counts as a crash.
-        synchronize: Whether all `BatchNormalization` layers get `synchronized=True`.
     """
 
     name: str
@@ -52,7 +49,6 @@ class Program:
     source: Source | None = None
     library: str | None = None
     refusal: str | None = None
-    synchronize: bool = True
 
     @property
     def category(self) -> str:

@@ -65,8 +65,6 @@ def _recording() -> Iterator[Result]:
 
 def _prepare(program: Program, checkouts: Mapping[str, pathlib.Path]) -> Training:
     comparable.raise_optimizer_epsilon()
-    if program.synchronize:
-        comparable.synchronize_batch_normalization()
     keras.utils.set_random_seed(1)
     # The augmentation in an input pipeline is traced here.
     with randomness.controlled(randomness.RandomDraws(), eager=False):

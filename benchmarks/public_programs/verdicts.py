@@ -10,19 +10,24 @@ from tf_syncdist.verification.comparison import causes
 from tf_syncdist.verification.comparison import verdicts as verify
 
 SAME = "same"
+UNDIVIDED = "computed whole"
 NEEDLESS_WARNING = "needless warning"
 WARNED = "differs with a warning"
 REFUSED = "refused"
 SILENT = "differs silently"
 CRASH = "crash"
 NO_REFERENCE = "no reference"
-VERDICTS = (SAME, NEEDLESS_WARNING, WARNED, REFUSED, SILENT, CRASH, NO_REFERENCE)
+VERDICTS = (SAME, UNDIVIDED, NEEDLESS_WARNING, WARNED, REFUSED, SILENT, CRASH, NO_REFERENCE)
 FAULTS = (SILENT, CRASH, NO_REFERENCE)
 
 # The reference sums the rows as well, so this notice must not excuse a difference.
 _SUMMED_ROWS = "one summed gradient per embedding row"
 # This message depends on the load of the machine, not on the program.
 _WAITING = " s; waiting for worker"
+# Replicas have so few examples that the job must synchronize all batch normalization.
+_SYNCHRONIZED = "BatchNormalization is synchronized"
+_IGNORED = (_SUMMED_ROWS, _WAITING, _SYNCHRONIZED)
+_UNDIVIDED = "every replica computes the whole batch"
 # This notice is about speed. It counts as a warning, but does not announce another result.
 _UNSHARDED = "computes all of the validation data"
 
@@ -80,13 +85,15 @@ def judge(
         found = verify.judge(plain.fit, fits, controls)
 
     logged = (text for fit in fits for text in fit.warnings)
-    notes = [text for text in logged if _SUMMED_ROWS not in text and _WAITING not in text]
+    notes = [text for text in logged if not any(phrase in text for phrase in _IGNORED)]
+    is_undivided = any(_UNDIVIDED in text for text in notes)
     if found.status == verify.NOT_COMPARED:
         verdict, notes = NO_REFERENCE, [found.reason]
     elif found.status == verify.SAME:
-        verdict = NEEDLESS_WARNING if notes else SAME
+        verdict = UNDIVIDED if is_undivided else NEEDLESS_WARNING if notes else SAME
     else:
-        verdict = WARNED if any(_UNSHARDED not in text for text in notes) else SILENT
+        is_announced = not is_undivided and any(_UNSHARDED not in text for text in notes)
+        verdict = WARNED if is_announced else SILENT
         notes += [f"From {found.first.snapshot.moment} on."] if found.first else []
         notes.append(causes.likely_cause(plain.fit, fits, found))
     startup_ratio = max(worker.startup_seconds for worker in workers) / plain.startup_seconds

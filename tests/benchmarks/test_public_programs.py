@@ -27,6 +27,9 @@ def _result(off: float = 0.0, warnings: tuple[str, ...] = (), **fields: object) 
     [
         (_result(1e-5), None, verdicts.SAME),
         (_result(warnings=("differs",)), None, verdicts.NEEDLESS_WARNING),
+        (_result(warnings=("every replica computes the whole batch",)), None, verdicts.UNDIVIDED),
+        (_result(0.01, warnings=("every replica computes the whole batch",)), 0, verdicts.SILENT),
+        (_result(0.01, warnings=("BatchNormalization is synchronized",)), 0, verdicts.SILENT),
         (_result(0.01), 0.005, verdicts.SAME),
         (_result(0.01), 1e-6, verdicts.SILENT),
         (_result(0.01, warnings=("differs",)), 1e-6, verdicts.WARNED),

@@ -22,9 +22,9 @@ def perceptron() -> Training:
     return Training(model, {"x": normal(4), "y": integers(3)})
 
 
-@category.add(synchronize=False)
+@category.add()
 def resnet50() -> Training:
-    """Shows the start-up time of a large model. Its `BatchNormalization` is the ordinary one."""
+    """Shows the start-up time of a large model."""
     model = keras.applications.ResNet50(weights=None, input_shape=(32, 32, 3), classes=5)
     model.compile(keras.optimizers.SGD(1e-6), "sparse_categorical_crossentropy")
     images, labels = uniform(32, 32, 3, count=BATCH_SIZE), integers(5, count=BATCH_SIZE)

@@ -7,7 +7,6 @@ import tensorflow as tf
 
 from benchmarks.public_programs.example import Example
 from benchmarks.public_programs.program import (
-    CONSTANT_BATCH_SIZE,
     Category,
     Training,
     keras_core,
@@ -92,7 +91,7 @@ def ddpm(example: Example) -> Training:
     return example.run_to_fit("network =")
 
 
-@category.add(keras_core("tensorflow/generative/ddim"), refusal=CONSTANT_BATCH_SIZE)
+@category.add(keras_core("tensorflow/generative/ddim"))
 def ddim(example: Example) -> Training:
     # The validation metric KID would download an Inception network.
     example.define(

@@ -8,7 +8,6 @@ import tensorflow as tf
 
 from benchmarks.public_programs.example import Example
 from benchmarks.public_programs.program import (
-    CONSTANT_BATCH_SIZE,
     Category,
     Training,
     keras_core,
@@ -146,9 +145,7 @@ def text_transformer(example: Example) -> Training:
     return example.run_to_fit("inputs =")
 
 
-@category.add(
-    keras_io("nlp/text_classification_with_switch_transformer"), refusal=CONSTANT_BATCH_SIZE
-)
+@category.add(keras_io("nlp/text_classification_with_switch_transformer"))
 def switch_transformer(example: Example) -> Training:
     if "inputs, training)" in example:  # Only revisions for Keras 2 lack the default.
         example.replace("inputs, training)", "inputs, training=None)")

@@ -9,7 +9,6 @@ import tensorflow as tf
 
 from benchmarks.public_programs.example import Example
 from benchmarks.public_programs.program import (
-    NO_BATCH_AXIS,
     Category,
     Training,
     keras_core,
@@ -242,7 +241,7 @@ def super_resolution(example: Example) -> Training:
     return example.run_to_fit("early_stopping_callback =")
 
 
-@category.add(keras_io("vision/metric_learning"), refusal=NO_BATCH_AXIS)
+@category.add(keras_io("vision/metric_learning"))
 def metric_learning(example: Example) -> Training:
     # Each batch has one pair of images per class.
     pairs = batches(uniform(16, 16, 3), drop_remainder=True).map(
