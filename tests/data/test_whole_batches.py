@@ -88,8 +88,8 @@ def test_a_dataset_that_ignores_its_index_gives_other_batches_or_an_error(job):
 
 
 def test_systematically_different_parts_fail_a_model_with_batch_normalization(job):
-    error = job.common("normalize")
-    assert "systematically different" in error and "synchronize_batch_norm=True" in error
+    for error in job.each("normalize"):
+        assert "systematically different" in error and "synchronize_batch_norm=True" in error
 
 
 def test_validation_and_messages(job):
