@@ -161,7 +161,9 @@ CASES |= {"compiled": lambda: ordered("auto"), "uncompiled": lambda: ordered(Fal
 results: dict[str, Any] = {}
 meetings: list[None] = []
 for name, cases in task.ARGUMENTS["cases"].items():
-    strategy, results[name] = getattr(tf_syncdist, name)(**PATIENCE), {}
+    # These tiny batches would be synchronized, which rules out XLA.
+    own = {"synchronize_batch_norm": False} if name == "SyncReplicasStrategy" else {}
+    strategy, results[name] = getattr(tf_syncdist, name)(**PATIENCE, **own), {}
     for case in cases:
         print(name, case)
         with contextlib.redirect_stderr(io.StringIO()) as messages:
