@@ -18,8 +18,8 @@ from tf_syncdist.transport.connection.config import SessionConfig
 _MEGABYTE = 2**20
 
 
-def shared_bytes() -> int:
-    """Returns how much shared memory this process has made."""
+def segments() -> dict[int, int]:
+    """Returns the size of each shared memory segment of this process, by its inode."""
     found: dict[int, int] = {}
     for name in os.listdir("/proc/self/fd"):
         path = f"/proc/self/fd/{name}"
@@ -29,7 +29,12 @@ def shared_bytes() -> int:
                 found[status.st_ino] = status.st_size
         except OSError:
             pass  # It was closed meanwhile.
-    return sum(found.values())
+    return found
+
+
+def bytes_since(earlier):
+    """Ignores the segments of earlier tests, whose threads may release them at any time."""
+    return sum(size for inode, size in segments().items() if inode not in earlier)
 
 
 def count_jobs():
@@ -41,9 +46,8 @@ def test_memory_threads_and_jobs_go_with_a_shard() -> None:
     policy = cutoff.serialize(cutoff.OrderStatistics())
     config = SessionConfig(("machine0:1",), 0, 2, policy, standbys=standbys)
     shards = Shards(lambda hello: Job(Shard(hello)))
-    # Segments that earlier tests have left as garbage must not count toward the baseline.
     gc.collect()
-    before, threads = shared_bytes(), threading.active_count()
+    before, threads = segments(), set(threading.enumerate())
     earlier_jobs = count_jobs()
     for life in range(4):
         for worker in range(2):
@@ -56,14 +60,14 @@ def test_memory_threads_and_jobs_go_with_a_shard() -> None:
                 job.leadership.apply(job.lifecycle.on_job_state(pb.JobState(term=1)))
     del job
     gc.collect()
-    assert shared_bytes() - before < 10 * _MEGABYTE
+    assert 8 * _MEGABYTE <= bytes_since(before) < 10 * _MEGABYTE
     for left in shards:
         left.close()
     for thread in threading.enumerate():
         if thread.name == "tf_syncdist_plans":
             thread.join(10)
-    assert threading.active_count() <= threads
+    assert set(threading.enumerate()) <= threads
     del left
     gc.collect()
-    assert shared_bytes() == before
+    assert bytes_since(before) == 0
     assert count_jobs() <= earlier_jobs + 1
