@@ -109,10 +109,9 @@ BUGS = (
     ),
     Bug(
         "strangers are refused after they have changed something",
-        "aggregation/job.py",
-        "            self.leadership.check(hello)\n",
-        "            self.leadership.compare_snapshot(hello)\n"
-        "            self.leadership.check(hello)\n",
+        "aggregation/joining.py",
+        "        self._leadership.check(hello)\n",
+        "        self._leadership.compare_snapshot(hello)\n        self._leadership.check(hello)\n",
     ),
     Bug(
         "after an error the aggregator goes on with what is changed by half",

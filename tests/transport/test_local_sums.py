@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 import pytest
 
-from tf_syncdist.aggregation import job
+from tf_syncdist.aggregation import joining
 from tf_syncdist.aggregation.reduce import contributions
 from tf_syncdist.control import recovery
 from tf_syncdist.propagation.slices import TensorSpec, plan
@@ -78,7 +78,7 @@ def do_runs(service: object, sessions: list[Session], runs: range) -> None:
 def test_a_machine_sends_a_slice_once(
     serve: Serve, traffic: Traffic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(job, "host_id", iter(HOSTS[1:3]).__next__)
+    monkeypatch.setattr(joining, "host_id", iter(HOSTS[1:3]).__next__)
     service = serve(4, shards=2)
     sessions = service.sessions()
     # Then everybody knows of its neighbours.

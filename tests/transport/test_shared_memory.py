@@ -9,7 +9,7 @@ from itertools import combinations
 import numpy as np
 import pytest
 
-from tf_syncdist.aggregation import job
+from tf_syncdist.aggregation import joining
 from tf_syncdist.aggregation.rounds.rounds import Outcome
 from tf_syncdist.aggregation.workers.member import WorkerMemory
 from tf_syncdist.errors import ServiceError
@@ -111,7 +111,7 @@ def test_a_service_of_another_host_is_not_asked_for_memory(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service = serve(1)
-    monkeypatch.setattr(job, "host_id", lambda: "another machine")
+    monkeypatch.setattr(joining, "host_id", lambda: "another machine")
     with pytest.raises(ServiceError, match="same machine.*Remove the `transport` argument"):
         service.session(0, transport="shared_memory")
 
