@@ -2,14 +2,14 @@
 
 import pytest
 
-from tf_syncdist.aggregation.rounds.rounds import (
+from tf_syncdist.aggregation.rounds.round_events import (
     Outcome,
     Receipt,
     RoundError,
-    Rounds,
     SliceSpec,
     Verdict,
 )
+from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.control.quorum import Quorum
 from tf_syncdist.cutoff import BackupWorkers
 

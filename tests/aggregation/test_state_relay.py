@@ -5,7 +5,8 @@ import itertools
 import pytest
 
 from tf_syncdist.aggregation.coordination.state_relay import StateRelay
-from tf_syncdist.aggregation.rounds.rounds import RoundError, Rounds
+from tf_syncdist.aggregation.rounds.round_events import RoundError
+from tf_syncdist.aggregation.rounds.rounds import Rounds
 from tf_syncdist.cutoff import FullSync
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.transport.wire import messages

@@ -1,6 +1,7 @@
 """What the rounds are told and what they answer. Pure."""
 
 import enum
+import statistics
 from typing import NamedTuple
 
 from tf_syncdist.cutoff import RoundTimes
@@ -93,11 +94,28 @@ class WorkerCounts:
         # For how long it had computed when it was heard of last.
         self.elapsed_seconds = 0.0
         # When that was, and whether its round had already closed.
-        self.heard_at, self.was_late = 0.0, False
+        self._heard_at, self.was_late = 0.0, False
         # That round, and its `elapsed_seconds` for the round before in which it computed.
-        self.heard_in, self.earlier_seconds = -1, 0.0
+        self._heard_in, self._earlier_seconds = -1, 0.0
         # How long its steps have taken, and for how much of that it has waited for their input.
         self.step_seconds = self.input_seconds = 0.0
+
+    def record_arrival(self, step: int, now: float, elapsed_seconds: float, is_late: bool) -> None:
+        if step != self._heard_in:
+            self._heard_in, self._earlier_seconds = step, self.elapsed_seconds
+        self.elapsed_seconds = elapsed_seconds
+        self._heard_at, self.was_late = now, is_late
+
+    def late_seconds(self, closed_at: float, round_seconds: float) -> float:
+        """Estimates the worker's step time after a round that has closed without it.
+
+        A worker that is late once also starts the next round late. Only its own step time shows
+        whether it is still slow, and by how much.
+        """
+        recent = (self.elapsed_seconds, closed_at - self._heard_at)
+        lasting = statistics.median((self._earlier_seconds, *recent))
+        # A single pause spans several rounds, but waiting would cost its length only once.
+        return min(max(recent), max(lasting, 2 * round_seconds))
 
     @property
     def replayed(self) -> int:
