@@ -71,7 +71,7 @@ def wait_for_plan(service: object, worker: object, first: int = 0) -> None:
     service.until(lambda: rounds.runs_over < first or rounds.plan is not None)
     if len(service.servers) > 1 and worker.controller.run >= first:
         # The other shards get the plan from the workers.
-        service.until(lambda: worker.session.exchanges._cutoff_plan is not None)
+        service.until(lambda: worker.session.sender._cutoff_plan is not None)
 
 
 def in_time(service: object, shard: int, runs: int) -> list[int]:

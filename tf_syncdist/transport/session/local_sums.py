@@ -12,6 +12,7 @@ import numpy as np
 from tf_syncdist.cluster.limits import available_bytes
 from tf_syncdist.propagation.slices import ExchangePlan, Slice, min_even_slice_bytes
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
+from tf_syncdist.transport.session.contributions import ContributionSender
 from tf_syncdist.transport.session.link import Link, Payload, SessionPart
 from tf_syncdist.transport.session.shard_link import ShardLink
 from tf_syncdist.transport.wire import messages
@@ -57,8 +58,9 @@ class _Offered(NamedTuple):
 class LocalSumsClient(SessionPart):
     """Sums gradients and shares results with the other workers on this machine."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, sender: ContributionSender) -> None:
         super().__init__(link)
+        self._sender = sender
         link.route(neighbours=self._on_neighbours, local_sum=self._on_local_sum)
         self._at_hand: dict[tuple[_Use, int], _Offered] = {}
         # This worker's segments in use, each with the peers that may still read results from it.
@@ -155,13 +157,12 @@ class LocalSumsClient(SessionPart):
         offered = self._at_hand.get(key)
         if offered is None or self._link.is_leaving:
             return False
-        all_reduces = self._link.exchanges
-        answer = all_reduces.slice_message(offered.header, offered.part, offered.flat)
+        answer = self._sender.slice_message(offered.header, offered.part, offered.flat)
         if message.others:
             readers = tuple(other.worker for other in message.others)
             self._at_hand[key] = offered = offered._replace(readers=readers)
             answer = answer._replace(data=functools.partial(self._sum, offered, message.others))
-        all_reduces.post_slice(shard, answer)
+        self._sender.post_slice(shard, answer)
         return False
 
     def _sum(self, offered: _Offered, others: Sequence[pb.LocalValues]) -> messages.Parts:

@@ -21,6 +21,7 @@ from tf_syncdist.transport.session.agreements import EndsClient
 from tf_syncdist.transport.session.center import CenterClient, Mixed
 from tf_syncdist.transport.session.collectives import Collectives
 from tf_syncdist.transport.session.commits import CommitsClient
+from tf_syncdist.transport.session.contributions import ContributionSender
 from tf_syncdist.transport.session.exchanges import ExchangesClient
 from tf_syncdist.transport.session.excluded_shards import ExcludedShards
 from tf_syncdist.transport.session.input_reports import InputReports
@@ -81,7 +82,8 @@ class Session(Reconnecting):
         # On a new stream, they say again what is needed in this order.
         self.shares = ExcludedShards(self) if config.can_move else None
         self.exchanges = exchanges = ExchangesClient(self, self.shares)
-        self.neighbours = LocalSumsClient(self)
+        self.sender = ContributionSender(self, exchanges)
+        self.neighbours = LocalSumsClient(self, self.sender)
         self.center = CenterClient(self)
         self.states = StateTransfer(self, Scatter(self, self.shares))
         self.collectives = Collectives(self)
@@ -92,7 +94,7 @@ class Session(Reconnecting):
         self.unreached: tuple[str, ...] = ()
         """The addresses of machines that had a worker at the start, and no service for all."""
 
-        self.send, self.send_late = exchanges.send, exchanges.send_late
+        self.send, self.send_late = self.sender.send, exchanges.send_late
         self.expect, self.receive = exchanges.expect, exchanges.receive
         self.finish, self.resume = exchanges.finish, exchanges.resume
         self.begin_run, self.compute = exchanges.begin_run, exchanges.compute
