@@ -4,6 +4,7 @@ import ast
 import collections
 import functools
 import graphlib
+import itertools
 import re
 from pathlib import Path
 
@@ -69,7 +70,8 @@ ENTRIES = {
         batch_statistics clipping common_variables compression/low_rank_tracer compression/savings
         compression/settings custom_optimizers deferred_update_graph eager_steps
         elastic/elastic_controller elastic/elastic_steps elastic/pieces partial_steps
-        runtime/controller runtime/divergence runtime/step_exchanges runtime/weight_vote
+        runtime/controller runtime/divergence runtime/hook_position runtime/interfaces
+        runtime/step_driver runtime/step_exchanges runtime/step_machine runtime/weight_vote
         scaled_updates stages/segmented_call stages/update_marker step_capabilities step_graph
         step_tracing table_rows trace_keys traced_step update
     """,
@@ -83,16 +85,15 @@ ENTRIES = {
         training_input validation_input
     """,
     "tf_internals": """
-        adapter datasets/composite_inputs datasets/eager_seeds datasets/functions
-        datasets/lifetime datasets/nodes datasets/private_caches datasets/resources devices
-        early_adapter epoch_iterators grain_datasets graph_analysis/constant_folding
-        graph_analysis/dependencies graph_analysis/graph_effects graph_analysis/log_formulas
-        graph_analysis/row_analysis graph_analysis/row_rules graph_analysis/tensor_kinds
-        graph_analysis/update_rules graph_parts guarded_calls known_code/code_objects
-        known_code/keras_code known_code/project_files known_code/reachable known_code/references
-        known_code/stock_optimizers known_code/stock_steps nested_metrics number_variables
-        op_hooks op_types patching py_dataset_readers replacing replicas subgraphs variables
-        versions
+        adapter datasets/composite_inputs datasets/eager_seeds datasets/functions datasets/lifetime
+        datasets/nodes datasets/private_caches datasets/resources devices early_adapter
+        epoch_iterators grain_datasets graph_analysis/constant_folding graph_analysis/dependencies
+        graph_analysis/graph_effects graph_analysis/log_formulas graph_analysis/row_analysis
+        graph_analysis/row_rules graph_analysis/tensor_kinds graph_analysis/update_rules graph_parts
+        guarded_calls known_code/code_objects known_code/keras_code known_code/project_files
+        known_code/reachable known_code/references known_code/stock_optimizers
+        known_code/stock_steps lifted_functions nested_metrics number_variables op_hooks op_types
+        patching py_dataset_readers replacing replicas subgraphs variables versions
     """,
 }
 
@@ -183,19 +184,47 @@ def test_only_the_strategies_use_their_private_attributes() -> None:
     assert not found
 
 
-def test_only_the_transport_assigns_to_the_session() -> None:
-    """A step's data belongs in its report. Others only set callbacks and the batch's division."""
+def assigned_objects(tree: ast.AST) -> list[ast.expr]:
+    """Returns the objects to whose attributes a module assigns, also through a function."""
+    found = []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            found.append(node.value)
+        elif isinstance(node, ast.Call):
+            names = [node.func, *node.args]
+            for name, owner in itertools.pairwise(names):
+                if re.search(r"\b(setattr|changed)$", ast.unparse(name)):
+                    found.append(owner)
+    return found
+
+
+def test_only_the_transport_assigns_to_the_session_and_nothing_to_the_controller() -> None:
+    """Other modules call a method, or send an event."""
     found = [
-        f"{path.relative_to(PACKAGE)}: {ast.unparse(node)}"
+        f"{path.relative_to(PACKAGE)}: {ast.unparse(owner)}"
         for path in WRITTEN
         if room(path) != "transport"
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.Attribute)
-        and isinstance(node.ctx, ast.Store)
-        and re.search(r"(\b|_)session\b", ast.unparse(node.value))
-        and not re.fullmatch(r"on_\w+|source|worker_shares", node.attr)
+        for owner in assigned_objects(ast.parse(path.read_text()))
+        if re.search(r"(\b|_)(session|controller|reports|measurements)\b", ast.unparse(owner))
     ]
     assert not found
+
+
+def test_the_controller_has_few_public_members() -> None:
+    tree = ast.parse((PACKAGE / "step" / "runtime" / "controller.py").read_text())
+    names = {node.name for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)}
+    stores = (n for n in ast.walk(tree) if isinstance(n, ast.Attribute))
+    names |= {node.attr for node in stores if ast.unparse(node.value) == "self"}
+    assert len([name for name in names if not name.startswith("_")]) <= 20
+
+
+def test_code_enters_up_to_date_instead_of_settling() -> None:
+    texts = [path.read_text() for path in WRITTEN if room(path) in WORKER_PACKAGES]
+    assert sum(text.count(".settle") for text in texts) <= 8
+
+
+def test_no_module_is_long() -> None:
+    assert {path.name: lines([path]) for path in WRITTEN if lines([path]) > 550} == {}
 
 
 def test_the_runtime_does_not_import_tensorflow() -> None:

@@ -15,7 +15,8 @@ from tf_syncdist.cluster import service_process
 from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
-from tf_syncdist.step.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.transport.wire.credentials import Credentials
 
@@ -185,8 +186,8 @@ class ScaleJob:
 def train_step(controller: RunController, model: SmallModel, gradient: np.ndarray) -> None:
     mode = controller.begin(model)
     if mode is Mode.COMPUTE:
-        model.weights = model.weights + controller.exchange([gradient])[0][:4]
+        model.weights = model.weights + controller.all_reduces.exchange([gradient])[0][:4]
     elif mode is Mode.REPLAY:
-        plan = controller.plan([TensorSpec("float32", gradient.shape)])
-        model.weights = model.weights + controller.stored(plan)[0][:4]
+        plan = controller.all_reduces.plans.of([TensorSpec("float32", gradient.shape)])
+        model.weights = model.weights + controller.all_reduces.stored(plan)[0][:4]
     controller.finish(model, [np.array(0)] if mode is Mode.COMPUTE else None)

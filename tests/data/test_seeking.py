@@ -106,7 +106,7 @@ class QuietJob(JobInputs):
         controller = types.SimpleNamespace(
             run=0,
             replays=lambda step: False,
-            say_once=lambda *_, **__: None,
+            notices=types.SimpleNamespace(say_once=lambda *_, **__: None),
             expected=lambda: (0, 1, 2),
         )
         reports = types.SimpleNamespace(send_batch=id, send_pass=id)

@@ -1,5 +1,6 @@
 """Which batches a worker reads of input that ends where nobody knows, and when it finds the end."""
 
+import contextlib
 import threading
 import types
 from collections.abc import Iterator
@@ -8,6 +9,7 @@ import pytest
 import tensorflow as tf
 
 from tf_syncdist.data.skipping import SkippingInput
+from tf_syncdist.step.runtime.step_machine import Step
 
 LENGTH = 3
 
@@ -34,8 +36,8 @@ class Job:
         passes = types.SimpleNamespace(begin_pass=lambda run: run, has_read=lambda *_: None)
         passes.record_own_end = passes.close_pass = lambda *_: None
         controller = types.SimpleNamespace(input=passes, replays=lambda run: run < runs_over)
-        controller.is_running = False
-        controller.settle = controller.end_input = lambda: None
+        controller.step, controller.up_to_date = Step(), contextlib.nullcontext
+        controller.deferred = types.SimpleNamespace(end_input=lambda: None)
         self.controller = controller
         self.has_found_end = threading.Event()
         source = Watched(self, controller, ends=True, alike=True, skips=True)

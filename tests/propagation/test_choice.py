@@ -8,7 +8,8 @@ import pytest
 
 from tf_syncdist.propagation.policies import AutoPropagation, cutter, serialize
 from tf_syncdist.propagation.slices import TensorSpec
-from tf_syncdist.step.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.step_machine import Mode
 
 from ..transport.conftest import Service, Site, Store
 
@@ -34,23 +35,25 @@ class Trainer(Site):
     def train(self):
         for step in range(STEPS):
             self._step(np.full(ELEMENTS, step, "float32"))
-        self._controller.settle()
+        self._controller.deferred.settle()
 
     def _step(self, gradient):
         controller = self._controller
         is_pending = controller.begin(self) is Mode.CONTINUE
-        plan = controller.plan([TensorSpec("float32", (ELEMENTS,))] * LAYERS, range(LAYERS))
+        plan = controller.all_reduces.plans.of(
+            [TensorSpec("float32", (ELEMENTS,))] * LAYERS, range(LAYERS)
+        )
         for bucket in reversed(range(LAYERS)):
             if is_pending:
-                self.apply_pending(controller.pending_part(bucket))
+                self.apply_pending(controller.deferred.part(bucket))
             time.sleep(self._layer_seconds)
         if is_pending:
-            controller.finish_pending()
+            controller.deferred.finish()
             self.deferred_steps += 1
         for bucket in range(LAYERS - 1):
-            controller.offer(plan, bucket, [gradient])
+            controller.all_reduces.offer(plan, bucket, [gradient])
             time.sleep(self._layer_seconds)
-        controller.offer_last(plan, LAYERS - 1, [np.zeros(()), np.zeros(()), gradient])
+        controller.all_reduces.offer_last(plan, LAYERS - 1, [np.zeros(()), np.zeros(()), gradient])
         controller.finish(self, [])
 
     def apply_pending(self, results, settings=None):

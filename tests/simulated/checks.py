@@ -40,7 +40,7 @@ class Checks:
         if program.was_given_state:
             before = None
         program.was_given_state = False
-        if program.controller.is_ahead:
+        if program.controller.step.is_ahead:
             return
         run, weights = program.controller.run, program.weights.tobytes()
         self._last[worker] = run, weights

@@ -8,7 +8,7 @@ import numpy as np
 
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.step.runtime.controller import Mode
+from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.step.runtime.weight_vote import Ballot
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.collectives.reductions import Combination
@@ -96,8 +96,8 @@ class FitProgram(Program):
     def _compare_variables(self, kind: Collective, serial: int) -> None:
         own = zlib.crc32(self.weights.tobytes())
         collective = kind.at(self.controller.run, serial)
-        compares = self._is_common and not self.controller.is_ahead
-        weight = float(not self.controller.is_ahead)
+        compares = self._is_common and not self.controller.step.is_ahead
+        weight = float(not self.controller.step.is_ahead)
         found = self._session.collectives.reduce(collective, [(Combination.ONE, own)], weight)
         if compares and found.values != [own]:
             self.controller.state.resync(found.source, ["weights"])
@@ -118,19 +118,19 @@ class DeferringProgram(FitProgram):
     def do_run(self, compute: Callable[[], float]) -> None:
         controller = self.controller
         mode = controller.begin(self)
-        plan = controller.plan([TensorSpec("float32", self.weights.shape)])
+        plan = controller.all_reduces.plans.of([TensorSpec("float32", self.weights.shape)])
         if mode is Mode.CONTINUE:
-            self.apply_pending(controller.pending_part(0))
-            controller.finish_pending()
+            self.apply_pending(controller.deferred.part(0))
+            controller.deferred.finish()
         if mode is Mode.REPLAY:
-            self.apply_pending(controller.stored(plan))
+            self.apply_pending(controller.all_reduces.stored(plan))
         elif mode is not Mode.SKIP:
             gradient = np.full_like(self.weights, compute())
-            controller.offer_last(plan, 0, [np.zeros(()), np.zeros(()), gradient])
+            controller.all_reduces.offer_last(plan, 0, [np.zeros(()), np.zeros(()), gradient])
         controller.finish(self, [np.array(controller.run)])
 
     def _compare_variables(self, kind: Collective, serial: int) -> None:
-        self.controller.settle()
+        self.controller.deferred.settle()
         super()._compare_variables(kind, serial)
 
 

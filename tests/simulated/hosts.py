@@ -242,7 +242,7 @@ class Host:
         say = self._world.printer(me)
         session = job.open_session(self, say)
         self.session = session
-        session.on_evicted = lambda seconds: self.exit_as_hung(session)
+        session.leave_when_evicted(lambda seconds: self.exit_as_hung(session))
         session.will_restart = lambda: self.will_restart
         kind = SharingProgram if session.config.elastic else Program
         kind = LayeredProgram if job.settings.layered else kind
@@ -269,15 +269,15 @@ class Host:
             if not job.settings.layered:
                 job.ran(self, program)
             if 0 in (controller.run % job.checkpoint_runs, controller.run % _EPOCH_RUNS):
-                controller.settle()
-            is_due = controller.run % job.checkpoint_runs == 0 and not controller.is_ahead
+                controller.deferred.settle()
+            is_due = controller.run % job.checkpoint_runs == 0 and not controller.step.is_ahead
             if is_due and session.chief == self.number and session.commits.wait_committed(True):
                 job.saved(self, program)
-            if controller.run % _EPOCH_RUNS == 0 and not controller.is_ahead:
+            if controller.run % _EPOCH_RUNS == 0 and not controller.step.is_ahead:
                 job.hang_if_due("callback")
                 if members := program.validate(job.compute):
                     job.validated(self, members)
-        controller.settle()
+        controller.deferred.settle()
         program.finish()
         job.ended(self, program)
         session.goodbye(pb.FINISHED, controller.run)

@@ -21,7 +21,8 @@ from tf_syncdist.control.shard_config import MAX_SHARDS
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.step.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.transport.connection import scout
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.wire import messages
@@ -55,10 +56,10 @@ class OneHotProgram(program.Program):
             compute()
             gradient = np.zeros(self._size, "f4")
             gradient[self._session.config.worker :: self._workers] = 1.0
-            (self.result,) = controller.exchange([gradient])
+            (self.result,) = controller.all_reduces.exchange([gradient])
         elif mode is Mode.REPLAY:
-            (self.result,) = controller.stored(
-                controller.plan([TensorSpec("float32", (self._size,))])
+            (self.result,) = controller.all_reduces.stored(
+                controller.all_reduces.plans.of([TensorSpec("float32", (self._size,))])
             )
         if self.result is not None:
             self.weights = self.weights + self.result

@@ -8,7 +8,8 @@ import numpy as np
 from tf_syncdist.propagation.queue import IN_ORDER
 from tf_syncdist.propagation.schedule_choice import ScheduleChange
 from tf_syncdist.propagation.slices import TensorSpec, plan, with_priorities
-from tf_syncdist.step.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.step_machine import Mode, Step
 
 from .program import Program
 
@@ -53,12 +54,12 @@ class LayeredProgram(Program):
         controller = self.controller
         mode = controller.begin(self, *self.shares)
         specs = [TensorSpec("float32", (n,)) for n in (4, self._size - 4)]
-        layers = controller.plan(specs, [0, 1] if self.deferral else None)
+        layers = controller.all_reduces.plans.of(specs, [0, 1] if self.deferral else None)
         if mode is Mode.CONTINUE:
             self._apply_previous(layers)
         results = None
         if mode is Mode.REPLAY:
-            results = controller.stored(layers)
+            results = controller.all_reduces.stored(layers)
         elif mode is not Mode.SKIP:
             gradient = np.full(self._size, compute(), "f4")
             gradient[::4] = self._mark
@@ -66,14 +67,14 @@ class LayeredProgram(Program):
             buckets = [[tensors[t] for t in bucket.tensors] for bucket in layers.buckets]
             sent = 0
             if self.between_buckets:
-                controller.offer(layers, 0, buckets[0])
+                controller.all_reduces.offer(layers, 0, buckets[0])
                 sent = 1
                 self.between_buckets()
             arrays = [array for bucket in buckets[sent:] for array in bucket]
             if self.deferral and controller.step.is_layered:
-                controller.offer_last(layers, sent, [*_SETTINGS, *arrays])
+                controller.all_reduces.offer_last(layers, sent, [*_SETTINGS, *arrays])
             else:
-                results = controller.exchange_last(layers, sent, arrays)
+                results = controller.all_reduces.exchange_last(layers, sent, arrays)
         self.result = None if results is None else np.concatenate(results)
         if self.result is not None:
             self.weights = self.weights + self.result
@@ -85,11 +86,11 @@ class LayeredProgram(Program):
     def _apply_previous(self, layers):
         controller, tensors = self.controller, {}
         for number in reversed(range(len(layers.buckets))):
-            found = controller.pending_part(number)
+            found = controller.deferred.part(number)
             tensors |= zip(layers.buckets[number].tensors, found, strict=True)
         if not controller.step.previous.sums.is_lost:
             self.apply_pending([tensors[0], tensors[1]])
-        controller.finish_pending()
+        controller.deferred.finish()
 
     def apply_pending(self, results, settings=None):
         self.result = np.concatenate(results)
@@ -102,7 +103,7 @@ class LayeredProgram(Program):
             result=self.result,
             was_given_state=self.was_given_state,
             contributors=functools.partial(Program.contributors, self),
-            controller=types.SimpleNamespace(run=self.controller.run, is_ahead=False),
+            controller=types.SimpleNamespace(run=self.controller.run, step=Step()),
         )
         self.was_given_state = False
         self.on_update(view)

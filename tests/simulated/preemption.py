@@ -91,7 +91,7 @@ class _Snapshots:
 
     @property
     def is_catching_up(self) -> bool:
-        return self._controller.is_ahead
+        return self._controller.step.is_ahead
 
     def has_common_weights(self, epoch: int) -> bool:
         return True

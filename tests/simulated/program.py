@@ -11,7 +11,8 @@ from tf_syncdist.data.batch_chooser import BatchChooser, Choice
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
 from tf_syncdist.step.elastic.elastic_controller import ElasticController
-from tf_syncdist.step.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.transport.session.session import Session
@@ -149,10 +150,10 @@ class Program:
             gradient = np.full(self._size, compute(), "f4")
             gradient[::_SLICE_ELEMENTS] = self._mark
             if has_exchange:
-                (self.result,) = controller.exchange([gradient])
+                (self.result,) = controller.all_reduces.exchange([gradient])
         elif mode is Mode.REPLAY and has_exchange:
-            (self.result,) = controller.stored(
-                controller.plan([TensorSpec("float32", (self._size,))])
+            (self.result,) = controller.all_reduces.stored(
+                controller.all_reduces.plans.of([TensorSpec("float32", (self._size,))])
             )
         if self.result is not None:
             self.weights = self.weights + self.result

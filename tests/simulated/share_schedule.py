@@ -55,7 +55,7 @@ class ScheduleJob(SharesJob):
     def read_input(self, host, program):
         controller = program.controller
         if program not in self._followers:
-            controller.reports.load = pb.ShareLoad(min_fraction=1 / BATCH)
+            controller.reports.record_load(pb.ShareLoad(min_fraction=1 / BATCH))
             self._followers[program] = ShareFollower(host.session, controller, (), lambda *_: None)
         shares = self._followers[program].begin_step()
         program.shares = [fractions(shares or (), self.settings.workers)[host.number]]

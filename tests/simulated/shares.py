@@ -38,7 +38,7 @@ class _Reader:
         session, controller = self._session, self._controller
         self.epoch = epoch
         session.begin_epoch(0, epoch, controller.run)
-        controller.settle()
+        controller.deferred.settle()
         status = WorkerStatus(self._job.batch_seconds(self._worker), controller.step.is_in_last_sum)
 
         def rule(statuses):
@@ -46,7 +46,7 @@ class _Reader:
             return choose(self.choice, statuses, session.config.num_workers, Occasion())
 
         self.choice = agree_on_shares(session, controller, (0, epoch), status, rule) or self.choice
-        session.worker_shares = self.choice.shares
+        session.use_shares(self.choice.shares)
         self._sizes.begin_epoch(epoch, 0)
 
     def _look_ahead(self, count):

@@ -28,7 +28,7 @@ def checkpoints(seed, ps, askers, at, is_urgent, fault=lambda *_: None, job_type
         session, controller = host.session, host.program.controller
         own = host.program.decisions
         asks = (fit, step) == (1, at) and host.index in askers
-        if controller.is_ahead:
+        if controller.step.is_ahead:
             own.ignore_past_checkpoints()
         elif own.is_checkpoint_due(asks, asks and is_urgent):
             saving = Collective("checkpoint", yields=Yields.SECOND).at(controller.run, step)

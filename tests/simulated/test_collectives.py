@@ -40,7 +40,9 @@ class ScriptHost(FitHost):
         self.session = session = job.open_session(self, say)
         self.program = program = job.program_type(session, say, self._world.monotonic)
         controller = program.controller
-        self.calls = ScriptCollectives(session, lambda: controller.run, controller.settle, say)
+        self.calls = ScriptCollectives(
+            session, lambda: controller.run, controller.deferred.settle, say
+        )
 
         def on_batch_end(step):
             self.run = controller.run

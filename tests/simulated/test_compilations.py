@@ -34,7 +34,7 @@ class Compiling:
 
     def read_input(self, host, program):
         super().read_input(host, program)
-        compilations = self.compilations[host.worker] = program.controller.compilations
+        compilations = self.compilations[host.worker] = program.controller.measurements.compilations
         function = self.functions.setdefault(host.worker, StepFunction(uses_xla=True))
         compilations.expect(function, [self.shape_of(host)])
 

@@ -27,7 +27,7 @@ class ExitingHost(FitHost):
         job, say = self.job, self._world.printer(self.worker)
         self.session = session = job.open_session(self, say)
         self.program = program = job.program_type(session, say, self._world.monotonic)
-        session.on_wait = lambda: fatal_errors.check(session)
+        session.check_in_waits(lambda: fatal_errors.check(session))
         try:
             self.outcome = program.fit(job.compute, lambda step: job.on_batch_end(self, 1, step))
             session.goodbye(pb.FINISHED, program.controller.run)

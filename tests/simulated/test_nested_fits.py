@@ -100,4 +100,4 @@ def test_a_restarted_worker_rejoins_and_numbers_its_calls_as_the_job_does(hooks,
     # The second restart also restores an outer call that the job has completed.
     for victim, at_step in ((0, 2), (1, 2 * steps - 6)):
         job = run(victim, settings, hooks, victim, at_step)
-        assert job.hosts[victim].program.controller.runs_done[1] > 0
+        assert job.hosts[victim].program.controller.measurements.computed_steps > 0

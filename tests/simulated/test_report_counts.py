@@ -16,9 +16,8 @@ BATCH = 12
 @pytest.fixture(autouse=True)
 def _count_examples(monkeypatch: pytest.MonkeyPatch) -> None:
     def counting(*args: object) -> RunController:
-        controller = RunController(*args)
-        controller.reports.counts_examples = True
-        controller.reports.next_input.batch_size = BATCH
+        controller = RunController(*args, counts_examples=True)
+        controller.reports.describe_input(batch_size=BATCH)
         return controller
 
     monkeypatch.setattr(Program, "make_controller", staticmethod(counting))

@@ -92,7 +92,7 @@ class ScriptHost(FitHost):
             for training in match(owner, stored).own:
                 self._closed.add(training)
                 fit.result = job.found_on_disk[training][1]
-        elif transition == "trained" and not self.program.controller.is_ahead:
+        elif transition == "trained" and not self.program.controller.step.is_ahead:
             job.disk[number] = (owner, self.program.capture())
         if fault := job.faults_at.pop((self.index, number, transition), None):
             self._world.at(0.0, lambda: fault(self))

@@ -17,7 +17,8 @@ from tf_syncdist.cluster.roles import Standby
 from tf_syncdist.control.failure_detector import FailureDetector
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
-from tf_syncdist.step.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.transport.session.session import Session, SessionConfig
 from tf_syncdist.transport.wire.credentials import NO_CREDENTIALS, Credentials
 
@@ -113,12 +114,15 @@ class Worker:
             for number in range(exchanges):
                 seed = (self.session.config.worker, self.controller.run, number)
                 mine = [np.random.default_rng(seed).normal(size=self._shape).astype("f4")]
-                self._apply(site, self.controller.exchange(mine * len(site.names)))
+                self._apply(site, self.controller.all_reduces.exchange(mine * len(site.names)))
             self.controller.finish(site, [np.array(self.controller.run)])
         else:
             for _ in range(exchanges if mode is Mode.REPLAY else 0):
                 specs = [TensorSpec("float32", self._shape)] * len(site.names)
-                self._apply(site, self.controller.stored(self.controller.plan(specs)))
+                self._apply(
+                    site,
+                    self.controller.all_reduces.stored(self.controller.all_reduces.plans.of(specs)),
+                )
             self.controller.finish(site, None)
 
     def do_runs(self, site: Site, count: int) -> None:
@@ -133,7 +137,7 @@ class Worker:
     @property
     def counts(self) -> tuple[int, int, int, int]:
         """How often it contributed, was late, replayed, and missed a round."""
-        report = self.controller.report()
+        report = self.controller.measurements.local_report()
         assert report.rounds == report.contributed + report.late + report.replayed
         return report.contributed, report.late, report.replayed, report.missed
 

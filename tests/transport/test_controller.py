@@ -8,7 +8,7 @@ import pytest
 
 from tf_syncdist.errors import ModelMismatchError, WaitTimeoutError
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
-from tf_syncdist.step.runtime.controller import Mode
+from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.transport.session.session import GivenVariables
 
 Serve = Callable[..., object]
@@ -61,8 +61,8 @@ def test_the_first_error_stays_the_error(serve: Serve) -> None:
     for call in (
         lambda: worker.controller.begin(site),
         lambda: worker.controller.finish(site, None),
-        lambda: worker.controller.stored(worker.controller.plan([])),
-        lambda: worker.controller.exchange([]),
+        lambda: worker.controller.all_reduces.stored(worker.controller.all_reduces.plans.of([])),
+        lambda: worker.controller.all_reduces.exchange([]),
     ):
         with pytest.raises(WaitTimeoutError) as again:
             call()

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 
 from tf_syncdist.propagation.slices import TensorSpec, plan
-from tf_syncdist.step.runtime.controller import Mode
+from tf_syncdist.step.runtime.step_machine import Mode
 
 Serve = Callable[..., object]
 
@@ -72,9 +72,9 @@ def test_a_worker_late_in_some_slices_counts_as_part_of_the_sum(serve: Serve) ->
         site = worker.site()
         site.synchronized = True
         worker.controller.begin(site)
-        worker.controller.offer(whole, 0, [np.ones((3, 5), "f4")])
+        worker.controller.all_reduces.offer(whole, 0, [np.ones((3, 5), "f4")])
     for worker in others:
-        worker.controller.exchange_last(whole, 1, [])
+        worker.controller.all_reduces.exchange_last(whole, 1, [])
     steps = [worker.controller.step for worker in others]
     fractions = sorted(step.used_fraction for step in steps)
     assert fractions == [2 / 3, 1]

@@ -39,7 +39,7 @@ def test_a_worker_says_only_what_was_set_within_an_epoch(
             if fit == 1 and batch == 1:
                 rate.assign(0.25)
             rates.after_batch()
-            said.append(controller.reports.rates)
+            said.append(controller.reports.missed(0).rates)
     assert said == [0, said[1], 0, said[1], 0, 0, 0, 0]
     assert said[1]
     # In each epoch once, all other variables are compared, too.

@@ -228,7 +228,7 @@ class SyncParticipant(_WorkerParticipant):
 
     @property
     def is_catching_up(self) -> bool:
-        return self._worker.controller.is_ahead
+        return self._worker.controller.step.is_ahead
 
     def load(self, store: CheckpointStore) -> Loaded:
         if self.access.is_late:
@@ -236,7 +236,7 @@ class SyncParticipant(_WorkerParticipant):
             store.backups.join_late()
             return Loaded()
         team = CheckpointTeam(self._worker, RESTORING, "search")
-        found = self._search(store, team, self._worker.controller.state.lacks_state)
+        found = self._search(store, team, self._worker.controller.step.lag.lacks_state)
         return _record_search(store, found)
 
     def raise_together(self, error: str, point: str) -> None:
@@ -262,8 +262,8 @@ class SyncParticipant(_WorkerParticipant):
         return not self.is_catching_up
 
     def meet(self, point: SavePoint, epoch: int) -> CheckpointTeam:
-        self._worker.controller.settle()
-        return CheckpointTeam(self._worker, SAVING, epoch, point.value)
+        with self._worker.controller.up_to_date():
+            return CheckpointTeam(self._worker, SAVING, epoch, point.value)
 
     def may_save(self, is_epoch_end: bool) -> bool:
         return self._worker.may_save(is_epoch_end)

@@ -213,11 +213,11 @@ def _outcome(worker: Worker) -> bool | None:
     member.is_exiting = True
     member.close(stays_for_chief=not end.is_chief)
     if end.is_chief:
-        return not member.has_failed_peer
+        return not member.leaving.has_failed_peer
     if worker.session.job_state.has_script_ended:
         return end.ending is not Ending.RAISED
     # The chief may have succeeded without saying so, and this copy would outlive its own.
-    return False if member.has_chief_survived or end.ending is Ending.RAISED else None
+    return False if member.leaving.has_chief_survived or end.ending is Ending.RAISED else None
 
 
 script_backups = ScriptBackups()

@@ -1,5 +1,6 @@
 """Decides for each step whether a worker reads a batch, and detects the end of its input."""
 
+import contextlib
 import dataclasses
 import enum
 from collections.abc import Callable
@@ -75,10 +76,12 @@ class BatchChooser:
 
     def begin_pass(self) -> int:
         """Starts a new pass over the input; returns its ID, which is its first step."""
+        # The job may wait for this worker's last step before it starts a finite pass.
+        with self.controller.up_to_date() if self.ends else contextlib.nullcontext():
+            return self._begin_pass()
+
+    def _begin_pass(self) -> int:
         passes = self.controller.input
-        if self.ends:
-            # The job may wait for this worker's last step before it starts the pass.
-            self.controller.settle()
         self._was_read, self._is_read, self._is_behind = self._is_read, False, False
         self._first_step = self.controller.run if self._first_step is None else 0
         self._has_padded = self._has_checked_end = False
@@ -110,7 +113,7 @@ class BatchChooser:
         step = max(max(begin, self._first_step or 0) + index, self.controller.run)
         self._place, self._is_in_step = (begin, step), step == begin + index
         if self.ends and not self.session.enter_step(begin, step):
-            self.controller.end_input()
+            self.controller.deferred.end_input()
             if self._may_be_longer(begin, step):
                 self._has_checked_end = True
                 return Choice.READ
@@ -132,7 +135,7 @@ class BatchChooser:
         The job names a pass by its first step, so the end of one without steps would also end the
         next one.
         """
-        has_steps = self.controller.is_running or self.controller.run > self._began
+        has_steps = self.controller.step.is_running or self.controller.run > self._began
         return not self.is_loop or (has_steps and not self._interruption)
 
     def _may_be_longer(self, begin: int, step: int) -> bool:
@@ -186,7 +189,7 @@ class BatchChooser:
             if not (has_read or self.alike):
                 raise ValueError(input_warnings.no_own_batches(self.session.config.worker))
             return False
-        self.controller.end_input()
+        self.controller.deferred.end_input()
         self.controller.input.record_own_end(input_pass, step)
         self.session.enter_pass(
             input_pass,

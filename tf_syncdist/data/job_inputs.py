@@ -130,7 +130,7 @@ class JobInputs:
         journal.fetch = functools.partial(transfer.fetch, fit)
         journal.broadcast = self._broadcaster(fit)
         journal.has_cutoff = not self.session.config.waits_for_all
-        journal.is_behind = lambda: controller.is_ahead or self.is_replayed(self.count_steps())
+        journal.is_behind = lambda: controller.step.is_ahead or self.is_replayed(self.count_steps())
         with contextlib.ExitStack() as stack:
             for kind in KINDS:
                 read = functools.partial(journal.read, kind)
@@ -144,8 +144,8 @@ class JobInputs:
 
         def broadcast(boundary: Boundary, states: States | None) -> Any:
             # A collective may name only a step that this worker has reported as complete.
-            self.controller.settle()
-            step = self.count_steps()
+            with self.controller.up_to_date():
+                step = self.count_steps()
             visits[boundary, step] += 1
             index = derive_seed(boundary, step, visits[boundary, step])
             return self.session.collectives.broadcast(collective.at(step, fit, index), states)
@@ -180,10 +180,10 @@ class JobInputs:
             _log.warning(text)
 
     def warn_of_padding(self) -> None:
-        self.controller.say_once(input_warnings.REPEATED_EXAMPLES, is_common=False)
+        self.controller.notices.say_once(input_warnings.REPEATED_EXAMPLES, is_common=False)
 
     def warn_of_unweighted_batches(self) -> None:
-        self.controller.say_once(input_warnings.UNWEIGHTED_BATCHES, is_common=False)
+        self.controller.notices.say_once(input_warnings.UNWEIGHTED_BATCHES, is_common=False)
 
     def watch(
         self,

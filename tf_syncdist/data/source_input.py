@@ -99,7 +99,7 @@ class SourceInput:
         part = WorkerPart(assignment.worker, assignment.num_workers, shares)
         opened.check.compare()
         if source_plan.drops_own_remainders(source):
-            self.job.controller.say_once(input_warnings.OWN_REMAINDERS)
+            self.job.controller.notices.say_once(input_warnings.OWN_REMAINDERS)
         # Repeating the pieces instead of the batches keeps the number of steps in a pass.
         one_pass = source_plan.without_last_repeat(source)
         repeats = self.plan.repeats or one_pass is not None
@@ -145,7 +145,7 @@ class SourceInput:
             return self._no_pieces()
         if splitter.has_uneven_pieces(batches.element_spec):
             warning = input_warnings.uneven_pieces(self.assignment.worker, total // own)
-            self.job.controller.say_once(warning, is_common=False)
+            self.job.controller.notices.say_once(warning, is_common=False)
         return dataclasses.replace(splitter, check=self.opened.check.of_own_part).split(batches)
 
     def _no_pieces(self) -> tf.data.Dataset:

@@ -117,7 +117,7 @@ class ReplicaInput:
         _log.info("input plan: %s", plan)
         controller = job.controller
         if plan.warning:
-            controller.say_once(plan.warning)
+            controller.notices.say_once(plan.warning)
 
         is_arrays = fit is not None and fit.array_batches is not None
         steps_per_epoch = fit.steps_per_epoch if fit else None
@@ -149,11 +149,11 @@ class ReplicaInput:
         is_sliced = plan.division in (Division.SLICE, Division.LOOP_SLICE)
         if is_sliced and plan.agrees_on_end and assignment.skips_batches:
             self._last_step = _LastStep(assignment, self._input.check)
-            controller.say_once(
+            controller.notices.say_once(
                 input_warnings.shorter_passes(layout.pieces, assignment.num_workers)
             )
         if is_sliced and 0 < plan.batches * layout.pieces < assignment.num_workers:
-            controller.say_once(input_warnings.TOO_FEW_BATCHES)
+            controller.notices.say_once(input_warnings.TOO_FEW_BATCHES)
         self._own: SourceInput | PerWorkerInput | None = None
         if plan.division is Division.OWN_SOURCE:
             self._own = SourceInput(

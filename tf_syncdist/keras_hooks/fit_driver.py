@@ -1,88 +1,46 @@
 """Drives the worker's life cycle through one call of `fit`; see `worker/fit_lifecycle.py`."""
 
 import contextlib
-import functools
 import math
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from typing import Any
 
 import keras
 import tensorflow as tf
 
 from tf_syncdist.checkpoints.fingerprints.call_fingerprint import record_call_without_backup
 from tf_syncdist.checkpoints.fit_results import call_identity, private_copies
-from tf_syncdist.checkpoints.trainee import Setting
 from tf_syncdist.cluster import departures
-from tf_syncdist.data.call_input import EMPTY_INPUT, OrderedPyDataset, Window
-from tf_syncdist.data.order.input_order import InputOrder, Inputs, StoredOrder
-from tf_syncdist.data.own_batches import compare_batch, prepare_own_batches
+from tf_syncdist.data.call_input import EMPTY_INPUT
 from tf_syncdist.errors import ModelMismatchError
 from tf_syncdist.keras_hooks import (
     call_errors,
     compiled_steps,
     fit_callbacks,
-    job_order,
+    fit_inputs,
     legacy_keras,
     progress,
     shared_files,
     training_callbacks,
 )
 from tf_syncdist.keras_hooks.fit_position import FitPosition
-from tf_syncdist.keras_hooks.job_files import use_files_of_job
 from tf_syncdist.keras_hooks.keras_call import KerasCall
 from tf_syncdist.keras_hooks.keras_result import KerasResult, LegacyResult
 from tf_syncdist.keras_hooks.resumable_fit import BackupCallback, ResumableFit
 from tf_syncdist.keras_hooks.script_checks import batch_logs, training_settings
-from tf_syncdist.keras_hooks.script_checks.common_warnings import CommonWarnings
-from tf_syncdist.keras_hooks.shared_files import SharedFiles, each_callback
-from tf_syncdist.step.step_tracing import StepTracer
+from tf_syncdist.keras_hooks.shared_files import each_callback
+from tf_syncdist.keras_hooks.strategy_hooks import StrategyHooks
 from tf_syncdist.tf_internals import adapter, epoch_iterators, variables
 from tf_syncdist.transport.collectives.reductions import Combination
 from tf_syncdist.worker import fit_start, peer_exits, refusal
 from tf_syncdist.worker.evaluation.validation import Validation, has_batch_hooks
-from tf_syncdist.worker.fit_lifecycle import Fit, FitStart, StartKind
+from tf_syncdist.worker.fit_lifecycle import Fit, StartKind
 from tf_syncdist.worker.hook_tracker import HookTracker
 from tf_syncdist.worker.membership import say
 from tf_syncdist.worker.metrics import own_logs
 from tf_syncdist.worker.script_ending import is_clean_exit
-from tf_syncdist.worker.worker import Worker
 
 _STATELESS = {"LearningRateScheduler"}
-
-
-class StrategyHooks(Protocol):
-    """What a `FitDriver` needs of `FitHooks`, which documents these members."""
-
-    worker: Worker
-    tracer: StepTracer
-    files: SharedFiles
-    warnings: CommonWarnings
-    is_elastic: bool
-    pieces: int
-    divides_source: bool
-    has_batch_for_each_step: bool
-
-    @property
-    def setting(self) -> Setting: ...
-
-    @property
-    def batches_per_step(self) -> int: ...
-
-    def order_of(self, inputs: Inputs, fit: Fit, stored: StoredOrder | None) -> InputOrder: ...
-
-    def why_not_compiled(self, model: Any, batch: Any) -> str: ...
-
-    def on_rejoin(self, call: KerasCall, start: FitStart) -> None: ...
-
-    def begin_epoch(self, epoch: int) -> None: ...
-
-    def end_batch(self, batch: int) -> None: ...
-
-    def may_save(self, is_epoch_end: bool) -> bool: ...
-
-    def end_epoch(self) -> None: ...
-
-    def end_fit(self) -> None: ...
 
 
 _BEGIN_HOOKS = (
@@ -145,12 +103,11 @@ class FitDriver:
         if not worker.has_rounds or worker.lifecycle.current is None:
             yield
             return
-        state = worker.controller.state
-        lacks_script_state = state.lacks_script_state
+        is_missing = worker.controller.step.lag.lacks_script_state
         try:
             yield
         finally:
-            state.lacks_script_state = lacks_script_state
+            worker.controller.state.record_script_state(is_missing)
 
     def _record_exit(self, error: SystemExit) -> None:
         if not is_clean_exit(error):
@@ -253,71 +210,14 @@ class FitDriver:
             return
         call.unwrap_own_data()
         if worker.has_rounds and self._fit.start.kind is not StartKind.COMPLETED:
-            self._compare_input()
-        call.whole_batches = hooks.divides_source and worker.member is not None
-        inputs = call.inputs(is_compared=worker.member is not None)
-        call.order = self._result.order = order = hooks.order_of(inputs, self._fit, stored)
-        call.input_start.is_resumed = any(order.start or ())
-        call.input_start.is_late = self._fit.start.is_late
-        call.cleanup.callback(order.finish)
-        if worker.has_rounds:
-            order.journal.is_late = self._fit.start.is_late
-            sharing = worker.inputs.sharing_random_states(self._fit.number, order.journal)
-            call.cleanup.enter_context(sharing)
-        if call.whole_batches:
-            prepare_own_batches(call, worker.inputs, order, hooks.pieces)
-        if isinstance(call.data, keras.utils.PyDataset) and call.data.num_batches is not None:
-            ordered = self._ordered(call.data, order)
-            call.cleanup.enter_context(ordered.loading())
-            call.arguments.update(x=ordered, shuffle=False)
+            self._has_narrowed_input = fit_inputs.compare(hooks, call, self._fit)
+        self._result.order = order = fit_inputs.fix_order(hooks, call, self._fit, stored)
         if worker.has_rounds:
             # `begin_fit` sets worker 0's first epoch, but Keras would ignore a zero there.
             call.arguments["initial_epoch"] = 0 if self._index else call.first_epoch
         if worker.has_rounds and not call.is_legacy:
             self.validation = Validation(hooks.tracer, worker, order)
             self.validation.has_batch_callbacks = any(map(has_batch_hooks, self._given))
-
-    def _compare_input(self) -> None:
-        worker, call, fit = self._worker, self._call, self._fit
-        if not (call.has_input or call.is_per_worker):
-            self._has_narrowed_input = use_files_of_job(call, worker.session, fit.number)
-            job_order.use_order_of_job(call, worker, fit.number, fit.start.is_late)
-        elif call.is_per_worker and not (fit.start.is_late or self._hooks.is_elastic):
-            job_order.check_own_pipelines(call, worker, fit.number)
-
-    def _ordered(self, data: keras.utils.PyDataset, order: InputOrder) -> OrderedPyDataset:
-        hooks, worker, arguments = self._hooks, self._worker, self._call.arguments
-        window = self._window(data)
-        order.opens_passes_early = self._call.fit_input().steps_per_execution > 1
-        # A replayed step needs no batch, if each step takes the next one.
-        skips = hooks.has_batch_for_each_step
-        compare = (
-            functools.partial(compare_batch, worker.inputs, order) if self._call.turns else None
-        )
-        return OrderedPyDataset(
-            data,
-            order.seed,
-            shuffles=bool(arguments.get("shuffle", True)),
-            turns=self._call.turns,
-            window=window,
-            is_replayed=worker.controller.replays if skips and worker.member else None,
-            align_random_state=order.begin_python_epoch,
-            share_random_state=order.end_python_epoch,
-            separate_random_state=order.begin_own_python_epoch,
-            compare=compare,
-        )
-
-    def _window(self, data: keras.utils.PyDataset) -> Window | None:
-        """Returns the size of an epoch, if the workers slice each batch and it is not a pass."""
-        hooks, fit = self._hooks, self._call.fit_input()
-        if fit.turns or not hooks.setting.is_data_parallel:
-            return None
-        steps = self._call.steps_in_epoch
-        if not steps or steps >= data.num_batches:
-            return None
-        if hooks.has_batch_for_each_step:
-            return Window(steps, steps)
-        return Window(steps, math.ceil(steps * self._worker.role.num_workers / hooks.pieces))
 
     def _with_callbacks(self) -> contextlib.AbstractContextManager:
         worker, call = self._worker, self._call
@@ -500,7 +400,7 @@ class FitDriver:
             worker.controller.input.times.pause()
             worker.rates.begin_epoch(self._fit.number, variables.learning_rates(call.model))
             self._hooks.begin_epoch(epoch)
-            worker.controller.speed.reset()
+            worker.controller.measurements.speed.reset()
         # The hooks may have divided the input again.
         self._position.begin_epoch(epoch, self._hooks.batches_per_step)
 
@@ -575,7 +475,7 @@ class FitDriver:
         """Call it when a callback of this `fit` calls `fit` or `train_on_batch`."""
         if self._is_ending_epoch:
             names = training_callbacks.on_stack(self._skippable)
-            self._worker.controller.state.training_callbacks |= names
+            self._worker.controller.state.add_training_callbacks(names)
 
     def after_epoch_end(self, epoch: int, logs: dict | None) -> None:
         self._is_ending_epoch = False
@@ -594,12 +494,12 @@ class FitDriver:
         with self._position.ending_epoch(epoch):
             of_lowest = self._fit.decisions.after_epoch(
                 [warnings.shown, rates.at_epoch_end(), variables.read(generators)],
-                is_reliable=self._worker.controller.is_reliable
+                is_reliable=self._worker.controller.step.is_reliable
                 and not self._result.has_missed_epochs,
             )
         if of_lowest is not None:
             shown, values, states = of_lowest
-            if len(states) == len(generators) and not self._worker.controller.is_ahead:
+            if len(states) == len(generators) and not self._worker.controller.step.is_ahead:
                 variables.assign(generators, states)
             warnings.release(shown)
             if self._hooks.tracer.all_reduces_gradients:

@@ -158,7 +158,10 @@ class FitHooks:
             with call.cleanup:
                 self._divide_known_input(call)
                 yield
-            worker.controller.settle()
+            with worker.controller.up_to_date():
+                self._after_call(call)
+
+    def _after_call(self, call: KerasCall) -> None:
         is_evaluation = call.method in ("evaluate", "test_on_batch")
         if is_evaluation and self.driver and not epoch_iterators.is_validation(call.arguments):
             self.driver.after_nested_evaluation(call.model)
@@ -180,7 +183,7 @@ class FitHooks:
 
         `call` is `evaluate`, `predict` or one of their `_on_batch` forms.
         """
-        self.worker.controller.settle()
+        call.cleanup.enter_context(self.worker.controller.up_to_date())
         is_validation = epoch_iterators.is_validation(call.arguments)
         if is_validation:
             # All workers get here, even if the step has no metric whose result they have read.
@@ -238,7 +241,7 @@ class FitHooks:
         """Returns the workers' common data order for this `fit`; `stored` is a checkpoint's."""
         worker = self.worker
         if worker.member is None:
-            steps = self.tracer.counted_alone()[0] + worker.restored_steps
+            steps = self.tracer.lone_steps.count() + worker.restored_steps
             order = InputOrder(inputs, steps, 0, slices_batches=True)
             if stored is not None:
                 order.make_resumable(stored)

@@ -30,7 +30,8 @@ from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
 from tf_syncdist.step import table_rows
 from tf_syncdist.step.host_transfers import HostTransfers
 from tf_syncdist.step.packs import Packs
-from tf_syncdist.step.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.step.traced_updates import TracedUpdate
 from tf_syncdist.tf_internals import adapter, guarded_calls
 from tf_syncdist.tf_internals.devices import operation_threads
@@ -45,7 +46,7 @@ SMALL_GRADIENTS = "the gradients are small"
 
 
 class AllReduceEmitter(Protocol):
-    """The part of `StepTracer` that adds an all-reduce to the graph of a step."""
+    """The part of `AllReduceOps` that adds an all-reduce to the graph of a step."""
 
     def emit_buckets(self, *args: Any, **kwargs: Any) -> list[tf.Tensor]: ...
 
@@ -166,7 +167,7 @@ class DeferredUpdate:
         graph = tf.compat.v1.get_default_graph()
         if self.plan is None:
             specs = table_rows.specs_of(self._wire)
-            self.plan = self._controller.plan(specs, _first_uses(graph, variables))
+            self.plan = self._controller.all_reduces.plans.of(specs, _first_uses(graph, variables))
             self._optimizer, self._update = optimizer, update
             # The update is passed the values that these have in this step.
             given = ("iteration", "learning_rate")
@@ -186,9 +187,10 @@ class DeferredUpdate:
 
         def exchange(plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
             given, gradients = arrays[: len(settings)], arrays[len(settings) :]
-            self._keep(given, self._controller.exchange_last(plan, number, gradients, in_place))
+            sums = self._controller.all_reduces.exchange_last(plan, number, gradients, in_place)
+            self._keep(given, sums)
 
-        layered = functools.partial(send, self._controller.offer_last)
+        layered = functools.partial(send, self._controller.all_reduces.offer_last)
         emitter.by_schedule(site, self.plan, layered, functools.partial(send, exchange))
         self._pushed = len(graph.get_operations())
 
@@ -196,7 +198,7 @@ class DeferredUpdate:
         """Emits an operation that fetches the stored sums, for the update after the step."""
 
         def fetch(*settings: np.ndarray) -> list[np.ndarray]:
-            self._keep(settings, self._controller.stored(self.plan))
+            self._keep(settings, self._controller.all_reduces.stored(self.plan))
             return []
 
         adapter.call_python(fetch, self._settings_of_step(learning_rate), [])
@@ -239,7 +241,7 @@ class DeferredUpdate:
             Replacements for `captured`, and a tensor that is available after the whole update.
         """
         controller, calls = self._controller, GuardedCalls(is_pending, self._device)
-        settings = calls.call(_as_function(controller.pending_settings, self._settings))
+        settings = calls.call(_as_function(controller.deferred.settings, self._settings))
         # For each handle, the token of the last bucket whose update uses it.
         updated_at: dict[int, tf.Tensor] = {}
         for number, update in reversed(list(enumerate(self._updates))):
@@ -247,7 +249,7 @@ class DeferredUpdate:
             sums = calls.call(_as_function(receive, self._packs[number].specs))
             calls.call(update, [*sums, *settings])
             updated_at |= dict.fromkeys(map(id, update.captured_inputs), calls.done())
-        calls.call(_as_function(controller.finish_pending, []))
+        calls.call(_as_function(controller.deferred.finish, []))
         done = calls.done()
         replacements = [
             guarded_calls.after(updated_at[id(tensor)], tensor)
@@ -261,8 +263,8 @@ class DeferredUpdate:
         """Returns whether the step that has just begun is followed by its own update."""
         if mode in (Mode.SKIP, Mode.REPLAY):
             return mode is Mode.REPLAY
-        is_layered = self._controller.step.is_layered
-        return not is_layered and self._controller.large_buckets(self.plan.specs) is not None
+        is_layered, plans = self._controller.step.is_layered, self._controller.all_reduces.plans
+        return not is_layered and plans.large_buckets(self.plan.specs) is not None
 
     def emit_after_step(self, follows_step: tf.Tensor) -> tf.Tensor:
         """Emits the step's own update, and returns a tensor that is available after it."""
@@ -278,7 +280,7 @@ class DeferredUpdate:
         self.whole_update()
 
     def _pending_sums(self, bucket: int) -> list[np.ndarray]:
-        return self._packs[bucket].join_arrays(self._controller.pending_part(bucket))
+        return self._packs[bucket].join_arrays(self._controller.deferred.part(bucket))
 
     def _keep(self, settings: Sequence[np.ndarray], sums: Sequence[np.ndarray]) -> None:
         # TensorFlow may reuse the memory of the settings.

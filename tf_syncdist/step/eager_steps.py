@@ -7,7 +7,8 @@ from typing import Any
 
 import tensorflow as tf
 
-from tf_syncdist.step.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep, TrainingFound, foreign_change
 from tf_syncdist.tf_internals import adapter
@@ -55,7 +56,7 @@ class EagerSteps:
         roots = (given, inputs, model)
         self._find_variables(traced_step, roots)
         if (extent := self._tracer.context.extent) is not None:
-            self._controller.reports.next_input.batch_size = extent.shape[0]
+            self._controller.reports.describe_input(batch_size=extent.shape[0])
         mode = self._controller.begin(traced_step, *self._tracer.shares)
         with self._tracer.at(traced_step):
             if mode is Mode.COMPUTE:
@@ -146,11 +147,10 @@ class EagerSteps:
         In that case, it restores the variables.
         """
         probe = TracedStep(is_probe=True)
-        self._tracer.was_outside = False
-        # Apply any deferred update first, because the function may read the weights.
-        self._controller.settle()
+        self._tracer.ops.was_outside = False
         copies = [c for v in self._tracer.registry.alive() for c in adapter.components(v)]
-        before = [(c, c.read_value()) for c in copies]
+        with self._controller.up_to_date():
+            before = [(c, c.read_value()) for c in copies]
         try:
             with self._tracer.at(probe):
                 return [fn()]
@@ -158,7 +158,7 @@ class EagerSteps:
             pass
         except tf.errors.OpError:
             # The all-reduce is in a tf.function that was traced in another step.
-            if not self._tracer.was_outside:
+            if not self._tracer.ops.was_outside:
                 raise
         for variable, value in before:
             variable.assign(value)

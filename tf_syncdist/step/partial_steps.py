@@ -10,9 +10,10 @@ import numpy as np
 import tensorflow as tf
 
 from tf_syncdist.cutoff.policies.compute_threshold import ComputeThreshold, is_begun
-from tf_syncdist.step.runtime.controller import Mode, RunController, remember_first_error
+from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.interfaces import StepRecord
-from tf_syncdist.step.runtime.step_machine import Signal
+from tf_syncdist.step.runtime.step_driver import remember_first_error
+from tf_syncdist.step.runtime.step_machine import Mode, Signal
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep
 from tf_syncdist.step.update import UpdateSequence
@@ -141,14 +142,14 @@ class PartialController(RunController):
             return mode
         is_worth = self._microbatches.begin(self._clock())
         if not is_worth and traced_step.unlike_replay:
-            self.say_once(
+            self.notices.say_once(
                 "`partial=True` cannot skip microbatches on slow workers, because "
                 f"{traced_step.unlike_replay}"
             )
         self._is_computing = (
             is_worth or bool(traced_step.unlike_replay) or traced_step.outputs is None
         )
-        return mode if self._is_computing else self._handle(Signal.OMIT).mode
+        return mode if self._is_computing else self.handle(Signal.OMIT).mode
 
     def give_record(self, microbatches: int) -> list[np.ndarray]:
         with remember_first_error(self):
@@ -169,11 +170,10 @@ class PartialController(RunController):
         self._microbatches.end_round(self._clock())
         super().finish(traced_step, outputs)
 
-    def settle(self) -> None:
-        if not self.is_running:
+    def _on_settle(self) -> None:
+        if not self.step.is_running:
             for known in self._by_optimizers.values():
                 known.pause()
-        super().settle()
 
     def _end_microbatch(self) -> None:
         if self._is_computing:
@@ -237,4 +237,4 @@ class PartialTracer(StepTracer):
     ) -> list[tf.Tensor]:
         # A worker that skips a microbatch still contributes its accumulated gradients. If the
         # worker is late, its controller suppresses the contribution.
-        return self._exchange(traced_step, wire)
+        return self.ops.exchange(traced_step, wire)

@@ -93,8 +93,10 @@ def _emit_decision(tracer: StepTracer, site: TracedStep, traced: Any, inputs: An
 
     def begin(*arrays: np.ndarray) -> list[np.ndarray]:
         if sizes:
-            controller.reports.next_input.batch_size, arrays = int(arrays[0]), arrays[1:]
-        controller.compilations.expect(function, shapes.signatures(arrays[:num_shapes]))
+            controller.reports.describe_input(batch_size=int(arrays[0]))
+            arrays = arrays[1:]
+        signatures = shapes.signatures(arrays[:num_shapes])
+        controller.measurements.compilations.expect(function, signatures)
         mode = controller.begin(site, *arrays[num_shapes:])
         decision = _Decision(
             computes=mode in (Mode.COMPUTE, Mode.CONTINUE),

@@ -48,7 +48,7 @@ def run_in_graph(
                     runs.keep_in_lockstep()
                 return result
 
-        has_schedules = runs.controller is not None and runs.controller.has_schedules
+        has_schedules = runs.controller and runs.controller.all_reduces.plans.has_schedules
         needs_schedule = site.deferral is not None or has_schedules
         argument = tf.TensorSpec((), tf.int32) if needs_schedule else None
         traced = tf.function(compute, autograph=False).get_concrete_function(argument)
@@ -149,7 +149,7 @@ def _called_alone(runs: StepTracer, traced: Any) -> Any:
             runs.forbid_deferral(variable, "a function with jit_compile=True")
         return call_trace(traced)
     with tf.control_dependencies([runs.token.read_value()]):
-        settled = tf.numpy_function(runs.controller.settle, [], [])
+        settled = tf.numpy_function(runs.controller.deferred.settle, [], [])
     with tf.control_dependencies([settled]):
         return call_trace(traced)
 
@@ -170,7 +170,7 @@ def _trace(runs: StepTracer, site: TracedStep, trace: Callable[[], Any]) -> Any:
     if why_not := site.deferral.why_not:
         site.deferral = None
         if site.exchanges:
-            runs.controller.why_not_deferred = why_not
+            runs.controller.deferred.refuse(why_not)
     return traced if is_complete else trace()
 
 

@@ -1,7 +1,7 @@
-"""Records the all-reduces and updates of a training step while it is traced, and emits them.
+"""Records the all-reduces and updates of a training step while it is traced.
 
-`step_graph.py` builds the graph of a step from these records, `eager_steps.py` executes steps that
-have no graph, and `update.py` handles the optimizer's part.
+`all_reduce_ops.py` emits their operations, `step_graph.py` builds the graph of a step from the
+records, `eager_steps.py` executes steps without a graph, and `update.py` has the optimizer's part.
 """
 
 import contextlib
@@ -20,16 +20,17 @@ from tf_syncdist.loss_weighting.denominators import Denominators
 from tf_syncdist.loss_weighting.replica_count import ReplicaCount
 from tf_syncdist.loss_weighting.replica_weighting import ReplicaWeighting
 from tf_syncdist.loss_weighting.weighting import as_complex, as_real, times
-from tf_syncdist.propagation.slices import ExchangePlan
 from tf_syncdist.step import table_rows
+from tf_syncdist.step.all_reduce_ops import AllReduceOps
 from tf_syncdist.step.batch_statistics import BatchStatistics
 from tf_syncdist.step.context import StepContext
 from tf_syncdist.step.host_transfers import HostTransfers
+from tf_syncdist.step.lone_steps import LoneSteps
 from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.step_capabilities import StepCapabilities
 from tf_syncdist.step.traced_step import TracedStep, TrainingFound, apply_updates
 from tf_syncdist.step.update import UpdateSequence
-from tf_syncdist.tf_internals import adapter, number_variables, op_types, subgraphs
+from tf_syncdist.tf_internals import adapter, number_variables
 from tf_syncdist.tf_internals.graph_analysis import graph_effects
 from tf_syncdist.tf_internals.replicas import WorkerReplicaContext
 from tf_syncdist.tf_internals.variables import VariableRegistry
@@ -74,7 +75,6 @@ class StepTracer:
         updates: Handles the updates of optimizers.
         batch_statistics: How batch normalization treats the replicas.
         program_counts_replicas: Whether the program has read `num_replicas_in_sync` outside a step.
-        was_outside: Whether an all-reduce was executed outside of any step.
         token: Orders the steps in a graph: every step reads it first and writes it last.
     """
 
@@ -91,7 +91,7 @@ class StepTracer:
         self.read_metric, self.say = host.read_metric, host.say
         self.controller: RunController | None = None
         self.capabilities = capabilities
-        self.program_counts_replicas = self.was_outside = False
+        self.program_counts_replicas = False
         self.context = StepContext()
         self.batch_statistics = BatchStatistics()
         self.updates = self.update_class(self)
@@ -99,14 +99,16 @@ class StepTracer:
         self.compression = compression
         with tf.init_scope():
             self.token = tf.Variable(0, dtype=tf.int64, trainable=False, name="tf_syncdist_run")
-            # When the first and the last step ended, for a worker without a service.
-            with tf.device("/CPU:0"):
-                self._ends = tf.Variable([0.0, 0.0], dtype=tf.float64, trainable=False)
+        self.lone_steps = LoneSteps(self.token)
 
     @property
     def _active_controller(self) -> RunController:
         assert self.controller is not None
         return self.controller
+
+    @functools.cached_property
+    def ops(self) -> AllReduceOps:
+        return AllReduceOps(self._active_controller, lambda: self.transfers)
 
     @property
     def transfers(self) -> HostTransfers:
@@ -129,30 +131,10 @@ class StepTracer:
         """The number of replicas over which the loss of an update is averaged."""
         return ReplicaCount(self._workers_in_update * len(self.strategy.extended.worker_devices))
 
-    # Steps of a worker without a service.
-
-    def count_alone(self) -> None:
-        """Adds a graph op that increments the step counter of a single-worker job."""
-        self.token.assign_add(1, read_value=False)
-        if adapter.is_compiled():
-            return
-        with tf.device("/CPU:0"):
-            now = tf.timestamp()
-            self._ends.assign([tf.where(self._ends[0] > 0, self._ends[0], now), now])
-
     def count_if_alone(self) -> None:
         """Counts a step locally if there is no aggregation service to count it."""
         if self.controller is None:
-            self.count_alone()
-
-    def counted_alone(self) -> tuple[int, float]:
-        """Returns a single-worker job's step count, and the seconds from first to last step."""
-        first, last = self._ends.numpy()
-        return int(self.token.numpy()), float(last - first)
-
-    def forget_count(self) -> None:
-        self.token.assign(0)
-        self._ends.assign([0.0, 0.0])
+            self.lone_steps.emit_count()
 
     # The step on the current thread; see `StepContext`.
 
@@ -382,7 +364,7 @@ class StepTracer:
 
     def _emit_overflow_report(self) -> None:
         def report() -> list[np.ndarray]:
-            self._active_controller.reports.next_input.has_overflowed = True
+            self._active_controller.reports.describe_input(has_overflowed=True)
             return []
 
         adapter.call_python(report, [], [])
@@ -391,8 +373,8 @@ class StepTracer:
         site, overflows = self._site, tf.cast([tf.logical_not(finite)], tf.int32)
         (total,) = self.all_reduce(_SUM, [overflows])
         if not site.replaying:
-            withhold = self._active_controller.keep_unless_known
-            (total,) = self._emit(site, withhold, [overflows, total], [total])
+            withhold = self._active_controller.all_reduces.keep_unless_known
+            (total,) = self.ops.emit(site, withhold, [overflows, total], [total])
         # A replay has to go through the outer optimizer.
         site.scalers[id(optimizer.inner_optimizer)] = optimizer
         return tf.equal(total[0], 0)
@@ -432,16 +414,16 @@ class StepTracer:
             if not adapter.in_symbolic_scope() and not is_inference_step:
                 # Later calls of this function cannot be observed.
                 self.forbid_deferral(variable, "a tf.function outside of strategy.run")
-        elif self.controller.is_running:
+        elif self.controller.step.is_running:
             self.forbid_deferral(variable, "Python code that runs during a step")
         elif self.controller.step.defers(id(variable)):
-            self.controller.settle()
+            self.controller.deferred.settle()
 
     def forbid_deferral(self, variable: tf.Variable, user: str) -> None:
         """Keeps `variable` up to date at the end of every step, because `user` reads it."""
         why = f"{user} uses the variable {variable.name.split(':')[0]!r}"
         with tf.init_scope():
-            self._active_controller.update_at_once(variable, why)
+            self._active_controller.deferred.forbid(variable, why)
 
     def on_update(self, variable: tf.Variable, by: Any) -> None:
         """Hook that is called after `strategy.extended.update` of `variable`, with result `by`."""
@@ -454,7 +436,7 @@ class StepTracer:
         if self.site is None and self.strategy.is_open and not self.stays_local():
             raise number_variables.outside_of_run("an update by an optimizer of legacy Keras")
 
-    # The operations of an all-reduce.
+    # The values of an all-reduce.
 
     def _with_weight(self, site: TracedStep, values: list) -> list:
         """Passes an all-reduce's weight, if any, to the controller; returns the values to send."""
@@ -464,8 +446,8 @@ class StepTracer:
         weight = tf.zeros(()) if site.replaying else site.denominators.of_worker()
         if weight is None:
             return values
-        controller = self._active_controller
-        self._emit(site, lambda arrays: controller.set_weight(float(arrays[0])), [weight], ())
+        all_reduces = self._active_controller.all_reduces
+        self.ops.emit(site, lambda arrays: all_reduces.set_weight(float(arrays[0])), [weight], ())
         if self.compression != tf.float16:
             return values
         # The product with the weight could overflow float16, so the aggregator multiplies instead.
@@ -493,161 +475,9 @@ class StepTracer:
         recorded.append(graph_effects.nesting(site.root))
         if site.replaying:
             return self._replay_exchange(site, len(recorded) - 1, wire)
-        return self._exchange(site, wire)
+        return self.ops.exchange(site, wire)
 
     def _replay_exchange(
         self, site: TracedStep, number: int, wire: Sequence[tf.Tensor]
     ) -> list[tf.Tensor]:
-        controller = self._active_controller
-        plan, specs = site.plans.get(number), table_rows.specs_of(wire)
-        # The numbers differ if the computed step has further all-reduces, which rules out a replay.
-        if plan is None or [s.shape for s in plan.specs] != [s.shape for s in specs]:
-            plan = controller.plan(specs)
-        packs = self.transfers.packs_of_sums(table_rows.part_specs(plan.specs))
-        sums = self._emit(
-            site, lambda _: packs.join_arrays(controller.stored(plan)), [], packs.specs
-        )
-        return table_rows.from_parts(plan.specs, self.transfers.unpack(packs, sums))
-
-    def _exchange(self, site: TracedStep, wire: Sequence[tf.Tensor]) -> list[tf.Tensor]:
-        controller = self._active_controller
-        if tf.executing_eagerly():
-            return self._emit(site, controller.exchange, wire, wire)
-        if not all(value.shape.is_fully_defined() for value in wire):
-            return self._exchange_of_unknown_shapes(site, wire)
-        plan, transfers = controller.plan(table_rows.specs_of(wire)), self.transfers
-        on_host = transfers.to_host(wire)
-        packs = transfers.packs_of_sums(table_rows.part_specs(plan.specs))
-
-        def send_rest(chosen: ExchangePlan, number: int, arrays: Sequence) -> list[np.ndarray]:
-            sums = controller.exchange_last(chosen, number, arrays, transfers.uses_sums_in_place)
-            return packs.join_arrays(sums)
-
-        def emit(chosen: ExchangePlan) -> list[tf.Tensor]:
-            return self.emit_buckets(site, chosen, on_host, send_rest, likes=packs.specs)
-
-        sums = self.by_schedule(site, plan, emit, emit)
-        return table_rows.from_parts(plan.specs, transfers.unpack(packs, sums))
-
-    def by_schedule(
-        self,
-        site: TracedStep,
-        plan: ExchangePlan,
-        layered: Callable[[ExchangePlan], list[tf.Tensor]],
-        in_buckets: Callable[[ExchangePlan], list[tf.Tensor]],
-    ) -> list[tf.Tensor]:
-        """Emits an all-reduce for each schedule, so that large buckets need fewer Python calls.
-
-        `layered` emits the all-reduce of `plan`, and `in_buckets` that of the plan with large
-        buckets. Returns the results of the one that is executed.
-        """
-        large = self._active_controller.large_buckets(plan.specs)
-        if large is None:
-            return layered(plan)
-        if site.schedule is None or graph_effects.nesting(site.root):
-            # The controller regroups the values if the step turns out to be layered.
-            return in_buckets(large)
-        previous = site.last_exchange
-
-        def branch(emit: Callable, chosen: ExchangePlan) -> list[tf.Tensor]:
-            site.last_exchange = None
-            return emit(chosen)
-
-        awaited = [] if previous is None else previous.awaited()
-        with tf.control_dependencies(awaited), self.transfers.on_host():
-            parts = tf.cond(
-                site.schedule > 0,
-                lambda: branch(layered, plan),
-                lambda: branch(in_buckets, large),
-            )
-        site.last_exchange = graph_effects.Emitted(subgraphs.latest(op_types.CONDITIONS), site.root)
-        return parts
-
-    def _exchange_of_unknown_shapes(self, site: TracedStep, wire: Sequence[Any]) -> list[Any]:
-        """Emits an all-reduce that is planned at run time.
-
-        It must send the same as a worker whose trace knows all shapes, so rows stay sparse.
-        """
-        tables = {
-            number: table_rows.specs_of([value])[0]
-            for number, value in enumerate(wire)
-            if isinstance(value, tf.IndexedSlices)
-        }
-        likes: list[Any] = []
-        for number, value in enumerate(wire):
-            likes += table_rows.part_specs([tables[number]]) if number in tables else [value]
-        send = functools.partial(self._active_controller.exchange, tables=tables)
-        parts = iter(self._emit(site, send, table_rows.to_parts(wire), likes))
-        return [
-            table_rows.from_parts([tables[number]], parts)[0] if number in tables else next(parts)
-            for number in range(len(wire))
-        ]
-
-    def emit_buckets(
-        self,
-        site: TracedStep,
-        plan: ExchangePlan,
-        wire: Sequence[tf.Tensor],
-        send_rest: Callable[[ExchangePlan, int, Sequence[np.ndarray]], Any],
-        settings: Sequence[tf.Tensor] = (),
-        likes: Sequence[tf.TensorSpec] = (),
-    ) -> list[tf.Tensor]:
-        """Emits an all-reduce that sends each bucket as soon as backpropagation has computed it.
-
-        Args:
-            site: The step.
-            plan: How the values are grouped into buckets.
-            wire: The values, in the dtypes in which they are sent.
-            send_rest: Called with the index of a bucket and all values from that bucket on.
-            settings: Passed to `send_rest` ahead of the values.
-            likes: The shapes and dtypes of the results.
-        """
-        controller = self._active_controller
-        site.plans[len(site.exchanges) - 1] = plan
-        last = max(len(plan.buckets) - 1, 0) if controller.offers_early else 0
-        for number, bucket in enumerate(plan.buckets[:last]):
-            offer = functools.partial(controller.offer, plan, number)
-            self._emit(site, offer, table_rows.to_parts(wire[t] for t in bucket.tensors), ())
-        rest = table_rows.to_parts(wire[t] for b in plan.buckets[last:] for t in b.tensors)
-        send = functools.partial(send_rest, plan, last)
-        return self._emit(site, send, [*settings, *rest], likes)
-
-    def _emit(
-        self,
-        site: TracedStep,
-        send: Callable[[Sequence[np.ndarray]], Any],
-        inputs: Sequence[tf.Tensor],
-        likes: Sequence[tf.Tensor],
-    ) -> list[tf.Tensor]:
-        count = len(inputs)
-        function = self._only_in_step(lambda arrays: send(arrays[:count]))
-        if tf.executing_eagerly():
-            return adapter.call_python(function, inputs, likes)
-        # All-reduces are numbered as they are executed, so all workers need the same order.
-        previous = site.last_exchange
-        is_first = previous is None and tf.compat.v1.get_default_graph() is site.root
-        # A replay starts only after the previous update.
-        if is_first and site.deferral is not None and not site.replaying:
-            # The aggregator must learn that the previous step is complete before this one sends.
-            inputs = [*inputs, site.schedule]
-
-        def call() -> list[tf.Tensor]:
-            return adapter.call_python(function, inputs, likes, graph_effects.EXCHANGE_NAME)
-
-        with tf.control_dependencies([] if previous is None else previous.awaited()):
-            results = self.transfers.from_host(call) if site.replaying and likes else call()
-        site.last_exchange = graph_effects.Emitted(results[0].op if likes else results, site.root)
-        return results if likes else []
-
-    def _only_in_step(self, send: Callable[[Sequence[np.ndarray]], Any]) -> Callable:
-        def exchange(*arrays: Any) -> Any:
-            if not self._active_controller.is_running:
-                self.was_outside = True
-                raise RuntimeError(
-                    "A tf.function that contains an all-reduce was traced inside `strategy.run` "
-                    "and then called outside of it. Call it only from the function passed to "
-                    "`strategy.run`."
-                )
-            return send([np.asarray(array) for array in arrays]) or []
-
-        return exchange
+        return self.ops.replay(site, number, wire)

@@ -34,8 +34,8 @@ from tf_syncdist.step import (
     table_rows,
     weight_decay,
 )
+from tf_syncdist.step.all_reduce_ops import AllReduceOps
 from tf_syncdist.step.context import StepContext, ThreadState
-from tf_syncdist.step.deferred_update_graph import AllReduceEmitter
 from tf_syncdist.step.step_capabilities import StepCapabilities
 from tf_syncdist.step.traced_updates import TracedUpdates
 from tf_syncdist.tf_internals import adapter
@@ -49,12 +49,15 @@ _LOCAL_GRADIENTS_IN_APPLY = (
 )
 
 
-class UpdateHost(AllReduceEmitter, Protocol):
+class UpdateHost(Protocol):
     """The part of `StepTracer` that `UpdateSequence` uses."""
 
     context: StepContext
     capabilities: StepCapabilities
     say: Callable[[str], None]
+
+    @property
+    def ops(self) -> AllReduceOps: ...
 
     @property
     def all_reduces_gradients(self) -> bool:
@@ -347,7 +350,7 @@ class UpdateSequence:
             traced_step.shared_updates[key] = found
         update, deferral = traced_step.shared_updates[key], traced_step.deferral
         if deferral is not None and deferral.takes(gradients):
-            return deferral.push(self._host, traced_step, optimizer, variables, rate, update)
+            return deferral.push(self._host.ops, traced_step, optimizer, variables, rate, update)
         whole = update.functions.setdefault("whole", self._as_function(update.apply, variables))
         return whole(gradients, rate)
 

@@ -32,6 +32,7 @@ from tf_syncdist.strategies.inference.calls import Inference
 from tf_syncdist.strategies.runners.step_compiler import StepCompiler
 from tf_syncdist.tf_internals import adapter, replicas, versions
 from tf_syncdist.tf_internals.datasets.lifetime import LocalInput
+from tf_syncdist.tf_internals.lifted_functions import Lifted
 from tf_syncdist.transport.session.session import SessionConfig
 from tf_syncdist.worker.membership import Membership, say
 from tf_syncdist.worker.metrics import combining
@@ -61,7 +62,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
         # TensorFlow reads this attribute when it sets up reductions between devices.
         self._collective_key_base = replicas.unused_collective_key()
         super().__init__(replicas.WorkerExtended(self, devices, tracer, hooks))
-        self._lifted = replicas.Lifted(self.run)
+        self._lifted = Lifted(self.run)
         overlaps = tracer.capabilities.overlaps
         self._compiler = StepCompiler(self._worker, hooks.why_not_compiled, overlaps)
         self._inference = Inference(hooks)
@@ -294,7 +295,7 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
             start = call.seekable_start()
             devices = self.extended.worker_devices[: 1 if call.is_undivided else None]
             return lone_input(
-                dataset, call.order, call.fit_input(), start, self._count_alone, devices
+                dataset, call.order, call.fit_input(), start, self._tracer.lone_steps.count, devices
             )
         if call is None or call.is_legacy:
             return super().experimental_distribute_dataset(dataset, options)
@@ -356,9 +357,6 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
 
     def _on_loop_input(self, order: InputOrder) -> None:
         """Hook that is called with the order of each input that the script distributes."""
-
-    def _count_alone(self) -> int:
-        return self._tracer.counted_alone()[0]
 
     def _order_of(self, dataset: tf.data.Dataset, call: KerasCall | None) -> InputOrder:
         """Returns the order in which all workers read a training dataset."""
@@ -508,18 +506,18 @@ class KerasStrategy(CollectiveMethods, tf.distribute.Strategy):
             A `Report`, with the number of `rounds` and a `WorkerReport` for each of the `workers`.
         """
         if self._member is None:
-            return Report(self._tracer.counted_alone()[0], ())
-        self._controller.settle()
-        return self._member.report()
+            return Report(self._tracer.lone_steps.count(), ())
+        with self._controller.up_to_date():
+            return self._member.report()
 
     def local_report(self) -> LocalReport:
         """Returns this worker's own counters, without querying the aggregator."""
         if not self._worker.has_rounds:
-            rounds, seconds = self._tracer.counted_alone()
+            rounds, seconds = self._tracer.lone_steps.count(), self._tracer.lone_steps.seconds()
             place = self.worker_index, self.num_workers
             return LocalReport(*place, rounds, rounds, 0, 0, 0, seconds)
-        self._controller.settle()
-        return self._controller.report()
+        with self._controller.up_to_date():
+            return self._controller.measurements.local_report()
 
     def close(self) -> None:
         """Leaves the job. Runs automatically when the script ends; repeated calls do nothing."""

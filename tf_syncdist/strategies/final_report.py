@@ -43,12 +43,12 @@ class FinalReport:
         # Workers that have several devices each can be merged further.
         job = self._worker.traits - {Trait.SEVERAL_DEVICES}
         can_merge = has_gpus and advise(Problem.COPIED_GRADIENTS, job)
-        specs = [spec for plan in controller.last_plans for spec in plan.specs]
+        specs = [spec for plan in controller.all_reduces.last_plans for spec in plan.specs]
         return advice.JobSetup(
             uses_network=len(hosts) > 1 or bool(strategy.limit_gbps),
             sent_bytes=dense_bytes(specs),
             compressed_bytes={name: dense_bytes(specs, name) for name in self._compressions()},
-            all_reduces=max(len(controller.last_plans), 1),
+            all_reduces=max(len(controller.all_reduces.last_plans), 1),
             gpu_workers_on_host=machines.count(machine_of(role.address)) if can_merge else 0,
         )
 

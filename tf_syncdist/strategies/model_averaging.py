@@ -295,7 +295,7 @@ class ModelAveragingStrategy(MixingStrategy):
         tunes, self._tunes = self._tunes, False
         # A rejoining worker starts at the job's step, although it has run none.
         has_run_steps = self.has_trained and self._central.runs_done
-        if tunes and not (has_run_steps or self._tracer.counted_alone()[0]):
+        if tunes and not (has_run_steps or self._tracer.lone_steps.count()):
             dataset = tune(
                 self._tracer, call, dataset, self._member and self._member.session, self._lifted
             )

@@ -148,7 +148,7 @@ class NonblockingStrategy(MixingStrategy):
             with tf.control_dependencies([after] if after is not None else []):
                 done = adapter.call_python(self._controller.finish, [], [])
             with tf.control_dependencies([done]):
-                self._tracer.count_alone()
+                self._tracer.lone_steps.emit_count()
             return found
 
         return tf.cond(
@@ -166,13 +166,13 @@ class NonblockingStrategy(MixingStrategy):
     def _before_use(self, variable: tf.Variable) -> None:
         is_outside = self._member is not None and self._tracer.site is None
         if is_outside and tf.executing_eagerly() and self._controller.trains(variable):
-            self._controller.settle()
+            self._controller.refresh_if_trained()
 
     def _before_test(self) -> list[tf.Operation]:
         if adapter.is_compiled():
             return []
         # The variables that the function reads are those that everybody sees.
-        return [tf.numpy_function(self._controller.settle, [], [])]
+        return [tf.numpy_function(self._controller.refresh_if_trained, [], [])]
 
     def _after_outside_write(self, variable: tf.Variable) -> None:
         super()._after_outside_write(variable)
@@ -215,7 +215,7 @@ class NonblockingStrategy(MixingStrategy):
         short summary.
         """
         if self._member is None:
-            return MixingReport(0, 1, self._tracer.counted_alone()[0], Exchanges())
+            return MixingReport(0, 1, self._tracer.lone_steps.count(), Exchanges())
         return self._controller.mixing_report()
 
 

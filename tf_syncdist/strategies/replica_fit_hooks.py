@@ -83,10 +83,8 @@ class ReplicaFitHooks(FitHooks):
             self.worker.seeds.fold()
         if call.trains and self.worker.member is not None:
             self._prepare_shares(call)
-            known = self.worker.controller.reports.next_input
-            for name in ("batch_size", "reads_next_pass"):
-                call.cleanup.callback(setattr, known, name, getattr(known, name))
-            known.batch_size = call.global_batch_size or call.batch_size or 0
+            batch_size = call.global_batch_size or call.batch_size or 0
+            call.cleanup.enter_context(self.worker.controller.reports.in_call(batch_size))
         if call.trains:
             self._update_other_devices()
         with adapter.changed(self, {"_calls": [*self._calls, call]}):
@@ -127,13 +125,14 @@ class ReplicaFitHooks(FitHooks):
             )
         if call.method != "fit" or self.division is not None:
             # A callback may make this call, and its own `fit` then continues with its shares.
-            call.cleanup.enter_context(adapter.changed(session, {"worker_shares": ()}))
+            call.cleanup.callback(session.use_shares, session.worker_shares)
+            session.use_shares(())
 
     def before_reading_model(self) -> None:
         if tf.executing_eagerly():
             self._update_other_devices()
         if self.is_alone_on_devices and tf.executing_eagerly():
-            steps, _ = self.tracer.counted_alone()
+            steps = self.tracer.lone_steps.count()
             if steps != self._averaged_at:
                 self._averaged_at = steps
                 device_statistics.average(self.worker.registry)
@@ -151,7 +150,7 @@ class ReplicaFitHooks(FitHooks):
             waits_for_all,
             self.is_elastic,
             has_error_feedback=compresses,
-            count_steps=lambda: self.tracer.counted_alone()[0],
+            count_steps=self.tracer.lone_steps.count,
         )
 
     def divide_steps(self, call: KerasCall, data: Any) -> None:
@@ -179,17 +178,18 @@ class ReplicaFitHooks(FitHooks):
 
     def take_step(self, step: Callable[[Any], Any], batch: Any) -> Any:
         if self.worker.member is not None:
-            self._describe(batch, self.worker.controller.reports.next_input)
+            self._describe(batch)
         return step(batch) if self.memory is None else self.memory.take_step(step, batch)
 
-    def _describe(self, batch: Any, known: pb.StepInput) -> None:
+    def _describe(self, batch: Any) -> None:
         """Reads the sizes for the job's count of examples, without waiting for a device."""
+        describe = self.worker.controller.reports.describe_input
         if isinstance(batch, Part):
-            known.batch_size = adapter.select_replica(0, batch.extent).shape[0]
+            describe(batch_size=adapter.select_replica(0, batch.extent).shape[0])
         elif self.is_elastic:
-            known.batch_size = rows.size_of_arrays(getattr(batch, "source", batch)) or 0
+            describe(batch_size=rows.size_of_arrays(getattr(batch, "source", batch)) or 0)
         if not self.tracer.capabilities.waits_for_all:
-            known.example_size = rows.mean_example_size(rows.batch_of(batch))
+            describe(example_size=rows.mean_example_size(rows.batch_of(batch)))
 
     def end_batch(self, batch: int) -> None:
         if self.input_advice is not None:

@@ -217,8 +217,8 @@ class StepDivision:
                 # With equal batches, all workers retrace together, as one process does.
                 (self._hooks, {"keys_traces": not call.is_undivided}),
                 (worker.epochs, {"covers_whole_batches": call.is_undivided}),
-                (worker.controller.reports, {"counts_examples": not call.is_undivided}),
             ]
+            worker.controller.reports.count_examples(not call.is_undivided)
         for owner, attributes in changes:
             call.cleanup.enter_context(adapter.changed(owner, attributes))
         before = earlier or traced._replace(is_undivided=False)

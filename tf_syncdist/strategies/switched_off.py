@@ -81,7 +81,7 @@ class SwitchedOff:
         self._of_input[Optimization.PREFETCHING] = divided.plan.reading.why_not_prefetched
 
     def after_round(self) -> None:
-        why_not_deferred = self._worker.controller.why_not_deferred
+        why_not_deferred = self._worker.controller.deferred.why_not
         if why_not_deferred != self._composed_for:
             self._composed_for = why_not_deferred
             if text := line(self._reasons(why_not_deferred)):

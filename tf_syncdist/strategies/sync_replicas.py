@@ -24,19 +24,14 @@ from tf_syncdist.propagation import AutoPropagation, Propagation
 from tf_syncdist.propagation.policies import NetworkPropagation
 from tf_syncdist.step.batch_statistics import (
     MIN_NORMALIZED_ROWS,
-    BatchStatistics,
     has_local_layers,
 )
 from tf_syncdist.step.common_variables import CommonState
-from tf_syncdist.step.compression.low_rank_tracer import LowRankTracer
 from tf_syncdist.step.compression.settings import LowRankCompression
 from tf_syncdist.step.eager_steps import EagerSteps
-from tf_syncdist.step.elastic.elastic_controller import ElasticController
 from tf_syncdist.step.elastic.elastic_steps import ElasticTracer
-from tf_syncdist.step.partial_steps import PartialController, PartialTracer
-from tf_syncdist.step.runtime.controller import RunController
-from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.step.traced_step import TracedStep
+from tf_syncdist.strategies import step_classes
 from tf_syncdist.strategies.base import KerasStrategy
 from tf_syncdist.strategies.final_report import FinalReport
 from tf_syncdist.strategies.replica_fit_hooks import ReplicaFitHooks
@@ -297,7 +292,9 @@ class SyncReplicasStrategy(KerasStrategy):
         self._join(cluster_resolver, role, chosen.connection, config, trace)
         devices = local_devices()
         self._traits = self._worker.traits = given.traits(role, len(devices))
-        tracer = self._make_tracer(chosen, devices)
+        chosen.check_devices(role.num_workers, len(devices))
+        host = self._tracer_host(self._aggregate)
+        tracer = step_classes.make_tracer(host, chosen, role.num_workers)
         hooks = ReplicaFitHooks(self._worker, tracer, chosen, given.pieces is None)
         super().__init__(tracer, hooks, devices)
         losses = StepLosses(tracer, hooks.joined_models.add)
@@ -314,42 +311,20 @@ class SyncReplicasStrategy(KerasStrategy):
                 losses, chosen.pieces, adapts_pieces=given.pieces is None
             )
 
-    def _make_tracer(self, chosen: ReplicaOptions, devices: Sequence[str]) -> StepTracer:
-        host, capabilities = (
-            self._tracer_host(self._aggregate),
-            chosen.capabilities(self.num_workers),
-        )
-        chosen.check_devices(self.num_workers, len(devices))
-        tracer: StepTracer
-        if (low_rank := chosen.low_rank()) is not None:
-            tracer = LowRankTracer(host, capabilities, low_rank.rank)
-        else:
-            assert not isinstance(chosen.compression, LowRankCompression)
-            kind = (
-                PartialTracer if chosen.partial else ElasticTracer if chosen.pieces else StepTracer
-            )
-            tracer = kind(host, capabilities, options.COMPRESSIONS[chosen.compression])
-        synchronizes = chosen.synchronize_batch_norm
-        tracer.batch_statistics = BatchStatistics(bool(synchronizes), warns=synchronizes is None)
-        return tracer
-
     def _start_training(self, chosen: ReplicaOptions) -> None:
         """Creates the parts that only a job of several workers has."""
         tracer = self._tracer
-        make_controller: Callable[..., RunController] = RunController
-        if chosen.partial:
-            make_controller = PartialController
-        elif chosen.pieces:
-            make_controller = functools.partial(ElasticController, pieces=chosen.pieces)
         self._start_rounds(
             CommonState(self._worker.registry, accumulates_sums=bool(chosen.pieces)),
             chosen.propagation,
             chosen.bucket_bytes,
-            make_controller,
+            step_classes.controller_factory(chosen),
             is_compressed=chosen.low_rank() is not None,
             nonfinite=chosen.nonfinite,
             overlaps=getattr(chosen.propagation, "overlap", True),
             has_schedules=isinstance(chosen.propagation, AutoPropagation | NetworkPropagation),
+            counts_examples=True,
+            after_round=self._after_round,
         )
         self._loop_checks = LoopChecks(lambda: tracer.replicas_in_update, tracer.say)
         self._loop_batches = LoopBatches(
@@ -389,14 +364,12 @@ class SyncReplicasStrategy(KerasStrategy):
                 f"{rule.fix}"
             )
         drops_examples = chosen.partial or not layout.is_aligned
-        self._controller.reports.counts_examples = True
         self._division = InputDivision(worker, layout, shares, drops_examples, self._begin_input)
         worker.turn_policy = TurnPolicy(shares.shares, may_measure=not chosen.deterministic)
         self._advice = StragglerAdvice(worker, chosen)
         self._switched_off = SwitchedOff(worker, chosen)
-        self._controller.after_round = self._after_round
 
-    def _after_round(self, outcome: int) -> None:
+    def _after_round(self) -> None:
         self._advice.after_round()
         self._switched_off.after_round()
 
@@ -411,7 +384,7 @@ class SyncReplicasStrategy(KerasStrategy):
         if self._member is not None:
             names = {trait.name for trait in self._worker.traits}
             known = self._worker.session.config.traits
-            self._controller.reports.next_input.traits[:] = sorted(names.difference(known))
+            self._controller.reports.describe_script(sorted(names.difference(known)))
         self._switched_off.record_step(traced_step)
         self._final_report.record_step(traced_step)
 
@@ -474,7 +447,7 @@ class SyncReplicasStrategy(KerasStrategy):
         if self._member is not None:
             return self._division.divide(dataset, order, None).distribute(self._begin_input, start)
         devices = self.extended.worker_devices
-        return lone_input(dataset, order, None, start, self._count_alone, devices)
+        return lone_input(dataset, order, None, start, self._tracer.lone_steps.count, devices)
 
     def _complete_input(self, call: KerasCall, dataset: tf.data.Dataset) -> tf.data.Dataset:
         may_synchronize = self._tracer.replicas_in_update > 1 and self._chooses_statistics
@@ -566,7 +539,7 @@ class SyncReplicasStrategy(KerasStrategy):
         """Says once that a sum is this worker's part, where a custom loop asks for its loss."""
         is_sum = str(getattr(reduce_op, "value", reduce_op)).upper() == "SUM"
         if self._member is not None and is_sum and keras_call.current() is None:
-            self._controller.say_once(
+            self._controller.notices.say_once(
                 'strategy.reduce("SUM", ...) is the sum over the replicas of this worker only. '
                 "For a loss that is divided by the global batch size, it returns only a part of "
                 'the total; to log the full loss, see "Custom loops" in docs/keras.md'

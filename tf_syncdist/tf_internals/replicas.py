@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import itertools
-import weakref
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
@@ -14,6 +13,7 @@ import tensorflow as tf
 from tf_syncdist.propagation.layer_groups import layer_groups
 from tf_syncdist.tf_internals import adapter, graph_parts, number_variables
 from tf_syncdist.tf_internals.devices import are_gpus
+from tf_syncdist.tf_internals.lifted_functions import Lifted
 from tf_syncdist.tf_internals.variables import BATCH_STATISTICS
 
 # With one device these options lead to tf.data's own iterator. MultiDeviceIterator, the default,
@@ -280,36 +280,6 @@ def zero_unless_finite(optimizer: keras.optimizers.LossScaleOptimizer, gradients
         return tf.where(finite, value, tf.zeros_like(value)) if is_number else value
 
     return tf.nest.map_structure(cleaned, gradients, expand_composites=True)
-
-
-class Lifted:
-    """Puts a run inside of a tf.function: the one that is the replica function, or a new one."""
-
-    def __init__(self, run: Callable) -> None:
-        self._run = run
-        self._of_python: dict[Callable, Callable] = {}
-        # A program may make one for each model.
-        self._of_graphs: weakref.WeakKeyDictionary = weakref.WeakKeyDictionary()
-
-    def clear(self) -> None:
-        """Forgets all traces."""
-        self._of_python.clear()
-        self._of_graphs.clear()
-
-    def __call__(self, fn: Any) -> Callable:
-        is_graph = adapter.is_tf_function(fn)
-        lifted = self._of_graphs if is_graph else self._of_python
-        if fn not in lifted:
-            python_function = fn.python_function if is_graph else fn
-
-            def run(*args: Any, **kwargs: Any) -> Any:
-                return self._run(python_function, args, kwargs)
-
-            if is_graph:
-                lifted[fn] = adapter.with_python_function(fn, run)
-            else:
-                lifted[fn] = tf.function(run, autograph=False, reduce_retracing=True)
-        return lifted[fn]
 
 
 _collective_keys = itertools.count(10_000_000, 100_000)

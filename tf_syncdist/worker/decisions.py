@@ -80,8 +80,8 @@ class JobDecisions(LocalDecisions):
     @property
     def stopped(self) -> bool:
         self._session.check()
-        step, state = self._controller.run, self._controller.state
-        has_skipped_to_end = state.is_overtaken and step >= state.resume_at
+        step, lag = self._controller.run, self._controller.step.lag
+        has_skipped_to_end = lag.is_overtaken and step >= lag.resume_at
         return self._stops_after_epoch or has_skipped_to_end or self._is_due(pb.FIT_STOPS, step)
 
     def before_step(self) -> None:
@@ -103,8 +103,8 @@ class JobDecisions(LocalDecisions):
         is_decided = self._session.job_state.step_of(pb.FIT_STOPS, self._fit) is not None
         stops = self._wants_stop or is_decided
         # A worker that is behind may get an answer in which the others have had no part.
-        controller = self._controller
-        restarts = self.wants_new_pass and not (controller.is_ahead or controller.replays(step))
+        is_behind = self._controller.step.is_ahead or self._controller.replays(step)
+        restarts = self.wants_new_pass and not is_behind
         terms = [
             (Combination.LARGEST, stops),
             (Combination.LARGEST, restarts),

@@ -75,40 +75,36 @@ class FitFailures:
         self.first_step = self._controller.run
 
         def check() -> None:
-            outer_check()
             if listens and session.job_state.failure_of(fit) is not None:
                 raise FitAborted(f"{FitAborted.__name__}: `fit` has failed on another worker.")
 
-        # A callback may call `fit` on another model.
-        outer_check, session.on_wait = session.on_wait, check
-        try:
-            yield
-        except Exception as error:
-            failure = session.job_state.failure_of(fit)
-            is_remote = failure is not None and is_abort(error)
-            # An error of the job reaches the affected workers anyway.
-            if is_remote or is_of_script(type(error)):
-                self._on_failure(fit, error)
-            if failure is not None and is_remote:
-                raise rebuild(failure.error, failure.worker) from None
-            raise
-        except SystemExit as error:
-            if is_failing_exit(error):
-                self._on_failure(fit, error)
-            raise
-        finally:
-            session.on_wait = outer_check
+        with session.checking_in_waits(check):
+            try:
+                yield
+            except Exception as error:
+                failure = session.job_state.failure_of(fit)
+                is_remote = failure is not None and is_abort(error)
+                # An error of the job reaches the affected workers anyway.
+                if is_remote or is_of_script(type(error)):
+                    self._on_failure(fit, error)
+                if failure is not None and is_remote:
+                    raise rebuild(failure.error, failure.worker) from None
+                raise
+            except SystemExit as error:
+                if is_failing_exit(error):
+                    self._on_failure(fit, error)
+                raise
 
     def _on_failure(self, fit: int, error: Exception | SystemExit) -> None:
         if self._session.has_failed:
             return
-        is_in_step = self._controller.error is not None or self._controller.is_running
+        is_in_step = self._controller.error is not None or self._controller.step.is_running
         # Workers with equal places have accumulated the same steps. An abort may undo some.
         self._failed_at = (self._controller.run, is_in_step, is_in_step and is_abort(error))
         if not is_in_step:
             # The last complete step may have deferred its update.
             with contextlib.suppress(SyncDistError):
-                self._controller.settle()
+                self._controller.deferred.settle()
         self._controller.abort()
         self._forget_steps()
         self._failed = (fit, describe(error))
@@ -135,7 +131,7 @@ class FitFailures:
         if self._timer is not None:
             self._timer.cancel()
         # A restarted worker repeats the exceptions of its program, but not the job's steps.
-        is_restarted = self._controller.state.lacks_state
+        is_restarted = self._controller.step.lag.lacks_state
         if is_restarted and session.job_state.has_left(fit):
             return
         session.ends.report_failure(fit, error, waits=True)
@@ -150,7 +146,7 @@ class FitFailures:
         skip_to = self._controller.start_at if is_restarted else self._controller.abandon
         skip_to(int(found.values[0]))
         self._forget_steps()
-        own = None if self._controller.is_ahead else self._own_variables()
+        own = None if self._controller.step.is_ahead else self._own_variables()
         interrupted_steps.undo(session, fit, failure.worker, own, self._failed_at)
 
 

@@ -184,7 +184,8 @@ class FitLifecycle:
 
 
 class _CountsSteps(Protocol):
-    run: int
+    @property
+    def run(self) -> int: ...
 
 
 class JobLifecycle(FitLifecycle):

@@ -34,7 +34,7 @@ def agree(worker: Worker, terms: Sequence[Term], difference: str) -> list[Any]:
     reduced = collectives.reduce(
         _START.at(*place),
         [(Combination.LARGEST, bool(difference)), *terms, *weights.terms],
-        weight=float(not controller.is_ahead),
+        weight=float(not controller.step.is_ahead),
     )
     has_mismatch, *results, _, _ = reduced.values
     if has_mismatch:
@@ -67,7 +67,7 @@ def _broadcast_weights(worker: Worker, diverged: list[str], source: int) -> None
     controller.state.warn_of_divergence(source, diverged)
     if values is None:
         # This worker was too late to report it, so it restores the state in its first step.
-        controller.state.lacks_state = True
+        controller.state.mark_missing()
     else:
         state.assign_by_key(values)
 

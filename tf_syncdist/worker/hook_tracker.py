@@ -2,7 +2,8 @@
 
 import contextlib
 
-from tf_syncdist.step.runtime.controller import Hook, ScriptStore
+from tf_syncdist.step.runtime.hook_position import Hook
+from tf_syncdist.step.runtime.interfaces import ScriptStore
 from tf_syncdist.worker.decisions import LocalDecisions
 from tf_syncdist.worker.worker import Worker
 
@@ -43,9 +44,9 @@ class HookTracker:
     def _before(self, hook: Hook) -> None:
         if self._controller is None:
             return
-        state = self._controller.state
-        state.before_hook(hook, self._epoch)
-        is_guessing = state.lacks_script_state and self._controller.is_ahead
+        self._controller.state.before_hook(hook, self._epoch)
+        step = self._controller.step
+        is_guessing = step.lag.lacks_script_state and step.is_ahead
         self._ignores_stop = is_guessing and not self._decisions.wants_stop
 
     def after_hook(self) -> None:

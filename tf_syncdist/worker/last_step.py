@@ -19,7 +19,8 @@ from tf_syncdist.errors import (
     SyncDistError,
     WaitTimeoutError,
 )
-from tf_syncdist.step.runtime.controller import Hook, HookPosition, Phase, Step
+from tf_syncdist.step.runtime.hook_position import Hook, HookPosition
+from tf_syncdist.step.runtime.step_machine import Phase, Step
 from tf_syncdist.tf_internals import adapter, variables
 from tf_syncdist.worker.decisions import LocalDecisions
 from tf_syncdist.worker.worker import Worker
@@ -115,7 +116,7 @@ class LastStep:
             except SyncDistError as cause:
                 error = cause
         is_lost = isinstance(error, AggregatorUnreachableError | ServiceError | WaitTimeoutError)
-        return is_lost and not (controller.is_ahead or results.is_void or results.differs)
+        return is_lost and not (controller.step.is_ahead or results.is_void or results.differs)
 
     def roll_back(self) -> Progress | None:
         """Undoes an interrupted step, and returns the position of the state if it is consistent."""

@@ -46,7 +46,7 @@ class CommonRates:
         self._rates = rates
         self._assigned = self._count()
         self._has_met = False
-        self._controller.reports.rates = 0
+        self._controller.reports.record_rates(0)
 
     def after_batch(self) -> None:
         """Hashes changed learning rates to detect divergence; once diverged, copies them.
@@ -59,18 +59,18 @@ class CommonRates:
         elif self._count() > self._assigned:
             self._assigned = self._count()
             hashes = [fingerprint(rate) for rate in self._rates]
-            self._controller.reports.rates = stable_hash(hashes)
+            self._controller.reports.record_rates(stable_hash(hashes))
 
     def at_epoch_end(self) -> list[float]:
         """Returns the rates; none if this worker holds the training state of a later step."""
-        return [] if self._controller.is_ahead else [float(rate) for rate in read(self._rates)]
+        return [] if self._controller.step.is_ahead else [float(rate) for rate in read(self._rates)]
 
     def adopt(self, values: list[float]) -> None:
         """Assigns the lowest worker's `at_epoch_end`, in case a scheduler runs only there."""
         for variable, own, value in zip(self._rates, self.at_epoch_end(), values, strict=False):
             if own != value:
                 variable.assign(value)
-                self._controller.say_once(_RATE_ADOPTED, is_common=False)
+                self._controller.notices.say_once(_RATE_ADOPTED, is_common=False)
 
     def end_fit(self) -> None:
         """Releases the variables, so that they are freed with their model."""
@@ -95,7 +95,7 @@ def copy_rates(
     own = read(rates)
     terms = [(Combination.ONE, own), *weights.terms]
     collective = _RATES.at(controller.run, controller.run, controller.state.fit)
-    reduced = session.collectives.reduce(collective, terms, weight=float(controller.is_reliable))
+    reduced = session.collectives.reduce(collective, terms, float(controller.step.is_reliable))
     for variable, value, before in zip(rates, reduced.values[0], own, strict=True):
         if value != before:
             variable.assign(value)

@@ -38,20 +38,17 @@ def following(worker: Worker, fit: int) -> Iterator[None]:
     """
     session, controller = worker.session, worker.controller
 
-    def on_wait() -> None:
-        outer_check()
+    def check_step() -> None:
         decision = session.job_state.exit_in(fit)
-        if decision is not None and controller.is_running and controller.run >= decision.step:
+        if decision is not None and controller.step.is_running and controller.run >= decision.step:
             raise FitAborted(f"{FitAborted.__name__}: another worker's script has exited.")
 
-    outer_check, session.on_wait = session.on_wait, on_wait
     try:
-        yield
+        with session.checking_in_waits(check_step):
+            yield
     except Exception as error:
         decision = session.job_state.exit_in(fit)
         if decision is None or not is_abort(error):
             raise
         controller.abort()
         raise PeerExit(decision.worker, decision.step) from None
-    finally:
-        session.on_wait = outer_check

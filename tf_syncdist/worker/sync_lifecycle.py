@@ -29,6 +29,7 @@ from tf_syncdist.errors import (
 )
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.step_machine import Jump, Lag, Signal
 from tf_syncdist.transport.collectives import value_trees
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.collectives.reductions import Combination
@@ -109,12 +110,13 @@ class SyncLifecycle(JobLifecycle):
         may_restart: bool,
         warn: Callable[[str], None],
     ) -> None:
-        script = ScriptCollectives(session, lambda: controller.run, self._settle, warn)
+        script = ScriptCollectives(session, lambda: controller.run, self._before_collective, warn)
         super().__init__(session, controller, script)
         self.failures = FitFailures(
             session, controller, observer.on_fit_failed, observer.variables_after_failure
         )
-        self.results = session.fit_results.source = ResultFile(budget_bytes())
+        self.results = ResultFile(budget_bytes())
+        session.fit_results.serve(self.results)
         self._controller, self._state = controller, controller.state
         self._observer, self._warn = observer, warn
         self._worker = session.config.worker
@@ -141,20 +143,27 @@ class SyncLifecycle(JobLifecycle):
             raise _step_outside_epochs(self._worker, fit.number)
         fit.decisions.before_step()
 
-    def _settle(self) -> None:
+    @property
+    def _lag(self) -> Lag:
+        return self._controller.step.lag
+
+    def _before_collective(self) -> None:
         self.recover()
-        self._controller.settle()
-        self._state.before_meeting()
+        with self._controller.up_to_date():
+            self._state.before_meeting()
 
     def _next_number(self, label: Callable[[], int]) -> int:
-        """Also recognizes a restarted script that skips calls, such as its finished folds."""
-        self._controller.settle()
-        expected = self.number + 1
-        if self.current is not None:
+        with self._controller.up_to_date():
+            if self.current is None:
+                return self._outermost_number(label)
             # The peers may wait for a worker that first needs their state.
             self._state.before_meeting()
             self._label, self._is_renumbered = 0, False
-            return expected
+            return self.number + 1
+
+    def _outermost_number(self, label: Callable[[], int]) -> int:
+        """Also recognizes a restarted script that skips calls, such as its finished folds."""
+        expected = self.number + 1
         self._check_state(expected)
         # A reduction represents 53 bits exactly.
         self._label = label() % 2**53 if self._expects_new_processes else 0
@@ -172,7 +181,7 @@ class SyncLifecycle(JobLifecycle):
 
     def _is_other_call(self, fit: int) -> bool:
         """Returns whether the job's call of this number is not the one that this worker makes."""
-        if not (self._state.lacks_state and self._label):
+        if not (self._lag.lacks_state and self._label):
             return False
         return self._session.job_state.labels.get(fit, 0) not in (0, self._label)
 
@@ -200,7 +209,7 @@ class SyncLifecycle(JobLifecycle):
                 yield
         finally:
             self._skip_to_fit(self._numbers.pop(fit.number, (0, 0))[1])
-            self._controller.forget_last_step()
+            self._controller.handle(Signal.RELEASE)
             self._observer.on_fit_end()
 
     def _check_state(self, fit: int) -> None:
@@ -210,8 +219,9 @@ class SyncLifecycle(JobLifecycle):
         # A job completes a `fit` without a step if it restores the result from a checkpoint.
         is_completed = session.job_state.step_of(pb.FIT_COMPLETES, fit) is not None
         is_new = (has_joined_late or is_completed) and not session.exchanges.finished
-        self._state.lacks_state = is_new or self._controller.is_ahead
-        self._has_skipped_fits |= has_joined_late or self._state.lacks_state
+        if is_new or self._controller.step.is_ahead:
+            self._state.mark_missing()
+        self._has_skipped_fits |= has_joined_late or self._lag.lacks_state
 
     def _skip_to_fit(self, number: int) -> None:
         if number > self.number:
@@ -228,18 +238,20 @@ class SyncLifecycle(JobLifecycle):
         state, job = self._state, self._session.job_state
         has_ended = job.has_ended(fit.number)
         if fit.outer is None:
-            return state.lacks_state and has_ended
-        is_ahead, has_begun = self._controller.is_ahead, has_ended or job.latest_fit >= fit.number
+            return self._lag.lacks_state and has_ended
+        is_ahead = self._controller.step.is_ahead
+        has_begun = has_ended or job.latest_fit >= fit.number
         if not (has_begun and (is_ahead or self._has_skipped_fits)):
-            state.lacks_state = is_ahead
+            if is_ahead:
+                state.mark_missing()
             self._meet_peers(fit)
-            if not state.lacks_state:
+            if not self._lag.lacks_state:
                 return False
         self._has_skipped_fits = True
-        end = job.step_of(pb.FIT_COMPLETES, fit.number)
+        end, lag = job.step_of(pb.FIT_COMPLETES, fit.number), self._lag
         # The restored state must also include the callbacks' state after this call.
-        is_restored = end is not None and (end < state.resume_at or state.skips_hooks)
-        if not (is_restored or (state.lacks_state and has_ended)):
+        is_restored = end is not None and (end < lag.resume_at or lag.awaited is not None)
+        if not (is_restored or (lag.lacks_state and has_ended)):
             state.stand_aside()
         return True
 
@@ -281,8 +293,8 @@ class SyncLifecycle(JobLifecycle):
             # The calls in `on_train_begin` precede the epoch in which this worker rejoins.
             self._controller.start_at(ending.step)
             self._controller.input.forget_passes()
-        elif self._state.lacks_state:
-            self._controller.run = ending.step
+        elif self._lag.lacks_state:
+            self._controller.handle(Jump(ending.step))
             self._controller.input.forget_passes()
         self._observer.on_steps_skipped()
         if self._expects_new_processes:
@@ -304,7 +316,7 @@ class SyncLifecycle(JobLifecycle):
             # An earlier return means that no peer is computing the result.
             if data is not None or not began + _REMINDER_SECONDS <= time.monotonic() < deadline:
                 return data
-            if self._state.lacks_state and not session.job_state.has_ended(fit.number):
+            if self._lag.lacks_state and not session.job_state.has_ended(fit.number):
                 self._state.stand_aside()
 
     # A `fit` in which this worker trains.
@@ -329,7 +341,7 @@ class SyncLifecycle(JobLifecycle):
 
     def _find_start(self, fit: Fit) -> None:
         epoch = fit_progress.epoch_of(self._session.job_state.epoch, fit.number)
-        if self._state.lacks_state and epoch is not None:
+        if self._lag.lacks_state and epoch is not None:
             fit.start = FitStart.rejoining(epoch)
             self._controller.start_at(epoch.step)
             # The epoch may have no step, if all of its examples are this worker's.
@@ -341,27 +353,29 @@ class SyncLifecycle(JobLifecycle):
     def _meet_peers(self, fit: Fit) -> None:
         """Waits for the others at the start of a `fit`, and admits those that have skipped one."""
         session, controller, state = self._session, self._controller, self._state
-        if not state.lacks_state and 0 < state.resume_at == controller.run:
+        if not self._lag.lacks_state and 0 < self._lag.resume_at == controller.run:
             # It has restored the state after the previous call's last step. The job would not wait
             # for it until its next step, which is too late for the search for checkpoints.
             state.join_level(session.exchanges.lineage, state.rounds)
         position = (controller.run, session.exchanges.lineage, state.rounds)
         terms = [(Combination.LARGEST, self._has_skipped_fits), (Combination.ONE, position)]
         # The label is common if its maximum and its minimum among up-to-date workers are equal.
-        extremes = [0, -(2**53)] if state.lacks_state else [self._label, -self._label]
+        extremes = [0, -(2**53)] if self._lag.lacks_state else [self._label, -self._label]
         terms.append((Combination.LARGEST, extremes))
-        met = session.collectives.reduce(self._arrival(fit), terms, float(not state.lacks_state))
+        weight = float(not self._lag.lacks_state)
+        met = session.collectives.reduce(self._arrival(fit), terms, weight)
         has_any_skipped, (step, lineage, rounds), (highest, negated_lowest) = met.values
-        if self._label and not state.lacks_state:
+        if self._label and not self._lag.lacks_state:
             session.ends.label_fit(fit.number, self._label if highest == -negated_lowest else 0)
         if self._is_renumbered and self._label != highest:
             raise _other_call(self._worker, fit.number)
-        fit.leader = controller.notices.leader = min(met.workers)
+        fit.leader = min(met.workers)
+        controller.notices.follow(fit.leader)
         self._observer.on_workers_met(met.workers)
         is_level = self._worker in met.workers and step == controller.run
         has_job_begun = session.job_state.latest_fit >= fit.number
         if self._has_skipped_fits and (has_job_begun or not is_level):
-            state.lacks_state = True
+            state.mark_missing()
             controller.start_at(step)
         if not has_any_skipped:
             return
@@ -369,15 +383,14 @@ class SyncLifecycle(JobLifecycle):
         state.reset()
         controller.input.restart(controller.run)
         if fit.outer is None:
-            joins = (
-                state.lacks_state and is_level and not (has_job_begun or self._has_stale_weights)
-            )
+            is_too_late = has_job_begun or self._has_stale_weights
+            joins = self._lag.lacks_state and is_level and not is_too_late
         else:
             # The broadcast of a nested `fit` is no substitute for the state of the outer one.
-            joins = self._has_skipped_fits and not state.lacks_state
+            joins = self._has_skipped_fits and not self._lag.lacks_state
         if joins:
             state.join_level(lineage, rounds)
-        self._has_skipped_fits = state.lacks_state
+        self._has_skipped_fits = self._lag.lacks_state
         # The following collectives and rounds wait only for workers that have resumed.
         resumed = dataclasses.replace(_RESUMED, among=met.workers)
         session.collectives.barrier(resumed.at(controller.run, fit.number))
@@ -406,10 +419,11 @@ class SyncLifecycle(JobLifecycle):
         super().end_training(fit)
 
     def _needs_result(self, fit: Fit) -> bool:
-        return self._controller.is_ahead or fit.owner.has_missed_epochs
+        return self._controller.step.is_ahead or fit.owner.has_missed_epochs
 
     def _fetch_missed_part(self, fit: Fit) -> None:
-        self._state.lacks_state = self._controller.is_ahead
+        if self._controller.step.is_ahead:
+            self._state.mark_missing()
         self._fetch(fit, is_required=True)
 
     def _finish(self, fit: Fit) -> bool:
@@ -444,7 +458,7 @@ class SyncLifecycle(JobLifecycle):
 
     def _end_with_error(self, fit: Fit, error: Exception) -> None:
         """Keeps the state after an exception, which the script may catch as a search does."""
-        if self._state.lacks_state:
+        if self._lag.lacks_state:
             self._has_stale_weights = True
             if self._session.job_state.failure_of(fit.number) is not None:
                 self._has_stale_weights = self._fetch(fit, is_required=False) is None
@@ -461,8 +475,8 @@ class SyncLifecycle(JobLifecycle):
         is_healthy = self._controller.error is None and not self._session.has_failed
         if is_healthy and self.number == fit.number and not self._needs_result(fit):
             if self._expects_new_processes or not self._session.config.waits_for_all:
-                self._controller.settle()
-                self._keep(fit)
+                with self._controller.up_to_date():
+                    self._keep(fit)
             self._abandoned = (fit.number, self._controller.run)
 
     def _keep(self, fit: Fit, error: bytes | None = None) -> None:
@@ -475,7 +489,7 @@ class SyncLifecycle(JobLifecycle):
             buffers = value_trees.to_buffers(ending._replace(result=result))
         except Exception as cause:  # noqa: BLE001 - this worker's own training must not suffer
             if error is None:
-                self._controller.say_once(
+                self._controller.notices.say_once(
                     f"the result of a `fit` call cannot be kept ({cause}). Training is not "
                     "affected, but a worker that needs it after a restart will fail"
                 )
@@ -490,7 +504,7 @@ class SyncLifecycle(JobLifecycle):
         except OSError as error:
             why = f"a temporary file cannot be written ({error.strerror})"
         if why:
-            self._controller.say_once(
+            self._controller.notices.say_once(
                 f"not all results of `fit` calls are kept, because {why}. Training is not "
                 "affected, but a worker that needs one after a restart will fail. Raise "
                 f"{BUDGET_VARIABLE}, or set TMPDIR to a larger disk"

@@ -28,7 +28,8 @@ from tf_syncdist.worker.fit_lifecycle import FitLifecycle, JobLifecycle
 from tf_syncdist.worker.job_code import JobCode
 from tf_syncdist.worker.joining import join_or_serve
 from tf_syncdist.worker.learning_rates import CommonRates, copy_rates
-from tf_syncdist.worker.membership import Membership, ScriptEnd, say
+from tf_syncdist.worker.leaving import ScriptEnd
+from tf_syncdist.worker.membership import Membership, say
 from tf_syncdist.worker.metrics.epoch_state import EpochState
 from tf_syncdist.worker.metrics.step_logs import StepLogs
 from tf_syncdist.worker.options import ConnectionOptions
@@ -147,7 +148,7 @@ class Worker:
         self.member.after_leaving.callback(self._sync.results.close)
         self.member.on_error = self._report_if_fatal
         self.member.before_leaving = self._before_leaving
-        session.on_wait = functools.partial(fatal_errors.check, session)
+        session.check_in_waits(functools.partial(fatal_errors.check, session))
         self.share_seed()
 
     def _before_leaving(self) -> None:
@@ -231,7 +232,7 @@ class Worker:
 
     @property
     def session(self) -> Session:
-        assert self.member is not None and self.member.session is not None
+        assert self.member is not None
         return self.member.session
 
     @property
@@ -267,7 +268,8 @@ class Worker:
         if has_results:
             self._duty.end_section(self.controller.run)
         is_chief = self.role.task_index == 0 or (self.is_chief and self._duty.is_fulfilled)
-        return ScriptEnd(is_chief, self._ending(), has_results, self._exited_fit())
+        is_cut_short = self.has_rounds and self.controller.step.lag.is_cut_short
+        return ScriptEnd(is_chief, self._ending(), has_results, self._exited_fit(), is_cut_short)
 
     def _exited_fit(self) -> int:
         """See `ScriptEnd.exited_fit`."""
@@ -334,11 +336,11 @@ class Worker:
         """Returns whether a checkpoint may be written: the job will not recompute the last step."""
         if not (self.has_rounds and self.is_open):
             return True
-        self.controller.settle()
-        if self.controller.is_ahead:
-            return False
-        if self.session.commits.wait_committed(compares_history=not is_epoch_end):
-            return True
+        with self.controller.up_to_date():
+            if self.controller.step.is_ahead:
+                return False
+            if self.session.commits.wait_committed(compares_history=not is_epoch_end):
+                return True
         index = self.role.task_index
         say(f"worker {index} skips a checkpoint: the other workers recomputed its last step")
         return False
@@ -346,7 +348,7 @@ class Worker:
     def say_once(self, text: str, is_common: bool = True) -> None:
         """Logs a message once; see `CommonNotices.say_once`."""
         if self.has_rounds:
-            self.controller.say_once(text, is_common)
+            self.controller.notices.say_once(text, is_common)
         elif text not in self._logged and (self.is_chief or not is_common):
             self._logged.add(text)
             say(text)

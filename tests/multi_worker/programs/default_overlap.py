@@ -106,7 +106,7 @@ def fit(model, data=None, after_step=lambda: 0.0):
         "seen": seen,
         "layered": sum(layered),
         "deferred": sum(deferred),
-        "all_reduces": len(controller.last_plans),
+        "all_reduces": len(controller.all_reduces.last_plans),
         "unlike_replay": unlike_replay[-1],
     }
 

@@ -43,7 +43,7 @@ def network(optimizer=None, kind=keras.Sequential, **options):
 
 
 def with_traffic(result):
-    plans = STRATEGY._controller.last_plans if STRATEGY else []
+    plans = STRATEGY._controller.all_reduces.last_plans if STRATEGY else []
     return result | {"sent": [sum(spec.elements for spec in plan.specs) for plan in plans]}
 
 

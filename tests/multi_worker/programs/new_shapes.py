@@ -104,12 +104,12 @@ def loop(retraces: bool) -> None:
 def recorded(train: Callable[[bool], None], argument: bool) -> dict[str, Any]:
     first = controller.run
     train(argument)
-    controller.settle()
+    controller.deferred.settle()
     compiled = [r for r in reports if r.has_compiled and r.step >= first]
     return {
         "compiled": [report.step - first for report in compiled],
         "used": [report.outcome == pb.CONTRIBUTED for report in compiled],
-        "compile_seconds": controller.compilations.compile_seconds,
+        "compile_seconds": controller.measurements.compilations.compile_seconds,
     }
 
 

@@ -211,14 +211,14 @@ def main() -> None:
         print(f"begins: {name}", file=sys.stderr, flush=True)
         keras.utils.set_random_seed(number)
         waiting.clear()
-        controller._plans.clear()
+        controller.all_reduces.plans._plans.clear()
         counts = task.Counts(strategy)
         model = train()
         # When a dropped model leaves the common state depends on the garbage collector.
         models.append(model)
-        uses = [key[1] for key in controller._plans if key[1] is not None]
+        uses = [key[1] for key in controller.all_reduces.plans._plans if key[1] is not None]
         # A run whose update waits is not counted yet.
-        controller.settle()
+        controller.deferred.settle()
         optimizers = [model.optimizer, *filter(None, [getattr(model, "other_optimizer", None)])]
         variables = [v for o in optimizers for v in o.variables]
         results[name] = {

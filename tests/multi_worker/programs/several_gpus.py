@@ -123,7 +123,7 @@ def train(create) -> dict[str, Any]:
         "steps": recorder.steps,
         "segments": segments_before_collectives(traces[-1].graph),
         "table_bytes": before[0].nbytes,
-        "all_reduces": len(strategy._controller.last_plans),
+        "all_reduces": len(strategy._controller.all_reduces.last_plans),
         "devices_agree": all(
             len({copy.numpy().tobytes() for copy in variable.values}) == 1 for variable in variables
         ),

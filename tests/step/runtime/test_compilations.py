@@ -62,6 +62,6 @@ def test_the_advice_needs_several_compilations_and_much_of_the_time():
 def test_retraces_get_advice_but_new_models_do_not(is_one_model):
     compilations = Compilations()
     for number in range(6):
-        compilations.trace_seconds = 2.0
+        compilations.record_trace(2.0)
         step(compilations, StepFunction(False, [0 if is_one_model else number]), ())
     assert ("input_signature" in compilations.take_advice(20.0)) == is_one_model

@@ -6,16 +6,24 @@ import pytest
 
 from tf_syncdist.step.runtime.step_machine import (
     Action,
+    Attempt,
+    Awaits,
     Begin,
     Checked,
+    Computed,
     Deferred,
     Finish,
+    FitChanged,
     Jump,
+    Kept,
+    Lag,
     Mode,
     Phase,
     Received,
-    Retry,
+    Restored,
+    Retryable,
     Round,
+    ScriptChecked,
     Signal,
     Step,
     Sums,
@@ -28,6 +36,8 @@ UPDATE = Deferred(plan=None, buffers=[], settings=[])
 SENT = Sums(all_reduces=1, deferred=UPDATE)
 LOST = SENT._replace(is_lost=True)
 WITHHOLDING = Sums(is_withholding=True, has_withheld=True)
+KEPT = Attempt(is_retryable=True, kept=([1],))
+FAILED = KEPT._replace(has_failed=True, to_repeat=([1],))
 
 DEFERRED = Step(4, Phase.DEFERRED, site=SITE, contributes=True, sums=SENT)
 APPLYING = DEFERRED._replace(phase=Phase.APPLYING)
@@ -106,11 +116,40 @@ TRANSITIONS = {
     "the sums are gone": (PREPARING, Checked(Round.GONE), {}, [Action.CATCH_UP]),
     "settled during the check": (PREPARING, Checked(Round.CLOSED, had_previous=True), {}, []),
     "another attempt": (
-        RUNNING._replace(mode=Mode.CONTINUE),
-        Retry(OTHER_SITE),
-        {"site": OTHER_SITE, "mode": Mode.COMPUTE},
+        RUNNING._replace(mode=Mode.CONTINUE, attempt=FAILED),
+        Begin(OTHER_SITE),
+        {"site": OTHER_SITE, "mode": Mode.COMPUTE, "attempt": FAILED._replace(has_failed=False)},
         [],
     ),
+    "attempts begin": (IDLE, Retryable(True), {"attempt": Attempt(True)}, []),
+    "a result is kept": (RUNNING, Kept([1]), {"attempt": Attempt(kept=([1],))}, []),
+    "a failure after kept results": (
+        RUNNING._replace(sums=Sums(1), attempt=KEPT),
+        Signal.FAILED,
+        {"attempt": FAILED},
+        [],
+    ),
+    "a failure after the gradients' result": (
+        RUNNING._replace(sums=Sums(2), attempt=KEPT),
+        Signal.FAILED,
+        {},
+        [],
+    ),
+    "a failure in a deferred update": (RUNNING._replace(previous=DEFERRED), Signal.FAILED, {}, []),
+    "a failure in a replay": (RUNNING._replace(mode=Mode.REPLAY), Signal.FAILED, {}, []),
+    "a kept result is reused": (
+        RUNNING._replace(attempt=KEPT._replace(to_repeat=([1],))),
+        Signal.REPEATED,
+        {"attempt": KEPT},
+        [],
+    ),
+    "a new step keeps only the lag": (
+        IDLE._replace(attempt=KEPT, lag=Lag(9)),
+        Begin(SITE),
+        {"phase": Phase.PREPARING, "attempt": Attempt(True)},
+        [Action.SERVE_STATE],
+    ),
+    "an elastic share": (RUNNING, Computed(0.25), {"share": 0.25}, []),
     "an omitted microbatch": (RUNNING, Signal.OMIT, {"mode": Mode.REPLAY}, []),
     "late": (RUNNING, Signal.LATE, {"sums": Sums(is_late=True)}, [Action.SEND_LATE]),
     "late again": (RUNNING._replace(sums=Sums(is_late=True)), Signal.LATE, {}, []),
@@ -212,11 +251,28 @@ TRANSITIONS = {
         {"previous": DEFERRED._replace(sums=LOST)},
         [Action.CATCH_UP],
     ),
-    "restored": (PREPARING._replace(previous=DEFERRED), Signal.RESTORED, {"previous": None}, []),
+    "missed": (IDLE, Signal.MISSED, {"lag": Lag(lacks_state=True)}, []),
+    "restored": (
+        PREPARING._replace(previous=DEFERRED, lag=Lag(lacks_state=True, awaited="state")),
+        Restored(9),
+        {"previous": None, "lag": Lag(9)},
+        [],
+    ),
+    "overtaken": (PREPARING, Restored(9, is_overtaken=True), {"lag": Lag(9, True, True)}, []),
+    "the next fit": (
+        IDLE._replace(lag=Lag(9, True, True)),
+        FitChanged(),
+        {"lag": Lag(9, True)},
+        [],
+    ),
+    "level": (IDLE._replace(lag=Lag(9, True)), Signal.LEVEL, {"lag": Lag(5)}, []),
+    "a state of a later hook": (IDLE, Awaits("state"), {"lag": Lag(awaited="state")}, []),
+    "lost callbacks": (IDLE, ScriptChecked(True), {"lag": Lag(lacks_script_state=True)}, []),
+    "the job is over": (PREPARING, Signal.CUT_SHORT, {"lag": Lag(is_cut_short=True)}, []),
     "aborted": (
-        RUNNING._replace(previous=DEFERRED),
+        RUNNING._replace(previous=DEFERRED, attempt=FAILED),
         Signal.ABORT,
-        {"phase": Phase.IDLE, "previous": None},
+        {"phase": Phase.IDLE, "previous": None, "attempt": Attempt(True)},
         [],
     ),
     "joining": (IDLE._replace(sums=LOST), Jump(9), {"number": 9}, []),
@@ -239,3 +295,19 @@ def test_transition(name):
 def test_only_the_variables_of_the_previous_step_are_deferred():
     waiting = IDLE._replace(previous=DEFERRED)
     assert (waiting.defers(7), waiting.defers(8), IDLE.defers(7)) == (True, False, False)
+
+
+@pytest.mark.parametrize(
+    ("lag", "is_skipped", "is_ahead", "is_reliable"),
+    [
+        (Lag(resume_at=5), False, False, True),
+        (Lag(resume_at=6), True, True, False),
+        (Lag(is_overtaken=True), True, True, False),
+        (Lag(lacks_state=True), False, True, False),
+        (Lag(awaited="state"), False, True, False),
+        (Lag(lacks_script_state=True), False, False, False),
+    ],
+)
+def test_the_lag_says_whose_state_counts(lag, is_skipped, is_ahead, is_reliable):
+    step = IDLE._replace(lag=lag)
+    assert (step.is_skipped, step.is_ahead, step.is_reliable) == (is_skipped, is_ahead, is_reliable)

@@ -30,6 +30,8 @@ def test_whole_steps_keep_their_outcomes_between_partly_used_ones():
 
 def test_times_are_reported_once_and_learning_rates_with_every_step():
     reports = StepReports()
-    reports.step_seconds, reports.is_first, reports.rates = 2.0, True, 7
+    reports.add_times(step=2.0)
+    reports.mark_untypical()
+    reports.record_rates(7)
     found = [reports.missed(0), reports.completed(Step(1))]
     assert [(r.step_seconds, r.is_first, r.rates) for r in found] == [(2, True, 7), (0, False, 7)]

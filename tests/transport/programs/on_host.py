@@ -21,7 +21,8 @@ from tf_syncdist.cluster.ports import port_of_page
 from tf_syncdist.cluster.roles import role_in
 from tf_syncdist.propagation.policies import FifoPropagation, cutter
 from tf_syncdist.propagation.slices import TensorSpec
-from tf_syncdist.step.runtime.controller import Mode, RunController
+from tf_syncdist.step.runtime.controller import RunController
+from tf_syncdist.step.runtime.step_machine import Mode
 from tf_syncdist.transport.session.session import SessionConfig
 from tf_syncdist.transport.wire.credentials import Credentials
 from tf_syncdist.worker.membership import Membership
@@ -108,8 +109,7 @@ def main(directory: str, options: str) -> None:
     program, session = Program(elements), membership.session
     specs = [TensorSpec("float32", (elements,))] * _SLICES
     cut = cutter(FifoPropagation(), 4 * elements, session.spread, workers)
-    controller = RunController(session, program, cut, lambda: None, print)
-    controller.reports.counts_examples = True
+    controller = RunController(session, program, cut, lambda: None, print, counts_examples=True)
     membership.attach(controller)
     session.wait_started()
     deadline = time.monotonic() + _DEADLINE_SECONDS
@@ -129,9 +129,9 @@ def main(directory: str, options: str) -> None:
             mine = [np.full(elements, 10.0**me * (run % 50 + 1), "f4") for _ in range(_SLICES)]
             results = []
             if mode is Mode.COMPUTE:
-                results = controller.exchange(mine)
+                results = controller.all_reduces.exchange(mine)
             elif mode is Mode.REPLAY:
-                results = controller.stored(controller.plan(specs))
+                results = controller.all_reduces.stored(controller.all_reduces.plans.of(specs))
             for value, result in zip(program.values, results, strict=bool(results)):
                 assert (result == result[0]).all()
                 value += result

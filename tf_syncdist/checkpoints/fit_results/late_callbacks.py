@@ -69,9 +69,8 @@ class LateCallbacks:
         self._is_late = is_late
         if self._worker.has_rounds:
             self.lacks_state = is_late
-            self._worker.controller.state.lacks_script_state = (
-                is_late or self._worker.has_lost_state
-            )
+            is_missing = is_late or self._worker.has_lost_state
+            self._worker.controller.state.record_script_state(is_missing)
 
     # `ScriptStore`.
 
@@ -107,7 +106,7 @@ class LateCallbacks:
         gaps.attributes.update(self._state.unknown_writers(script))
         affects_training = self._state.affects_training(gaps)
         self._worker.has_lost_state |= affects_training
-        self._worker.controller.state.lacks_script_state = self._worker.has_lost_state
+        self._worker.controller.state.record_script_state(self._worker.has_lost_state)
         if gaps.record_if_new():
             follows = ", and follows the other workers' learning rate" if affects_training else ""
             self._worker.say_once(
@@ -121,10 +120,10 @@ class LateCallbacks:
     def ending_epoch(self, epoch: int, callbacks: Sequence[Any]) -> Iterator[None]:
         """Skips `on_epoch_end` of those `callbacks` that would see other weights or stale state."""
         controller, muted = self._worker.controller, []
-        self.lacks_state |= controller.is_ahead
-        if controller.is_ahead and not controller.state.catches_up_in_hook:
+        self.lacks_state |= controller.step.is_ahead
+        if controller.step.is_ahead and not controller.state.catches_up_in_hook:
             muted = list(callbacks)
-            controller.say_once(
+            controller.notices.say_once(
                 f"worker {self._worker.role.task_index} skips the callbacks at the end of the "
                 "epochs that it has missed. It gets their state, the history and the last "
                 "`ModelCheckpoint` from a peer; other output of those epochs is not written",

@@ -121,12 +121,12 @@ class StepSizes:
         sizes = np.zeros(WINDOW + 1)
         sizes[place : place + len(own_sizes)] = own_sizes
         # A collective may name only a step that this worker has reported as complete.
-        self._controller.settle()
-        gathered = collectives.all_gather(
-            _SIZES.at(step, self._key, self._epoch, number),
-            None,
-            [(Combination.SUM, sizes), (Combination.LARGEST, step + len(own_sizes))],
-        )
+        with self._controller.up_to_date():
+            gathered = collectives.all_gather(
+                _SIZES.at(step, self._key, self._epoch, number),
+                None,
+                [(Combination.SUM, sizes), (Combination.LARGEST, step + len(own_sizes))],
+            )
         assert gathered.totals is not None
         (totals, end), present = gathered.totals, len(gathered.values)
         end = float(end) if present > len(gathered.skipped) else math.inf

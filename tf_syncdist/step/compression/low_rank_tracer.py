@@ -48,7 +48,7 @@ class LowRankTracer(StepTracer):
 
     def _on_assignment(self, variable: tf.Variable, _: Any) -> None:
         """Drops the error of weights that the script replaces, as after a loss explosion."""
-        if self.controller is None or self.controller.is_running or not tf.executing_eagerly():
+        if self.controller is None or self.controller.step.is_running or not tf.executing_eagerly():
             return
         errors = self._compressor.errors_of(variable)
         if not errors:
@@ -89,7 +89,8 @@ class LowRankTracer(StepTracer):
 
     def _emit_was_used(self, site: TracedStep) -> tf.Tensor:
         controller, like = self._active_controller, tf.TensorSpec((), tf.bool)
-        return self._emit(site, lambda _: [np.array(controller.step.is_in_last_sum)], [], [like])[0]
+        used = self.ops.emit(site, lambda _: [np.array(controller.step.is_in_last_sum)], [], [like])
+        return used[0]
 
 
 def _are_gradients_of(values: Sequence[Any], variables: Sequence[tf.Variable]) -> bool:

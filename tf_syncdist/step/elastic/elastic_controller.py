@@ -7,10 +7,11 @@ import numpy as np
 
 from tf_syncdist.data.shares.shares import pieces_by_speed
 from tf_syncdist.step.elastic import stage_sums
-from tf_syncdist.step.runtime.controller import Mode, RunController, remember_first_error
+from tf_syncdist.step.runtime.controller import RunController
 from tf_syncdist.step.runtime.interfaces import StepRecord
 from tf_syncdist.step.runtime.speed_meter import SpeedMeter
-from tf_syncdist.step.runtime.step_machine import Step
+from tf_syncdist.step.runtime.step_driver import remember_first_error
+from tf_syncdist.step.runtime.step_machine import Computed, Mode
 from tf_syncdist.transport.session.session import Session
 
 # Where the step allows it, a batch has this many times more pieces than `pieces`, and one pass
@@ -174,7 +175,7 @@ class ElasticController(RunController):
     def __init__(self, session: Session, *args: Any, pieces: int, **options: Any) -> None:
         super().__init__(session, *args, **options)
         config = session.config
-        self._is_new, self._share = True, 0.0
+        self._is_new, self._timed_passes = True, 0
         self._pieces = Pieces(config.worker, config.num_workers, SUBDIVISION * pieces)
         self._passes = pieces
         self._computes: tuple[int, ...] = ()
@@ -188,7 +189,7 @@ class ElasticController(RunController):
         if mode is not Mode.SKIP:
             self._pieces.begin(self.run)
         self._total = []
-        self.reports.pieces, self._share = 0, 0.0
+        self._record_work(0, 0.0)
         # A lagging worker needs no replay branch: it is assigned no pieces, and its all-reduces
         # return the stored sums.
         return Mode.COMPUTE if mode is Mode.REPLAY else mode
@@ -222,7 +223,7 @@ class ElasticController(RunController):
                 so that the assignment stays the same within the step.
         """
         with remember_first_error(self):
-            is_typical = is_timed and not self.compilations.is_compiling
+            is_typical = is_timed and not self.measurements.compilations.is_compiling
             self._since = self._clock() if is_typical else None
             self._pieces.filled, self._is_new = filled, False
             is_open = self.step.contributes and self._session.exchanges_of(self.run) is None
@@ -230,12 +231,14 @@ class ElasticController(RunController):
             own = [piece for piece in self._computes if piece < filled]
             ranges = merged(own, -(-filled // self._passes))
             if is_timed:
-                self.reports.pieces += len(ranges)
-                self._share += len(own) / filled
+                share = self.step.share + len(own) / filled
+                self._record_work(self._timed_passes + len(ranges), share)
             return np.array(ranges, np.int32).reshape(-1, 2)
 
-    def _share_in(self, step: Step) -> float:
-        return self._share
+    def _record_work(self, passes: int, share: float) -> None:
+        self._timed_passes = passes
+        self.reports.record_pieces(passes)
+        self.handle(Computed(share))
 
     def all_reduce_share(
         self, sums: Sequence[np.ndarray], tables: stage_sums.Tables = stage_sums.NO_TABLES
@@ -248,7 +251,8 @@ class ElasticController(RunController):
             seconds = 0.0 if self._since is None else max(self._clock() - self._since, 1e-6)
             waited = self.input.times.last_seconds if self.run <= self._prepared_until else 0.0
             record = self._pieces.encode_progress(self._computes, seconds, waited)
-            self._add(self.exchange([*sums, record], stage_sums.table_specs(sums, tables)), tables)
+            specs = stage_sums.table_specs(sums, tables)
+            self._add(self.all_reduces.exchange([*sums, record], specs), tables)
             return bool(self._pieces.missing) and not self.step.sums.is_lost
 
     def take_total(self) -> list[np.ndarray]:

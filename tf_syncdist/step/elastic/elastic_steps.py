@@ -255,7 +255,7 @@ class ElasticTracer(StepTracer):
                 parallel_iterations=1,
             )
             sent = own if is_sized else tf.cond(tf.size(share) > 0, lambda: own, sized)
-            give = self._only_in_step(
+            give = self.ops.only_in_step(
                 lambda arrays: [np.array(self.controller.all_reduce_share(arrays, tables))]
             )
             (goes_on,) = adapter.call_python(

@@ -9,19 +9,21 @@ class CommonNotices:
     """The messages that this worker has handled.
 
     Attributes:
-        leader: The lowest worker that took part in the start of the latest `fit`. It replaces an
-            absent worker 0 even if that remains the chief.
         handled: The messages that this worker or another one has logged.
     """
 
     def __init__(self, session: Session, log: Callable[[str], None]) -> None:
-        self.leader = 0
+        self._leader = 0
         self.handled: set[str] = set()
         self._session, self._log = session, log
 
+    def follow(self, leader: int) -> None:
+        """Names the lowest worker at the start of a `fit`, which speaks for an absent chief."""
+        self._leader = leader
+
     @property
     def speaks_for_job(self) -> bool:
-        return self._session.config.worker in (self.leader, self._session.chief)
+        return self._session.config.worker in (self._leader, self._session.chief)
 
     def say_once(self, text: str, is_common: bool = True) -> None:
         """Logs a message once. If all workers have it (`is_common`), only one of them logs it."""

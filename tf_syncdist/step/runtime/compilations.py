@@ -66,6 +66,9 @@ class Compilations:
         """Describes the next step. Each device compiles for itself, and has its own signature."""
         self._function, self._signatures = function, signatures
 
+    def record_trace(self, total_seconds: float) -> None:
+        self.trace_seconds = total_seconds
+
     def begin(self, computes: bool) -> None:
         """Starts a step. One that is replayed or skipped compiles nothing."""
         self.is_compiling = computes and not self._function.compiled.issuperset(self._signatures)

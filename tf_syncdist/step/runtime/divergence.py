@@ -68,7 +68,7 @@ class WeightFingerprints:
         """These must be the last two terms of a reduction."""
         # For each worker that can vote, a checksum of which variables it has, and of their values.
         checksums = np.zeros((self._session.config.num_workers, 2))
-        if self._own and not self._controller.is_ahead:
+        if self._own and not self._controller.step.is_ahead:
             hashes = stable_hash(sorted(self._own)), stable_hash(sorted(self._own.items()))
             checksums[self._worker] = [1 + value % _MAX_CHECKSUM for value in hashes]
         return [(Combination.SUM, checksums), (Combination.ONE, self._rows)]
@@ -89,7 +89,7 @@ class WeightFingerprints:
             return self.compare_with_source(reduced)
         source, is_tied = elect(ballots)
         if is_tied and source == self._worker:
-            self._controller.say_once(
+            self._controller.notices.say_once(
                 "the workers' weights differ and no version has a majority, so all continue with "
                 f"worker {source}'s. If the loss jumps, test the memory of that worker's host",
                 is_common=False,
@@ -106,8 +106,8 @@ class WeightFingerprints:
         vote = _VOTE.at(after.step, stable_hash(after.key))
         vote = dataclasses.replace(vote, among=among, patience_seconds=seconds, yields=after.yields)
         own = None
-        if self._own and not self._controller.is_ahead:
-            own = self._rows, self._assigned, self._has_nan(), not self._controller.is_reliable
+        if self._own and not self._controller.step.is_ahead:
+            own = self._rows, self._assigned, self._has_nan(), not self._controller.step.is_reliable
         ballots = {}
         for worker, value in self._session.collectives.all_gather(vote, own).values.items():
             if value is not None:
@@ -116,7 +116,7 @@ class WeightFingerprints:
         return ballots
 
     def _compare(self, source: int, expected: Mapping[int, int]) -> Divergence:
-        if self._controller.is_ahead or source == self._worker:
+        if self._controller.step.is_ahead or source == self._worker:
             return Divergence(source, [])
         differing = (key for key, own in self._own.items() if expected.get(key, own) != own)
         return Divergence(source, [self._names[key] for key in differing])

@@ -41,7 +41,7 @@ class InputTimes:
         """Records a deferred update between two steps, which is step time and not input."""
         self._update_seconds += seconds
         self._all += seconds
-        self._reports.step_seconds += seconds
+        self._reports.add_times(step=seconds)
 
     def pause(self) -> None:
         """Is called when the program does something else before the next run."""
@@ -58,15 +58,14 @@ class InputTimes:
         self.last_seconds = reading
         self._waited += waited
         self._all += reading
-        self._reports.input_seconds += waited
-        self._reports.step_seconds += reading
+        self._reports.add_times(step=reading, reading=waited)
 
     def end_run(self) -> None:
         self._update_seconds = 0.0
         previous, self._since = self._since, time.monotonic()
-        self._reports.elapsed_seconds += self._since - (previous or self._began)
-        self._all += self._since - self._began
-        self._reports.step_seconds += self._since - self._began
+        seconds = self._since - self._began
+        self._all += seconds
+        self._reports.add_times(step=seconds, elapsed=self._since - (previous or self._began))
 
 
 class InputPasses:
@@ -149,6 +148,9 @@ class InputPasses:
     def has_read(self, input_pass: int, run: int) -> None:
         """Is told of input for a run; where the pass ends may not be known yet."""
         self._read_ahead.append((input_pass, run))
+
+    def record_ending(self) -> None:
+        self.is_ending = True
 
     def record_own_end(self, input_pass: int, step: int) -> None:
         """Records that this worker has no batch from `step` on, although others may have."""

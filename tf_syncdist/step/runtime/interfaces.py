@@ -32,6 +32,19 @@ class StepRecord(Protocol):
         """Returns the name of the variable that a tensor of an exchange belongs to, if known."""
 
 
+class Attempts[Logs](Protocol):
+    """The caller's side of `RunController.take_step`."""
+
+    def run(self) -> Logs:
+        """Calls the step's graph, with the input that suits this attempt."""
+
+    def can_avoid(self, error: Exception) -> bool:
+        """Records why an attempt has failed; returns whether another one could succeed."""
+
+    def after_failure(self, can_retry: bool) -> None:
+        """Undoes the failed attempt, or explains why the step fails."""
+
+
 class ScriptStore(Protocol):
     """The part of the training state that the script's callbacks and outside variables hold."""
 

@@ -2,8 +2,8 @@
 
 import contextlib
 import weakref
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -11,19 +11,19 @@ from tf_syncdist.propagation.variable_matching import Spec
 from tf_syncdist.proto import tf_syncdist_pb2 as pb
 from tf_syncdist.step.runtime.hook_position import Hook, HookPosition
 from tf_syncdist.step.runtime.interfaces import ScriptStore, StepRecord, VariableStore
+from tf_syncdist.step.runtime.step_driver import StepDriver
+from tf_syncdist.step.runtime.step_machine import (
+    AwaitedState,
+    Awaits,
+    FitChanged,
+    Lag,
+    Restored,
+    ScriptChecked,
+    Signal,
+)
 from tf_syncdist.transport.collectives import value_trees
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.transport.session.state_transfer import GivenVariables
-
-
-class _Steps(Protocol):
-    """The part of `RunController` that a state transfer affects."""
-
-    run: int
-
-    def variables(self) -> VariableStore: ...
-
-    def drop_deferred_update(self) -> None: ...
 
 
 class _State(NamedTuple):
@@ -37,33 +37,21 @@ class _State(NamedTuple):
     omits_script: bool = False
 
 
-class _Awaited(NamedTuple):
-    """A peer's state, from a position among the hooks that this worker has yet to reach."""
-
-    values: list[np.ndarray | None]
-    position: HookPosition
-    script: Any
-
-
 class StateSync:
     """Restores this worker's training state from peers, and serves their requests.
 
+    `Step.lag` says how far that state is from the job's.
+
     Attributes:
         fit: The `fit` in progress, or 0. The life cycle sets it with `inside`.
-        resume_at: The step before which the restored state was taken. Earlier steps are skipped.
-        lacks_state: Whether this worker must restore the job's state before it computes a step.
-        is_overtaken: Whether the job has completed `fit` before this worker could do that.
-        lacks_script_state: Whether its callbacks may assign other values than its peers' do,
-            because it was restarted and has not restored all of their state.
         training_callbacks: The callbacks that have taken steps on this worker or on the source of
             its state; see `keras_hooks/training_callbacks.py`.
     """
 
     def __init__(
-        self, session: Session, store: VariableStore, steps: _Steps, warn: Callable[[str], None]
+        self, session: Session, store: VariableStore, steps: StepDriver, warn: Callable[[str], None]
     ) -> None:
-        self.fit = self.resume_at = 0
-        self.lacks_state = self.is_overtaken = self.lacks_script_state = False
+        self.fit = 0
         self.training_callbacks: frozenset[str] = frozenset()
         self._session, self._store, self._steps, self._warn = session, store, steps, warn
         self._worker = session.config.worker
@@ -71,26 +59,39 @@ class StateSync:
         self._frozen: _State | None = None
         self._script: ScriptStore | None = None
         self._position: HookPosition | None = None
-        self._awaited: _Awaited | None = None
         self._has_replaced_worker_0 = self._has_nested_fits = False
         self._catch_ups = 0
 
     @property
-    def skips_step(self) -> bool:
-        return self._steps.run < self.resume_at or self.is_overtaken
+    def _lag(self) -> Lag:
+        return self._steps.step.lag
+
+    @property
+    def _run(self) -> int:
+        return self._steps.step.number
 
     @contextlib.contextmanager
     def inside(self, fit: int) -> Iterator[None]:
         """Returns the context of a `fit`. One that a callback calls leaves the outer one intact."""
         self._has_nested_fits = bool(self.fit)
         if not self.fit:
-            self.is_overtaken, self._awaited = False, None
-        outer, self.fit = (self.fit, self.is_overtaken, self._awaited), fit
+            self._steps.handle(FitChanged())
+        outer, lag, self.fit = self.fit, self._lag, fit
         try:
             yield
         finally:
-            self.fit, self.is_overtaken, self._awaited = outer
-            self._has_nested_fits = bool(self.fit)
+            self.fit, self._has_nested_fits = outer, bool(outer)
+            self._steps.handle(FitChanged(lag.is_overtaken, lag.awaited))
+
+    def mark_missing(self) -> None:
+        """Makes this worker restore the job's state before it computes another step."""
+        self._steps.handle(Signal.MISSED)
+
+    def record_script_state(self, is_missing: bool) -> None:
+        self._steps.handle(ScriptChecked(is_missing))
+
+    def add_training_callbacks(self, names: Iterable[str]) -> None:
+        self.training_callbacks = self.training_callbacks.union(names)
 
     def miss_fits(self) -> None:
         """Records that this worker skips epochs in which callbacks have called `fit`."""
@@ -98,9 +99,9 @@ class StateSync:
 
     def stand_aside(self) -> None:
         """Lets the job take steps without this worker, until it requests a state."""
-        self.lacks_state = True
+        self.mark_missing()
         self._session.spread()
-        step = max(self._steps.run, self.resume_at)
+        step = max(self._run, self._lag.resume_at)
         self._resume(pb.StateManifest(step=step, keep=True, is_overtaken=True))
 
     # Around the script's callbacks.
@@ -120,19 +121,14 @@ class StateSync:
         return self._position
 
     @property
-    def skips_hooks(self) -> bool:
-        """Whether the restored state already contains the effects of the next hooks."""
-        return self._awaited is not None
-
-    @property
     def catches_up_in_hook(self) -> bool:
         """Whether the restored state is from the middle of the current hook, at a collective."""
-        if self._awaited is None or self._position is None:
+        if self._lag.awaited is None or self._position is None:
             return False
-        return self._awaited.position < self._position.after_return()
+        return self._lag.awaited.position < self._position.after_return()
 
     def before_hook(self, hook: Hook, epoch: int) -> None:
-        self._move_to(HookPosition(self.fit, epoch, self._steps.run, hook))
+        self._move_to(HookPosition(self.fit, epoch, self._run, hook))
 
     def before_meeting(self) -> None:
         """Records that the script is about to wait for its peers, perhaps in a callback."""
@@ -144,14 +140,15 @@ class StateSync:
             self._move_to(self._position.after_return())
 
     def _move_to(self, position: HookPosition) -> None:
-        self._position, awaited = position, self._awaited
-        if awaited is None or (position < awaited.position and position.step <= self.resume_at):
+        self._position, awaited = position, self._lag.awaited
+        is_skipped = position.step <= self._lag.resume_at
+        if awaited is None or (position < awaited.position and is_skipped):
             return
-        self._awaited = None
-        if self.lacks_state:
+        self._steps.handle(Awaits(None))
+        if self._lag.lacks_state:
             return
         self._restore_script(awaited.script)
-        if position.step <= self.resume_at:
+        if is_skipped:
             # The hooks of the skipped steps may have assigned a learning rate or weights.
             self._store.assign(awaited.values)
 
@@ -165,34 +162,34 @@ class StateSync:
         self._frozen = None
         # The body of a custom loop counts as a hook, and takes its steps within it.
         self.before_meeting()
-        if self._store.record_step(traced_step) and self.skips_step:
+        if self._store.record_step(traced_step) and self._steps.step.is_skipped:
             # The last transfer may not have covered the variables of this step.
-            self.lacks_state = True
+            self.mark_missing()
 
     def prepare(self, traced_step: StepRecord) -> None:
         """Gives the variables of a step the job's values, if they may not have them yet."""
-        if self.is_overtaken or (traced_step.synchronized and not self.lacks_state):
+        if self._lag.is_overtaken or (traced_step.synchronized and not self._lag.lacks_state):
             return
         specs = [] if traced_step.synchronized else self._store.unsynchronized(traced_step)
         has_missed = False
-        if specs or self.lacks_state:
+        if specs or self._lag.lacks_state:
             self._session.wait_started()
             # A worker that restores a state has to resume on all shards.
             self._session.spread()
         if specs:
-            has_missed = self.lacks_state or not self._broadcast(specs)
+            has_missed = self._lag.lacks_state or not self._broadcast(specs)
             self._store.commit()
-            self._awaited = None
+            self._steps.handle(Awaits(None))
         traced_step.synchronized = True
         self._synchronized.add(traced_step)
         if has_missed:
             self._session.states.hold(specs)
-        if has_missed or self.lacks_state:
+        if has_missed or self._lag.lacks_state:
             self._join()
 
     def _broadcast(self, specs: list[Spec]) -> bool:
         """Takes part in the broadcast of new variables; returns `False` if it has missed that."""
-        session, store, step = self._session, self._store, self._steps.run
+        session, store, step = self._session, self._store, self._run
         flags = store.has_outdated(), self._has_nested_fits
         while not session.states.agree(step, specs, store.read_new(), store.assign_new, *flags):
             if self._worker == session.states.source:
@@ -220,13 +217,13 @@ class StateSync:
             )
 
     def _join(self) -> None:
-        session, is_late = self._session, self.lacks_state
+        session, is_late = self._session, self._lag.lacks_state
         self._restore(level_will_do=True, needs_step=is_late)
-        if self.is_overtaken:
+        if self._lag.is_overtaken:
             return
         self._warn(
             f"worker {self._worker} restored its training state from a peer and resumes at step "
-            f"{self.resume_at}"
+            f"{self._lag.resume_at}"
         )
         if not (is_late or session.config.elastic or session.wait_started().in_progress):
             # It is connected while it catches up, so the job may not report it as absent.
@@ -241,14 +238,15 @@ class StateSync:
         """Makes the next step broadcast all its variables again. All workers must call it."""
         for traced_step in self._synchronized:
             traced_step.synchronized = False
-        self._frozen = self._awaited = None
+        self._frozen = None
+        self._steps.handle(Awaits(None))
         self._store.reset()
         self._session.states.hold_all()
 
     def join_level(self, lineage: int, rounds: int) -> None:
         """Resumes at the step at which the peers wait, after `reset`, without a state transfer."""
-        self.lacks_state, self.resume_at = False, self._steps.run
-        self._resume(pb.StateManifest(step=self.resume_at, lineage=lineage, rounds=rounds), True)
+        self._steps.handle(Signal.LEVEL)
+        self._resume(pb.StateManifest(step=self._run, lineage=lineage, rounds=rounds), True)
 
     # Restoring the state.
 
@@ -256,11 +254,11 @@ class StateSync:
         """Restores the state of a peer that is ahead, because the next results are gone."""
         self._restore()
         source = "will restore the result of this `fit`"
-        if not self.is_overtaken:
+        if not self._lag.is_overtaken:
             source = "restored its training state"
         self._warn(
-            f"worker {self._worker} was too far behind at step {self._steps.run}; it {source} from "
-            f"a peer and skips to step {self.resume_at}"
+            f"worker {self._worker} was too far behind at step {self._run}; it {source} from "
+            f"a peer and skips to step {self._lag.resume_at}"
         )
         self._catch_ups += 1
         # The first time is usually due to an outage, which needs no advice.
@@ -284,19 +282,18 @@ class StateSync:
         more = f" and {len(names) - 1} more variable(s)" if len(names) > 1 else ""
         self._warn(
             f"worker {self._worker} diverged from worker {source} in {names[0]!r}{more} after "
-            f"{self._steps.run} step(s); resynchronizing from worker {source}"
+            f"{self._run} step(s); resynchronizing from worker {source}"
         )
 
     def _restore(self, source: int | None = None, **conditions: bool) -> None:
         session, store = self._session, self._store
-        session.states.request_variables(self._steps.run, source, fit=self.fit, **conditions)
+        session.states.request_variables(self._run, source, fit=self.fit, **conditions)
         state = session.states.receive_variables(store.specs(), store.last_sections())
         assert state is not None and state.told is not None
         if not state.told.keep:
-            self._steps.drop_deferred_update()
-            self._frozen, self._awaited, self.resume_at = None, None, state.run
-            self.lacks_state = self.is_overtaken = state.told.is_overtaken
-            if not self.is_overtaken:
+            self._frozen = None
+            self._steps.handle(Restored(state.run, state.told.is_overtaken))
+            if not self._lag.is_overtaken:
                 store.assign(state.values)
                 self._receive_script(state)
         self._resume(state.told)
@@ -305,14 +302,14 @@ class StateSync:
         if not state.attachment:
             return
         fields, script, callbacks = value_trees.from_buffer(memoryview(state.attachment))
-        self.training_callbacks |= set(callbacks)
+        self.add_training_callbacks(callbacks)
         if fields is None or self._position is None:
             return
         position = HookPosition(*fields)
         if position == self._position:
             self._restore_script(script)
         elif position > self._position and position.fit == self.fit:
-            self._awaited = _Awaited(state.values, position, script)
+            self._steps.handle(Awaits(AwaitedState(state.values, position, script)))
 
     def _resume(self, manifest: pb.StateManifest, is_level: bool = False) -> None:
         missed = max(0, manifest.rounds - self.rounds)
@@ -336,22 +333,23 @@ class StateSync:
             return
         self.before_meeting()
         omits_script = self._script is not None and not self._script.is_cheap_to_read
-        self._frozen = self._read(self._steps.variables(), omits_script)
+        with self._steps.up_to_date() as store:
+            self._frozen = self._read(store, omits_script)
 
     def serve(self) -> None:
         """Sends this worker's state to the workers that have requested it. Not during a step."""
-        if self.lacks_state or not self._store.specs():
+        if self._lag.lacks_state or not self._store.specs():
             return
         position, frozen = self._position, self._frozen
         if frozen is not None and frozen.omits_script and frozen.position != position:
             # The callbacks no longer have the state that belongs to those values.
             frozen = None
-        if not (position is None or position.is_exact or frozen or self._awaited):
+        if not (position is None or position.is_exact or frozen or self._lag.awaited):
             # No wait in the middle of a hook depends on the receiver, so a later one serves it.
             return
-        store = self._steps.variables()
-        # Applying a deferred update may have led to a state transfer.
-        state = frozen if frozen is not None and frozen is self._frozen else self._read(store)
+        with self._steps.up_to_date() as store:
+            # Applying a deferred update may have led to a state transfer.
+            state = frozen if frozen is not None and frozen is self._frozen else self._read(store)
         if state.omits_script and self._script is not None:
             state = state._replace(script=self._script.read_for_peer())
         # On the input's thread, the callbacks may have run while it was reading.
@@ -363,15 +361,15 @@ class StateSync:
         attachment, callbacks = b"", sorted(self.training_callbacks)
         if state.position is not None or callbacks:
             attachment = b"".join(value_trees.to_buffers((state.position, state.script, callbacks)))
-        for request in () if self.lacks_state else session.states.take_state_requests():
-            step, sections = max(self._steps.run, self.resume_at), state.last_sections
+        for request in () if self._lag.lacks_state else session.states.take_state_requests():
+            step, sections = max(self._run, self._lag.resume_at), state.last_sections
             session.states.give_variables(
                 request, step, state.values, state.specs, self.rounds, sections, attachment
             )
 
     def _read(self, store: VariableStore, omits_script: bool = False) -> _State:
         # The values come first: a variable that is freed meanwhile then has no name.
-        values, awaited = store.read(), self._awaited
+        values, awaited = store.read(), self._lag.awaited
         position, script = self._position, None
         if awaited is not None:
             pairs = zip(values, awaited.values, strict=True)

@@ -79,7 +79,6 @@ class StepExchanges:
         nonfinite_rounds: The number of steps whose values were not finite.
         last_plans: The all-reduces of the last step that had any.
         wait_seconds: The total time that this worker has waited to send values, or for sums.
-        weight: The weight of this worker's values in the next all-reduce, if they have one.
     """
 
     def __init__(
@@ -99,13 +98,16 @@ class StepExchanges:
 
     def reset(self) -> None:
         """Prepares for the next all-reduce."""
-        self.weight: float | None = None
+        self._weight: float | None = None
         self._collected: dict[int, np.ndarray | Rows] = {}
         # The buckets that have been sent, and those of them that a failed attempt has sent.
         self._sent: list[Bucket] = []
         self._sent_earlier: list[Bucket] = []
         # The buffers into which the session already receives the result, and their plan.
         self._awaited: tuple[ExchangePlan, list[Output]] | None = None
+
+    def set_weight(self, weight: float) -> None:
+        self._weight = weight
 
     def retry(self) -> None:
         """Continues the all-reduce in progress with the values of another attempt at the step."""
@@ -144,7 +146,7 @@ class StepExchanges:
             session.expect(step.number, index, *self._awaited)
         sent = {} if step.sums.is_withholding else tensors
         started = time.monotonic()
-        session.send(step.number, index, used, sent, buckets, self.weight)
+        session.send(step.number, index, used, sent, buckets, self._weight)
         self._count_wait(started)
         if warning := self._nan_origin.on_sent(step.number, site, index, sent, len(plan.specs)):
             session.on_warning(warning)
@@ -212,7 +214,7 @@ class StepExchanges:
 
     def _count_wait(self, started: float) -> None:
         seconds = time.monotonic() - started
-        self._reports.wait_seconds += seconds
+        self._reports.add_times(waited=seconds)
         self.wait_seconds += seconds
 
     def _allocate(self, specs: Sequence[TensorSpec]) -> list[Output]:

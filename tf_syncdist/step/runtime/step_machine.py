@@ -12,6 +12,7 @@ import enum
 from typing import Any, NamedTuple
 
 from tf_syncdist.propagation.slices import ExchangePlan
+from tf_syncdist.step.runtime.hook_position import HookPosition
 from tf_syncdist.step.runtime.interfaces import StepRecord
 
 
@@ -67,6 +68,34 @@ class Sums(NamedTuple):
     deferred: Deferred | None = None
 
 
+class Attempt(NamedTuple):
+    """What a step needs in order to be computed again after its graph has failed."""
+
+    is_retryable: bool = False  # Whether the caller may do that. Otherwise no result is kept.
+    has_failed: bool = False  # Whether the next `Begin` continues this step.
+    kept: tuple[list[Any], ...] = ()  # The results so far, which the job cannot repeat.
+    to_repeat: tuple[list[Any], ...] = ()  # Those that this attempt has yet to reach.
+
+
+class AwaitedState(NamedTuple):
+    """A peer's state, from a position among the hooks that this worker has yet to reach."""
+
+    values: list[Any]
+    position: HookPosition
+    script: Any
+
+
+class Lag(NamedTuple):
+    """How this worker's training state differs from the job's. It outlasts single steps."""
+
+    resume_at: int = 0  # The step before which the restored state was taken.
+    lacks_state: bool = False  # Whether it must restore the job's state before it computes a step.
+    is_overtaken: bool = False  # Whether the job has completed the `fit` before it could do that.
+    awaited: AwaitedState | None = None  # It already contains the effects of the next hooks.
+    lacks_script_state: bool = False  # Whether a restart has lost state of its callbacks.
+    is_cut_short: bool = False  # Whether a step did nothing, because a peer's script had ended.
+
+
 class Step(NamedTuple):
     number: int = 0
     phase: Phase = Phase.IDLE
@@ -78,6 +107,39 @@ class Step(NamedTuple):
     is_past_end: bool = False
     sums: Sums = Sums()
     previous: Step | None = None  # The step before, until its deferred update is applied.
+    attempt: Attempt = Attempt()
+    lag: Lag = Lag()
+
+    @property
+    def is_running(self) -> bool:
+        return self.phase is Phase.RUNNING
+
+    @property
+    def computes(self) -> bool:
+        return self.mode is Mode.COMPUTE or self.mode is Mode.CONTINUE
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether a restored state, or the result of the `fit`, contains this step."""
+        return self.number < self.lag.resume_at or self.lag.is_overtaken
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether this worker's variables are not those of this step."""
+        return self.is_skipped or self.lag.lacks_state or self.lag.awaited is not None
+
+    @property
+    def is_reliable(self) -> bool:
+        """Whether other workers may copy what this worker's callbacks have assigned."""
+        return not (self.is_ahead or self.lag.lacks_script_state)
+
+    def keeps_result(self, tensors: int) -> bool:
+        """Returns whether another attempt could reuse the all-reduce that has just ended."""
+        if not self.attempt.is_retryable or self.site is None or len(self.site.updates) != 1:
+            return False
+        # After the gradients' all-reduce, the optimizer may have begun its update.
+        ((_, variables),) = self.site.updates
+        return tensors < len(variables) and self.sums.all_reduces < len(self.site.exchanges)
 
     def defers(self, variable: int) -> bool:
         """Returns whether the previous step has yet to update a variable, given by its `id`."""
@@ -102,11 +164,7 @@ class Step(NamedTuple):
 
 
 class Begin(NamedTuple):
-    site: StepRecord
-
-
-class Retry(NamedTuple):
-    """The graph has failed before any update, and begins again, possibly as another trace."""
+    """The graph has started. After a failed attempt, it may be another trace of the same step."""
 
     site: StepRecord
 
@@ -142,9 +200,55 @@ class Jump(NamedTuple):
     forgets_last: bool = False
 
 
+class Computed(NamedTuple):
+    """An elastic step has computed this fraction of the batch so far."""
+
+    share: float
+
+
+class Retryable(NamedTuple):
+    """The caller begins or ends a series of attempts."""
+
+    is_retryable: bool
+
+
+class Kept(NamedTuple):
+    """Another attempt can reuse this result; see `Step.keeps_result`."""
+
+    sums: list[Any]
+
+
+class Restored(NamedTuple):
+    """The worker has received a peer's state, or has learned that the job has left the `fit`."""
+
+    resume_at: int
+    is_overtaken: bool = False
+
+
+class Awaits(NamedTuple):
+    """The worker must adopt a state at a later hook, or no longer has to."""
+
+    state: AwaitedState | None
+
+
+class FitChanged(NamedTuple):
+    """An outermost `fit` begins, or the script returns to the `fit` whose lag this describes."""
+
+    is_overtaken: bool = False
+    awaited: AwaitedState | None = None
+
+
+class ScriptChecked(NamedTuple):
+    """It is known whether the callbacks may assign other values than the peers' callbacks do."""
+
+    lacks_state: bool
+
+
 class Signal(enum.Enum):
     """The events without data."""
 
+    FAILED = enum.auto()  # The graph has failed, and the caller wants another attempt.
+    REPEATED = enum.auto()  # That attempt has taken the next of the kept results.
     OMIT = enum.auto()  # With `partial=True`, no time is left for this microbatch.
     LATE = enum.auto()  # The round has closed before the worker could send its values.
     NONFINITE = enum.auto()  # Those values contain NaN or Inf.
@@ -153,12 +257,15 @@ class Signal(enum.Enum):
     SKIPPED = enum.auto()  # It has ended, and is not reported: a restored state contains it.
     SETTLE = enum.auto()  # A thread needs the update now. A running step applies it instead.
     APPLIED = enum.auto()  # The graph or that thread has handled all sums of the deferred update.
-    RESTORED = enum.auto()  # The worker has received a peer's state.
+    MISSED = enum.auto()  # The job has trained without this worker, which needs a peer's state.
+    LEVEL = enum.auto()  # The peers wait at this step, and will broadcast all variables.
+    CUT_SHORT = enum.auto()  # The job has ended before this step.
     ABORT = enum.auto()  # A `fit` has failed.
     RELEASE = enum.auto()  # A `fit` has ended, and its function must not keep the model alive.
 
 
-Event = Begin | Retry | Checked | Received | Deferred | Finish | Jump | Signal
+_StepEvent = Begin | Checked | Received | Deferred | Computed | Finish | Jump
+Event = _StepEvent | Retryable | Kept | Restored | Awaits | FitChanged | ScriptChecked | Signal
 
 
 class Action(enum.Enum):
@@ -188,8 +295,6 @@ def advance(step: Step, event: Event) -> Transition:
     match event:
         case Begin():
             return _begin(step, event.site)
-        case Retry():
-            return step._replace(site=event.site, mode=Mode.COMPUTE), ()
         case Checked():
             return _choose_mode(step, event)
         case Received() if not event.is_deferred:
@@ -225,18 +330,64 @@ def advance(step: Step, event: Event) -> Transition:
                 return step._replace(previous=applying), (Action.APPLY,)
         case Signal.APPLIED if step.previous is not None:
             return _after_update(step, step.previous)
-        case Signal.RESTORED:
-            return step._replace(previous=None), ()
+        case Computed():
+            return step._replace(share=event.share), ()
+        case Restored():
+            lag = _lag_after(step, event)
+            return step._replace(previous=None, lag=lag), ()
         case Signal.ABORT:
-            return step._replace(phase=Phase.IDLE, previous=None), ()
+            attempt = Attempt(step.attempt.is_retryable)
+            return step._replace(phase=Phase.IDLE, previous=None, attempt=attempt), ()
         case Signal.RELEASE:
             return step._replace(site=None), ()
-    return step, ()
+    return step._replace(attempt=_attempt_after(step, event), lag=_lag_after(step, event)), ()
+
+
+def _attempt_after(step: Step, event: Event) -> Attempt:
+    attempt = step.attempt
+    match event:
+        case Retryable():
+            return attempt._replace(is_retryable=event.is_retryable)
+        case Kept():
+            return attempt._replace(kept=(*attempt.kept, event.sums))
+        case Signal.FAILED if step.is_running and step.computes and step.previous is None:
+            # A result that was not kept may have reached an optimizer.
+            can_retry = len(attempt.kept) == step.sums.all_reduces
+            return attempt._replace(has_failed=can_retry, to_repeat=attempt.kept * can_retry)
+        case Signal.REPEATED:
+            return attempt._replace(to_repeat=attempt.to_repeat[1:])
+    return attempt
+
+
+def _lag_after(step: Step, event: Event) -> Lag:
+    lag = step.lag
+    match event:
+        case Restored(resume_at, is_overtaken):
+            lag = lag._replace(resume_at=resume_at, awaited=None)
+            return lag._replace(lacks_state=is_overtaken, is_overtaken=is_overtaken)
+        case Awaits():
+            return lag._replace(awaited=event.state)
+        case FitChanged():
+            return lag._replace(is_overtaken=event.is_overtaken, awaited=event.awaited)
+        case ScriptChecked():
+            return lag._replace(lacks_script_state=event.lacks_state)
+        case Signal.MISSED:
+            return lag._replace(lacks_state=True)
+        case Signal.LEVEL:
+            return lag._replace(lacks_state=False, resume_at=step.number)
+        case Signal.CUT_SHORT:
+            return lag._replace(is_cut_short=True)
+    return lag
 
 
 def _begin(step: Step, site: StepRecord) -> Transition:
-    previous = step.previous
-    begun = Step(step.number, Phase.PREPARING, site=site, previous=previous)
+    if step.attempt.has_failed:
+        attempt = step.attempt._replace(has_failed=False)
+        return step._replace(site=site, mode=Mode.COMPUTE, attempt=attempt), ()
+    previous, attempt = step.previous, Attempt(step.attempt.is_retryable)
+    begun = Step(
+        step.number, Phase.PREPARING, site=site, previous=previous, attempt=attempt, lag=step.lag
+    )
     # A graph contains only the deferred update of its own function.
     if previous is not None and previous.site is not site:
         return begun, (Action.SERVE_STATE, Action.SETTLE)
@@ -319,7 +470,7 @@ def _after_update(step: Step, previous: Step) -> Transition:
         sums = previous.sums if step.phase is Phase.IDLE else step.sums
         return step._replace(sums=sums, previous=None), (Action.REPORT_PREVIOUS,)
     if previous.phase is Phase.APPLYING:
-        # No graph is running, so the worker can restore a state at once. That sends `RESTORED`.
+        # No graph is running, so the worker can restore a state at once. That sends `Restored`.
         return step._replace(previous=previous._replace(phase=Phase.DEFERRED)), (Action.CATCH_UP,)
     # The running step started from wrong weights, so it must send nothing. It recovers when it
     # finishes, because until then the graph writes the variables.

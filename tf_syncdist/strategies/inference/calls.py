@@ -55,8 +55,8 @@ class Inference:
             self._explain(method, why)
             return None
         worker.recover()
-        worker.controller.settle()
-        step = worker.controller.run
+        with worker.controller.up_to_date():
+            step = worker.controller.run
         self._calls = self._calls + 1 if step == self._step else 1
         self._step = step
         explain = functools.partial(self._explain, method)
@@ -74,7 +74,7 @@ class Inference:
             started = worker.session.wait_started()
         except (AggregatorUnreachableError, ServiceError) as error:
             return f"it has lost the aggregator: {error}"
-        if worker.controller.state.lacks_state:
+        if worker.controller.step.lag.lacks_state:
             return "it is catching up with the job; the result is the same"
         if started.in_progress and not worker.session.exchanges.finished:
             return "it has joined a running job, and gets the job's weights only when it trains"

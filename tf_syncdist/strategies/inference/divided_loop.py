@@ -84,7 +84,7 @@ class DividedLoop(abc.ABC):
             return
         model = checksums.model_checksum(self._model, self.function_name == "test_function")
         worker = self._hooks.worker
-        self._exchange.batch_seconds = worker.controller.speed.forward_seconds
+        self._exchange.batch_seconds = worker.controller.measurements.speed.forward_seconds
         self._exchange.compare(stable_hash([self.function_name, results, model]), _OTHER_MODEL)
         if self._exchange.is_open:
             self._windows = Windows(

@@ -21,7 +21,7 @@ from tf_syncdist.mixing import tuning
 from tf_syncdist.strategies.learners.learners import LearnerTracer
 from tf_syncdist.tf_internals import adapter, devices
 from tf_syncdist.tf_internals import variables as vars_lib
-from tf_syncdist.tf_internals.replicas import Lifted
+from tf_syncdist.tf_internals.lifted_functions import Lifted
 from tf_syncdist.transport.collectives.description import Collective
 from tf_syncdist.transport.session.session import Session
 from tf_syncdist.worker.membership import say
@@ -118,7 +118,7 @@ def _tried(runs: LearnerTracer, model: keras.Model, batch: Any) -> list[float]:
             raise
     finally:
         vars_lib.assign(variables, before)
-        runs.forget_count()
+        runs.lone_steps.reset()
     return rates
 
 

@@ -3,16 +3,17 @@
 The graph calls it; it knows no TensorFlow.
 """
 
+import contextlib
 import dataclasses
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from tf_syncdist.errors import SyncDistError
 from tf_syncdist.observability.mixing_reports import Exchanges, MixingReport
-from tf_syncdist.step.runtime.controller import remember_first_error
+from tf_syncdist.step.runtime.step_driver import remember_first_error
 from tf_syncdist.strategies.learners.exchangers import Exchanger, Key
 from tf_syncdist.strategies.learners.missed_models import MissedModel
 from tf_syncdist.transport.session.session import Session
@@ -65,7 +66,7 @@ class NonblockingSteps:
                 if self.missed is not None:
                     self.missed.check_replaced_by(model)
                 # The other variables may be in this model, too.
-                self.settle()
+                self.refresh_if_trained()
             if is_new or self._was_rewritten:
                 self._start(model, self._next_key(is_new))
             if self.missed is not None and self.missed.is_valid_in(self.fit()):
@@ -87,14 +88,19 @@ class NonblockingSteps:
 
     # Called from outside of runs.
 
-    def settle(self) -> None:
+    @contextlib.contextmanager
+    def up_to_date(self) -> Iterator[None]:
+        self.refresh_if_trained()
+        yield
+
+    def refresh_if_trained(self) -> None:
         """Lets everything outside of training see what all workers have come to."""
         with self._lock:
             if self._is_behind:
                 self.refresh()
 
     def refresh(self) -> None:
-        """As `settle`, also if only other workers have trained since."""
+        """As `refresh_if_trained`, also if only other workers have trained since."""
         with self._lock:
             model = self._model
             has_failed = self.error is not None or self.session.has_failed
@@ -132,7 +138,7 @@ class NonblockingSteps:
 
     def mixing_report(self) -> MixingReport:
         with self._lock:
-            self.settle()
+            self.refresh_if_trained()
             config, center_bytes = self.session.config, 0
             workers: tuple[Exchanges, ...] = ()
             if config.center and not config.serves and not self.session.has_failed:

@@ -128,14 +128,14 @@ class AutoShares:
         def choose(statuses: dict[int, WorkerStatus]) -> ShareChoice:
             return share_choice.choose(last, statuses, worker.role.num_workers, occasion)
 
-        controller.settle()
         starts_together = not (self._has_begun or self._call.input_start.is_late)
-        is_awaited = starts_together or controller.step.is_in_last_sum
+        with controller.up_to_date():
+            is_awaited = starts_together or controller.step.is_in_last_sum
         status = WorkerStatus(
-            controller.speed.batch_seconds,
+            controller.measurements.speed.batch_seconds,
             is_awaited,
             refill_seconds,
-            controller.compilations.new_size_seconds,
+            controller.measurements.compilations.new_size_seconds,
             self._memory.max_fraction,
         )
         place = (self._fit, epoch)
@@ -153,7 +153,7 @@ class AutoShares:
                 "tf_syncdist.callbacks.BackupAndRestore, it resumes from the last backup."
             )
         # The chief may be the worker that has left.
-        if choice.present[:1] != (worker.role.task_index,) or worker.controller.is_ahead:
+        if choice.present[:1] != (worker.role.task_index,) or worker.controller.step.is_ahead:
             return
         if choice.shares != before:
             size = self._call.global_batch_size

@@ -56,9 +56,9 @@ class InputDivision:
     ) -> None:
         self._worker, self._layout, self._shares = worker, layout, shares
         self._drops_examples, self._on_iter = drops_examples, on_iter
-        self._step_input = worker.controller.reports.next_input
+        self._describe = worker.controller.reports.describe_input
         self._refill = RefillCost()
-        worker.session.worker_shares = shares.shares
+        worker.session.use_shares(shares.shares)
 
     def divide(
         self, dataset: tf.data.Dataset, order: InputOrder, call: KerasCall | None
@@ -112,12 +112,12 @@ class InputDivision:
                 call.has_own_batches = True
                 call.has_own_shapes = rows.has_labels_of_unknown_shape(dataset.element_spec)
             drops_same = has_fixed_parts(divided.source, call) and not self._layout.waits_for_all
-            self._step_input.why_fixed = _FIXED_PARTS if drops_same else ""
+            self._describe(why_fixed=_FIXED_PARTS if drops_same else "")
         return divided
 
     def use_own_data(self) -> None:
         """Records that the script has created this worker's input itself."""
-        self._step_input.why_fixed = "" if self._layout.waits_for_all else _OWN_DATA
+        self._describe(why_fixed="" if self._layout.waits_for_all else _OWN_DATA)
 
     def for_fit(
         self,
@@ -137,7 +137,7 @@ class InputDivision:
         if self._layout.is_elastic:
             return None
         has_length = plan.batches >= 0 or call.arguments.get("steps_per_epoch")
-        self._step_input.reads_next_pass = bool(has_length)
+        self._describe(reads_next_pass=bool(has_length))
         min_fraction = functools.partial(self._min_fraction, min_rows)
         if memory is not None and divided.scheduled is not None:
             shares = ScheduledShares(worker, call, min_fraction, memory, plan.batches)
@@ -203,7 +203,7 @@ class InputDivision:
             return None
         worker, data = self._worker, dataset if call is None else call.data
         why_fixed = self._why_fixed(dataset, call)
-        self._step_input.why_fixed = "" if self._layout.waits_for_all else why_fixed
+        self._describe(why_fixed="" if self._layout.waits_for_all else why_fixed)
         if why_fixed or moves_examples(data, call):
             return None
         length = (call and call.batches) or int(dataset.cardinality())

@@ -94,7 +94,7 @@ class FitDivision:
     @property
     def _is_behind(self) -> bool:
         controller = self.worker.controller
-        return bool(controller.is_ahead or controller.replays(controller.run))
+        return bool(controller.step.is_ahead or controller.replays(controller.run))
 
     def _continue_after_head(self) -> None:
         """Lets the epoch continue with the rest of the first pass, and with new shares."""
@@ -112,8 +112,9 @@ class FitDivision:
 
     def _use(self, parts: InputParts, shift: int, start: InputStart, is_in_epoch: bool) -> None:
         session = self.worker.session
-        self.worker.controller.reports.is_first |= parts.shares != session.worker_shares
-        session.worker_shares = parts.shares
+        if parts.shares != session.worker_shares:
+            self.worker.controller.reports.mark_untypical()
+            session.use_shares(parts.shares)
         if self.call.order is not None:
             self.call.order.parts = parts
         if (parts, shift) == (self.parts, self._shift):

@@ -26,6 +26,7 @@ class MemoryGuard:
     Attributes:
         batch_size: The size of the largest global batch so far.
         max_fraction: The largest fraction of a batch that has worked, if a larger one has failed.
+        safe_size: The size that a part is then cut to.
     """
 
     def __init__(self, worker: Worker) -> None:
@@ -34,7 +35,7 @@ class MemoryGuard:
         self.batch_size = 0
         # The fraction of a full batch for each enlarged size that has worked.
         self._worked: dict[int, float] = {}
-        self._failed_size, self._safe_size = math.inf, 0
+        self._failed_size, self.safe_size = math.inf, 0
 
     def take_step(self, step: Callable[[Any], Any], part: Any) -> Any:
         """Calls `step` with this worker's part of a batch, or with as much of it as fits."""
@@ -46,33 +47,76 @@ class MemoryGuard:
         fraction = shares[worker.role.task_index] / sum(shares) if shares else 0.0
         if fraction <= 1 / worker.role.num_workers:
             return step(part)
-        controller, number = worker.controller, worker.controller.run
-        while True:
-            fitting = part if max(_sizes(part)) < self._failed_size else self._cut(part)
-            size, (_, computed) = max(_sizes(fitting)), controller.runs_done
-            saved = None
-            if size > max(self._worked, default=0) and fitting is part:
-                # A step that fails while it applies a deferred update could not be repeated.
-                controller.settle()
-                # Only a new size is likely to fail, and a copy in each step would cost time.
-                saved = [(copy, copy.numpy()) for copy in self._metric_copies()]
-            if fitting is not part:
-                kept = sum(_sizes(fitting)) / sum(_sizes(part))
-                controller.reports.next_input.cut_fraction = 1 - kept
-            try:
-                with adapter.changed(controller.retry, {"is_wanted": True}):
-                    logs = step(fitting)
-                break
-            except tf.errors.ResourceExhaustedError:
-                if not self._shrink(size, len(_sizes(part))):
-                    raise
-                if not controller.prepare_retry(number):
-                    say(self._cannot_repeat(size))
-                    raise
-                say(self._repeating(size, self._restore_metrics(saved)))
-        if controller.runs_done[1] > computed and fitting is part and extent == self.batch_size:
-            self._worked[size] = fraction
+        measurements = worker.controller.measurements
+        computed, attempts = measurements.computed_steps, _Attempts(self, worker, step, part)
+        logs = worker.controller.take_step(attempts)
+        is_whole = attempts.fitting is part and extent == self.batch_size
+        if measurements.computed_steps > computed and is_whole:
+            self._worked[max(_sizes(part))] = fraction
         return logs
+
+    def fitting(self, part: Part) -> Part:
+        """Returns as much of a part as is known to fit."""
+        if max(_sizes(part)) < self._failed_size:
+            return part
+
+        def first_rows(batch: Any) -> Any:
+            return rows.between(batch, 0, self.safe_size)
+
+        if (devices := len(_sizes(part))) == 1:
+            return part._replace(batch=first_rows(part.batch))
+        pieces = [first_rows(adapter.select_replica(n, part.batch)) for n in range(devices)]
+        return part._replace(batch=adapter.per_replica(pieces))
+
+    def is_untried(self, size: int) -> bool:
+        return size > max(self._worked, default=0)
+
+    def shrink(self, size: int, devices: int) -> bool:
+        """Records a failure; returns whether the size is larger than without automatic shares."""
+        count = self._worker.role.num_workers
+        equal = math.ceil(self.batch_size / (count * devices))
+        if size <= equal:
+            return False
+        smaller = [(each, fraction) for each, fraction in self._worked.items() if each < size]
+        self._failed_size = size
+        self.safe_size, self.max_fraction = max([(equal, 1 / count), *smaller])
+        return True
+
+
+class _Attempts:
+    """The attempts at one step, for `RunController.take_step`."""
+
+    def __init__(
+        self, guard: MemoryGuard, worker: Worker, step: Callable[[Any], Any], part: Part
+    ) -> None:
+        self._guard, self._worker, self._step = guard, worker, step
+        self._part = self.fitting = part
+        self._saved: _SavedMetrics | None = None
+
+    def run(self) -> Any:
+        controller, part = self._worker.controller, self._part
+        self.fitting, self._saved = self._guard.fitting(part), None
+        if self.fitting is not part:
+            kept = sum(_sizes(self.fitting)) / sum(_sizes(part))
+            controller.reports.describe_input(cut_fraction=1 - kept)
+        elif self._guard.is_untried(max(_sizes(part))):
+            # A step that fails while it applies a deferred update could not be repeated.
+            with controller.up_to_date():
+                # Only a new size is likely to fail, and a copy in each step would cost time.
+                self._saved = [(copy, copy.numpy()) for copy in self._metric_copies()]
+        return self._step(self.fitting)
+
+    def can_avoid(self, error: Exception) -> bool:
+        sizes = _sizes(self.fitting)
+        is_out_of_memory = isinstance(error, tf.errors.ResourceExhaustedError)
+        return is_out_of_memory and self._guard.shrink(max(sizes), len(sizes))
+
+    def after_failure(self, can_retry: bool) -> None:
+        size = max(_sizes(self.fitting))
+        if can_retry:
+            say(self._repeating(size, self._restore_metrics(self._saved)))
+        else:
+            say(self._cannot_repeat(size))
 
     def _metric_copies(self) -> list[tf.Variable]:
         metrics = filter(adapter.is_sync_on_read, self._worker.registry.alive())
@@ -90,31 +134,12 @@ class MemoryGuard:
         # Tracing the attempt may have created a metric.
         return {id(copy) for copy, _ in saved}.issuperset(map(id, self._metric_copies()))
 
-    def _shrink(self, size: int, devices: int) -> bool:
-        """Records a failure; returns whether the size is larger than without automatic shares."""
-        count = self._worker.role.num_workers
-        equal = math.ceil(self.batch_size / (count * devices))
-        if size <= equal:
-            return False
-        smaller = [(each, fraction) for each, fraction in self._worked.items() if each < size]
-        self._failed_size = size
-        self._safe_size, self.max_fraction = max([(equal, 1 / count), *smaller])
-        return True
-
-    def _cut(self, part: Part) -> Part:
-        def first_rows(batch: Any) -> Any:
-            return rows.between(batch, 0, self._safe_size)
-
-        if (devices := len(_sizes(part))) == 1:
-            return part._replace(batch=first_rows(part.batch))
-        pieces = [first_rows(adapter.select_replica(n, part.batch)) for n in range(devices)]
-        return part._replace(batch=adapter.per_replica(pieces))
-
     def _repeating(self, size: int, has_restored_metrics: bool) -> str:
         metrics = "" if has_restored_metrics else "this epoch's loss and training metrics, and in "
+        safe_size = self._guard.safe_size
         return (
             f"worker {self._worker.role.task_index} has run out of memory with {size} examples per "
-            f"device, and returns to {self._safe_size}. It repeats the step, which may count twice "
+            f"device, and returns to {safe_size}. It repeats the step, which may count twice "
             f"in {metrics}the state of layers, such as moving averages and random seeds. It leaves "
             "out the rest of its part until other workers can take it. To avoid that, use a "
             "smaller batch size or more workers"

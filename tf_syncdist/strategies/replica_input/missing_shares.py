@@ -79,7 +79,7 @@ class MissingShares:
         worker, controller = self._worker, self._worker.controller
         if worker.session.chief not in self._absent or worker.role.task_index != min(present):
             return False
-        return not (controller.is_ahead or controller.replays(controller.run))
+        return not (controller.step.is_ahead or controller.replays(controller.run))
 
     @property
     def _rotates(self) -> bool:

@@ -40,7 +40,7 @@ class ScheduledShares:
         self.follower = ShareFollower(
             worker.session, worker.controller, self._stored_shares(), self._before_step
         )
-        call.cleanup.callback(setattr, worker.controller.reports, "load", None)
+        call.cleanup.callback(worker.controller.reports.record_load, None)
 
     def _stored_shares(self) -> Shares:
         order = self._call.order
@@ -69,8 +69,8 @@ class ScheduledShares:
         size = call.global_batch_size or self._memory.batch_size
         self._load.min_fraction = self._min_fraction(size)
         self._load.max_fraction = self._memory.max_fraction
-        self._load.compile_seconds = controller.compilations.new_size_seconds
-        controller.reports.load = self._load
+        self._load.compile_seconds = controller.measurements.compilations.new_size_seconds
+        controller.reports.record_load(self._load)
         if call.order is not None:
             call.order.parts = InputParts(shares)
         if shares == before:
@@ -78,5 +78,5 @@ class ScheduledShares:
         # The chief may be the worker that has left, or one that has just returned.
         stayed = {*holders(before, count)} & {*holders(shares, count)}
         speaker = min(stayed or holders(shares, count))
-        if worker.role.task_index == speaker and not controller.is_ahead:
+        if worker.role.task_index == speaker and not controller.step.is_ahead:
             say(describe_change(before, shares, count, (self._epoch, done), size))

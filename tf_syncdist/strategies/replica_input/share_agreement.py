@@ -42,7 +42,7 @@ def agree_on_shares(
     collectives, step = session.collectives, controller.run
     publication, own = _CHOICE.at(step, step, *place), None
     if not collectives.has_result(publication):
-        has_state = not controller.is_ahead
+        has_state = not controller.step.is_ahead
         exchange = _STATUSES.at(step, step, *place)
         gathered = collectives.all_gather(exchange, status if has_state else None, (), has_state)
         statuses = {w: WorkerStatus(*each) for w, each in gathered.values.items() if each}

@@ -32,8 +32,9 @@ class ShareFollower:
 
     def begin_step(self) -> Shares | None:
         step, before = self._controller.run, self._session.worker_shares
-        self._session.worker_shares = shares = self._at(step)
-        self._controller.reports.is_first |= shares != before
+        if (shares := self._at(step)) != before:
+            self._session.use_shares(shares)
+            self._controller.reports.mark_untypical()
         self._on_step(before, shares)
         return shares if self._may_compute(step) else None
 

@@ -12,7 +12,7 @@ from tf_syncdist.step.eager_steps import EagerSteps
 from tf_syncdist.step.step_graph import run_in_graph
 from tf_syncdist.step.step_tracing import StepTracer
 from tf_syncdist.strategies.runners.request import CallOnDevices, StepRequest
-from tf_syncdist.tf_internals.replicas import Lifted
+from tf_syncdist.tf_internals.lifted_functions import Lifted
 
 
 @dataclasses.dataclass(frozen=True)
@@ -27,7 +27,9 @@ class StepExecutor:
     def announcing_trace(self) -> contextlib.AbstractContextManager:
         """Returns a context for `strategy.run`, which notifies the job if the call is a trace."""
         controller: Any = self.tracer.controller
-        return contextlib.nullcontext() if tf.executing_eagerly() else controller.tracing()
+        if tf.executing_eagerly():
+            return contextlib.nullcontext()
+        return controller.measurements.tracing(controller.run, controller.state.fit)
 
     def compute_or_replay(self, request: StepRequest, step: Callable) -> Any:
         """Computes `step` if its round is still open, and otherwise applies the stored sums.

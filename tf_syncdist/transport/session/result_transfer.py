@@ -40,15 +40,18 @@ InputSource = Callable[[int], tuple[bytes, bool]]
 
 
 class ResultTransfer(SessionPart):
-    """Both ends of a transfer. The owner of the results must set `source`."""
+    """Both ends of a transfer. The owner of the results must call `serve`."""
 
     def __init__(self, link: Link) -> None:
         super().__init__(link)
         link.route(fit_result_request=self._on_request, fit_result_chunk=self._on_chunk)
-        self.source: ResultSource | None = None
+        self._source: ResultSource | None = None
         self._input_sources: dict[tuple[int, str], InputSource] = {}
         self._request: pb.FitResultRequest | None = None
         self._reply: tuple[pb.FitResultChunk, bytes] | None = None
+
+    def serve(self, source: ResultSource) -> None:
+        self._source = source
 
     @contextlib.contextmanager
     def serving(self, fit: int, topic: str, source: InputSource) -> Iterator[None]:
@@ -126,10 +129,10 @@ class ResultTransfer(SessionPart):
             if is_senior and (read := self._input_sources.get((request.fit, request.topic))):
                 data, reply.is_pending = read(request.number)
                 reply.total, data = len(data), data[request.offset : request.offset + _CHUNK_BYTES]
-        elif self.source is not None:
+        elif self._source is not None:
             # In this order, because the result may be stored between the two calls.
-            reply.is_pending = self.source.is_pending(request.fit)
-            data, reply.total = self.source.read(request.fit, request.offset, _CHUNK_BYTES)
+            reply.is_pending = self._source.is_pending(request.fit)
+            data, reply.total = self._source.read(request.fit, request.offset, _CHUNK_BYTES)
         shard.send_encoded(
             messages.encode(pb.ToAggregator(fit_result_chunk=reply), memoryview(data))
         )

@@ -54,8 +54,6 @@ class Session(Reconnecting):
     `on_warning`. What the parts of a session offer to strategies can be called here.
 
     Attributes:
-        on_state_request: If set, called during waits in which this worker holds a state that it
-            can give, when another one has asked for it.
         chief: The worker that acts for all: worker 0, or its heir once the job has moved.
 
     Raises:

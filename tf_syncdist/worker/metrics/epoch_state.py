@@ -106,7 +106,7 @@ class EpochState:
                 combining.prepare_metric(variable, self._rules.get(id(variable)))
                 doubt = combining.doubt(variable, self._rules.get(id(variable)))
                 if doubt and not self.covers_whole_batches:
-                    self._controller.say_once(doubt)
+                    self._controller.notices.say_once(doubt)
         self._retained |= {id(v): v for v in used if self.combines(v)}
 
     def _watch(self, variable: tf.Variable) -> None:
@@ -126,8 +126,8 @@ class EpochState:
         With `compares`, it also checks the weights for divergence, which is too slow for every
         batch. Without it, it does so only if any worker's script has assigned weights.
         """
-        self._controller.settle()
-        done, computed = self._controller.runs_done
+        with self._controller.up_to_date():
+            done, computed = self._controller.run, self._controller.measurements.computed_steps
         if done > self.last_step:
             self.weight = computed - self._computed
             self.last_step, self._computed = done, computed
@@ -156,7 +156,8 @@ class EpochState:
 
     def hashes(self, excluded: Sequence[tf.Variable] = ()) -> list[tuple[VariableKey, int]]:
         """Returns the key and the hash of each of those variables."""
-        return self._controller.variables().fingerprints({*self._kept, *map(id, excluded)})
+        with self._controller.up_to_date() as variables:
+            return variables.fingerprints({*self._kept, *map(id, excluded)})
 
     def no_fingerprints(self) -> WeightFingerprints:
         """Stands in for `fingerprints` where comparing the weights would take too long."""
@@ -180,7 +181,7 @@ class EpochState:
 
     def contributions(self, combined: Sequence[tf.Variable]) -> tuple[list[Term], float]:
         """Returns this worker's values and weight for the epoch-end cross-worker reduction."""
-        weight = max(self._controller.runs_done[1] - self._computed, 1)
+        weight = max(self._controller.measurements.computed_steps - self._computed, 1)
         return [
             self._term(variable, _values(variable)) for variable in combined
         ], weight * self._share
@@ -193,7 +194,8 @@ class EpochState:
 
     def forget_steps(self) -> None:
         """Excludes all steps so far from the next reduction, after a failed or skipped `fit`."""
-        self.last_step, self._computed = self._controller.runs_done
+        self.last_step = self._controller.run
+        self._computed = self._controller.measurements.computed_steps
         self._sums.clear()
         self.retire_metrics()
 
@@ -267,7 +269,7 @@ class EpochState:
         assignments, self._assignments = self._assignments, self._state.count_assignments()
         has_assigned = not compares and assignments != self._assignments
         seconds = np.zeros_like(self.forward_seconds)
-        seconds[self._session.config.worker] = self._controller.speed.forward_seconds
+        seconds[self._session.config.worker] = self._controller.measurements.speed.forward_seconds
         collective = _METRICS.at(self._controller.run, self.last_step)
         others = [(Combination.LARGEST, has_assigned), (Combination.SUM, seconds), *weights.terms]
         reduced = self._session.collectives.reduce(
@@ -285,7 +287,7 @@ class EpochState:
         values = [c.astype(copies[0].dtype) for c, copies in zip(common, held, strict=True)]
         for variable, value, copies in zip(metrics, values, held, strict=False):
             self._sums[id(variable)] = (value, copies)
-        if reduced.weight and not self._controller.is_ahead:
+        if reduced.weight and not self._controller.step.is_ahead:
             variables.assign(kept, values[len(metrics) :])
             self._state.now_common(kept)
 

@@ -42,7 +42,7 @@ class StepLogs:
         averages, copies = self._session.collectives.reduce(
             _LOGS.at(self._controller.run, self._combined_at),
             [(Combination.MEAN, [*means.values()]), (Combination.ONE, others)],
-            self._controller.share or _STALE_WEIGHT * self._epochs.weight,
+            self._controller.step.share or _STALE_WEIGHT * self._epochs.weight,
             layout=[*means, "", *others],
         ).values
         return {**logs, **dict(zip(means, averages.tolist(), strict=True)), **copy.deepcopy(copies)}

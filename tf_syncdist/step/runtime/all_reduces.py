@@ -1,0 +1,115 @@
+"""The calls through which a step's graph sends its values, and receives their sums."""
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from tf_syncdist.propagation.slices import ExchangePlan, TensorSpec
+from tf_syncdist.step.runtime.bucket_plans import BucketPlans
+from tf_syncdist.step.runtime.step_driver import StepDriver, remember_first_error
+from tf_syncdist.step.runtime.step_exchanges import StepExchanges, zeros
+from tf_syncdist.step.runtime.step_machine import Kept, Signal
+from tf_syncdist.step.runtime.step_measurements import StepMeasurements
+
+
+class AllReduces:
+    """The all-reduces of the step in progress. A graph calls the methods in their order."""
+
+    def __init__(
+        self,
+        driver: StepDriver,
+        plans: BucketPlans,
+        exchanges: StepExchanges,
+        measurements: StepMeasurements,
+    ) -> None:
+        self.plans = plans
+        self._driver, self._exchanges, self._measurements = driver, exchanges, measurements
+
+    @property
+    def last_plans(self) -> list[ExchangePlan]:
+        """The all-reduces of the last step that had any."""
+        return self._exchanges.last_plans
+
+    def set_weight(self, weight: float) -> None:
+        """Declares the factor of this worker's values in the next all-reduce, before it offers any.
+
+        Each slice of the result is then a mean by the weights of its contributors, times N.
+        """
+        self._exchanges.set_weight(weight)
+
+    def exchange(
+        self, arrays: Sequence[np.ndarray], tables: Mapping[int, TensorSpec] | None = None
+    ) -> list[np.ndarray]:
+        """All-reduces values whose shapes are known only now, and returns the results.
+
+        Args:
+            arrays: One array for a dense value; the indices and the rows for a sparse one.
+            tables: The specs of the sparse values, by their positions among all values.
+        """
+        remaining, specs = iter(arrays), []
+        values: list[list[np.ndarray]] = []
+        for array in remaining:
+            table = (tables or {}).get(len(values))
+            specs.append(table or TensorSpec(array.dtype.name, array.shape))
+            values.append([array, next(remaining)] if table else [array])
+        plan = self.plans.of(specs)
+        ordered = [array for bucket in plan.buckets for t in bucket.tensors for array in values[t]]
+        return self.exchange_last(plan, 0, ordered)
+
+    def offer(self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
+        """Sends one bucket of the next all-reduce, as soon as it has been computed."""
+        with remember_first_error(self._driver):
+            step, buckets = self._driver.step, plan.buckets[number : number + 1]
+            if not step.attempt.to_repeat:
+                self._exchanges.send(step, self.plans.in_step(step, plan), plan, buckets, arrays)
+
+    def exchange_last(
+        self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray], in_place: bool = True
+    ) -> list[np.ndarray]:
+        """Sends the buckets from `number` on, and returns all sums; see `StepExchanges.receive`."""
+        driver = self._driver
+        with remember_first_error(driver):
+            step = driver.step
+            # The kept results are copies, because TensorFlow may compute in place.
+            if step.attempt.to_repeat:
+                driver.handle(Signal.REPEATED)
+                return [np.array(each) for each in step.attempt.to_repeat[0]]
+            sums = self._exchanges.receive(step, self._send_rest(plan, number, arrays), in_place)
+            if driver.step.keeps_result(len(plan.specs)):
+                driver.handle(Kept([np.array(each) for each in sums]))
+            self._measurements.timeline.applies(step.number)
+            return sums
+
+    def offer_last(self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]) -> None:
+        """Like `exchange_last`, but defers the update. `arrays` starts with its two settings."""
+        with remember_first_error(self._driver):
+            used = self._send_rest(plan, number, arrays[2:])
+            # TensorFlow may reuse the memory of the settings.
+            self._exchanges.defer(self._driver.step, used, [np.array(s) for s in arrays[:2]])
+            self._measurements.record_deferral()
+
+    def keep_unless_known(self, flags: Sequence[np.ndarray]) -> list[np.ndarray]:
+        """Withholds overflowed values if the sum of the workers' overflow flags omits this one."""
+        own, total = flags
+        with remember_first_error(self._driver):
+            if np.any(own) and not np.any(total):
+                self._driver.handle(Signal.WITHHOLD)
+            return [total]
+
+    def stored(self, plan: ExchangePlan) -> list[np.ndarray]:
+        """Returns the sums of the next all-reduce in a replay."""
+        driver = self._driver
+        with remember_first_error(driver):
+            used = self.plans.in_step(driver.step, plan)
+            if driver.step.contributes:
+                self._exchanges.send(driver.step, used, plan, plan.buckets, zeros(plan))
+            return self._exchanges.receive(driver.step, used)
+
+    def _send_rest(
+        self, plan: ExchangePlan, number: int, arrays: Sequence[np.ndarray]
+    ) -> ExchangePlan:
+        step = self._driver.step
+        used = self.plans.in_step(step, plan)
+        self._exchanges.send(step, used, plan, plan.buckets[number:], arrays)
+        self._measurements.record_computed(step.number)
+        return used

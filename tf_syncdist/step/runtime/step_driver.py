@@ -1,0 +1,33 @@
+"""What the controller's components need of the controller, which imports them."""
+
+import contextlib
+from typing import Any, Protocol
+
+from tf_syncdist.step.runtime.interfaces import VariableStore
+from tf_syncdist.step.runtime.step_machine import Event, Step
+
+
+class StepDriver(Protocol):
+    """`RunController` documents these members."""
+
+    step: Step
+    error: BaseException | None
+
+    def handle(self, event: Event) -> Step: ...
+
+    def up_to_date(self) -> contextlib.AbstractContextManager[VariableStore]: ...
+
+
+class remember_first_error:
+    """Remembers an error that TensorFlow would otherwise bury in one of its own."""
+
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
+
+    def __enter__(self) -> None:
+        if self._owner.error is not None:
+            raise self._owner.error
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and self._owner.error is None:
+            self._owner.error = error
